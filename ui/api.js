@@ -99,10 +99,10 @@ export async function readPages(rows, cursor, read, rowsMin = 100) {
   return { [rows]: all, cursor };
 }
 
-/** Returns the names of the bindings of a class, with the default binding first. */
+/** Returns the names of the bindings of a class, or of all classes, with the default binding first. */
 export async function listBindings(className, signal) {
   const { bindings } = await getJson("admin/bindings", { signal });
-  const names = bindings.filter((one) => one.class === className).map(({ name }) => name);
+  const names = bindings.filter((one) => !className || one.class === className).map(({ name }) => name);
   return names.sort((one, other) => DEFAULT_BINDINGS.includes(other) - DEFAULT_BINDINGS.includes(one));
 }
 
@@ -113,11 +113,12 @@ export function encodePath(...names) {
   return names.map(encodeURIComponent).join("/");
 }
 
-/** Appends the parameters that have a value to `path`, as a query string. */
+/** Appends the parameters that have a value to `path`, as a query string. An array repeats its parameter. */
 export function withQuery(path, parameters) {
   const query = new URLSearchParams();
   for (const [name, value] of Object.entries(parameters)) {
-    if (value !== undefined && value !== null && value !== "") query.set(name, value);
+    if (value === undefined || value === null || value === "") continue;
+    for (const one of [value].flat()) query.append(name, one);
   }
   return query.size ? `${path}?${query}` : path;
 }

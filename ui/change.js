@@ -2,6 +2,7 @@
 
 import { actions, button, h } from "./dom.js";
 import { escapeText, safeText, toSentence } from "./format.js";
+import { rewordLimits } from "./limits.js";
 import { problemBox } from "./problem.js";
 
 /**
@@ -17,7 +18,13 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
       status.textContent = await apply();
     } catch (error) {
       if (error.code === "confirmation_required") {
-        const again = { intro: toSentence(escapeText(error.detail)), apply: () => apply(true), isDanger: true };
+        // The message ends with instructions for the command line and the API.
+        const reason = rewordLimits(error.detail).replace(/: --.*/, "");
+        const again = {
+          intro: toSentence(escapeText(reason)),
+          apply: () => apply(true),
+          isDanger: true,
+        };
         return confirmChange(title, "Confirm", status, done, again);
       }
       // Without a response, it is unknown whether the change was applied.

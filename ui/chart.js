@@ -3,27 +3,26 @@
 import { h } from "./dom.js";
 import { timeOfDay } from "./format.js";
 
-const HEIGHT_PX = 190;
+const HEIGHT_PX = 170;
 /** Minimum length of the time axis. Until the whole range is recorded, the axis starts where the recording starts. */
 const RANGE_MIN_S = 60;
+const RANGE_MAX_S = 900;
 const TIME_STEPS_S = [10, 30, 60, 120, 300, 600, 900];
-const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
 const BAR_STEPS = [1, 2, 3, 4, 6, 12, 24, 48, 96, 240, 480];
-const AXIS_FONT = "12px system-ui, sans-serif";
 
 export class Chart {
   #options;
   #labels = [];
   #label = h("li", { class: "muted" });
+  #scheme = matchMedia("(prefers-color-scheme: dark)");
   #plot;
   #stage = h("div", { class: "stage" });
   #legend;
   #data;
-  #rangeS = 900;
 
   /**
-   * Creates a chart. Each line is `{ label, value(point) }`. `format` formats a value, and `note` describes the chart.
-   * The value axis extends at least to `minTop`. If `isBinary` is set, as for bytes, its steps are powers of two.
+   * Creates a chart. `lines` maps the fields of a point to their labels, and `format` formats a value.
+   * The value axis extends at least to `minTop`. `note` describes the chart.
    *
    * If `barLabel(point)` is given, the points are evenly spaced under these labels, and the first line is drawn as
    * bars. The chart is destroyed when `signal` is aborted.
@@ -31,9 +30,11 @@ export class Chart {
   constructor(signal, options) {
     const { title, note, lines, barLabel } = options;
     this.#options = options;
-    this.#legend = lines.map(() => h("span", { class: "figure" }));
+    this.#legend = Object.keys(lines).map(() => h("span", { class: "figure" }));
     const swatch = (index) => h("span", { class: `swatch line-${index + 1}`, "aria-hidden": true });
-    const items = lines.map(({ label }, index) => h("li", {}, swatch(index), label, " ", this.#legend[index]));
+    const items = Object.values(lines).map((label, index) =>
+      h("li", {}, swatch(index), label, " ", this.#legend[index]),
+    );
     this.element = h(
       "figure",
       { class: "chart" },
@@ -43,19 +44,18 @@ export class Chart {
     );
     const observer = new ResizeObserver(() => this.#resize());
     observer.observe(this.#stage);
-    document.addEventListener("theme", () => this.#draw(), { signal });
+    this.#scheme.addEventListener("change", () => this.#draw(), { signal });
     signal.addEventListener("abort", () => {
       observer.disconnect();
       this.#plot?.destroy();
     });
   }
 
-  /** Draws the points of the last `rangeS` seconds. A bar chart draws all points. */
-  update(points, rangeS) {
-    this.#rangeS = rangeS;
+  /** Draws the points of the last `RANGE_MAX_S` seconds. A bar chart draws all points. */
+  update(points) {
     if (this.#options.barLabel) this.#labels = points.map(this.#options.barLabel);
     const times = points.map(({ atMs }, index) => (this.#options.barLabel ? index : atMs / 1000));
-    const columns = this.#options.lines.map(({ value }) => points.map((point) => value(point) ?? null));
+    const columns = Object.keys(this.#options.lines).map((name) => points.map((point) => point[name] ?? null));
     this.#data = [times, ...columns];
     if (this.#plot) this.#plot.setData(this.#data);
     else this.#draw();
@@ -74,7 +74,7 @@ export class Chart {
   #timeRange() {
     const now = Date.now() / 1000;
     const first = this.#data[0][0] ?? now;
-    return [Math.max(now - this.#rangeS, Math.min(first, now - RANGE_MIN_S)), now];
+    return [Math.max(now - RANGE_MAX_S, Math.min(first, now - RANGE_MIN_S)), now];
   }
 
   #resize() {
@@ -83,7 +83,7 @@ export class Chart {
     else if (this.#data) this.#draw();
   }
 
-  #configureBars({ scales, axes: [places, values], series: [, bars, ...lines] }) {
+  #configureBars({ scales, axes: [places, values], series: [, bars] }) {
     const { paths } = window.uPlot;
     scales.x = { time: false, range: () => [-0.5, this.#labels.length - 0.5] };
     Object.assign(places, {
@@ -97,20 +97,19 @@ export class Chart {
     // Bars are counts, so their axis has no fractions.
     values.incrs = Array.from({ length: 16 }, (_, power) => [1, 2, 5].map((step) => step * 10 ** power)).flat();
     Object.assign(bars, { paths: paths.bars({ size: [0.8, 64] }), fill: bars.stroke, width: 0 });
-    for (const line of lines) line.points = { show: true, size: 6, fill: line.stroke };
   }
 
   #draw() {
     const width = this.#stage.clientWidth;
     if (!width || !this.#data) return;
     this.#plot?.destroy();
-    const style = getComputedStyle(document.documentElement);
+    const style = getComputedStyle(document.body);
     const colour = (name) => style.getPropertyValue(name).trim();
     const axis = {
       stroke: colour("--muted"),
       grid: { stroke: colour("--line"), width: 1 },
       ticks: { show: false },
-      font: AXIS_FONT,
+      font: `11px ${style.fontFamily}`,
     };
     const options = {
       width,
@@ -120,7 +119,7 @@ export class Chart {
       cursor: { y: false, drag: { x: false, y: false }, points: { size: 6 } },
       scales: {
         x: { range: () => this.#timeRange() },
-        y: { range: (_plot, _least, most) => [0, Math.max(most * 1.1, this.#options.minTop ?? 1)] },
+        y: { range: (_plot, least, most) => [Math.min(least, 0), Math.max(most * 1.1, this.#options.minTop ?? 1)] },
       },
       axes: [
         {
@@ -133,17 +132,16 @@ export class Chart {
         {
           ...axis,
           size: (_plot, texts) => 14 + 7 * Math.max(3, ...(texts ?? []).map(({ length }) => length)),
-          ...(this.#options.isBinary && { incrs: BINARY_STEPS }),
           values: (_plot, values) => values.map((value) => this.#options.format(value)),
         },
       ],
       series: [
         {},
-        ...this.#options.lines.map(({ label }, index) => ({
+        ...Object.values(this.#options.lines).map((label, index) => ({
           label,
           stroke: colour(`--line-${index + 1}`),
           width: 2,
-          dash: [undefined, [6, 3], [2, 3], [8, 3, 2, 3]][index],
+          dash: [undefined, [6, 3], [2, 3]][index],
           points: { show: false },
         })),
       ],
@@ -154,15 +152,6 @@ export class Chart {
     if (this.#options.barLabel) this.#configureBars(options);
     this.#plot = new window.uPlot(options, this.#data, this.#stage);
     this.#plot.root.setAttribute("role", "img");
-    this.#plot.root.setAttribute(
-      "aria-label",
-      `${this.#options.title}, drawn over time; the newest values are beside it`,
-    );
+    this.#plot.root.setAttribute("aria-label", `Chart: ${this.#options.title}`);
   }
-}
-
-/** Arranges charts in a grid. */
-export function chartGrid(charts) {
-  const elements = charts.map(({ element }) => element);
-  return h("div", { class: "charts" }, elements);
 }

@@ -3,6 +3,8 @@
  * HTTP URL, never to `javascript:`.
  */
 
+import { link, navigate } from "./router.js";
+
 const LINK = /^(#|https?:\/\/)/;
 
 /**
@@ -79,6 +81,11 @@ export function tile(name, value, note, state) {
   );
 }
 
+/** Renders a message in the colour of `state`, which is `ok`, `neutral`, `warn` or `bad`. */
+export function banner(state, title, ...text) {
+  return h("p", { class: "health", "data-state": state }, h("strong", {}, title), " ", ...text);
+}
+
 /** Renders a section with a heading. `id` must be unique on the page. */
 export function section(id, title, content) {
   return h("section", { "aria-labelledby": id }, h("h2", { id }, title), content);
@@ -89,14 +96,14 @@ export function actions(...children) {
   return h("div", { class: "actions" }, ...children);
 }
 
-/** Renders a search form with the button `verb`. Submitting it calls `search(values)`, with the values by name. */
-export function searchForm(label, verb, search, ...fields) {
+/** Renders a search form with the button `verb`. Submitting it opens `view`, with the values as URL parameters. */
+export function searchForm(view, verb, fields) {
   const onsubmit = (event) => {
     event.preventDefault();
-    search(Object.fromEntries(new FormData(event.target)));
+    navigate(link([view], Object.fromEntries(new FormData(event.target))));
   };
   const submit = h("button", { type: "submit", class: "main" }, verb);
-  return h("form", { class: "toolbar", role: "search", "aria-label": label, onsubmit }, ...fields, submit);
+  return h("form", { class: "toolbar", role: "search", "aria-label": "Filters", onsubmit }, ...fields, submit);
 }
 
 /** Renders a form control with its label. */
@@ -112,6 +119,11 @@ export function button(text, onclick, kind) {
 /** Renders a text input without autocompletion or spell checking. */
 export function textInput(name, value, attributes) {
   return h("input", { name, value, maxlength: 512, autocomplete: "off", spellcheck: "false", ...attributes });
+}
+
+/** Renders an input for a positive integer. */
+export function numberInput(name, value, attributes) {
+  return h("input", { type: "number", name, value, min: 1, max: Number.MAX_SAFE_INTEGER, ...attributes });
 }
 
 /** Renders an input for a time in the user's time zone. Both timestamps are optional. */

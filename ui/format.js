@@ -5,6 +5,8 @@ import { h } from "./dom.js";
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const figures = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 
+const NEAR_PERCENT = 80;
+
 /** The placeholder for a missing value. */
 export const NONE = "–";
 
@@ -16,7 +18,7 @@ export function formatCount(number) {
 }
 
 /** Formats a measurement with about three significant digits: `12.3`, `0.04`, `1,240`. */
-export function formatMeasure(number) {
+function formatMeasure(number) {
   if (!isNumber(number)) return NONE;
   return Math.abs(number) >= 100 ? whole.format(number) : figures.format(number);
 }
@@ -70,6 +72,9 @@ export function utcTime(ms) {
   return `${date.toISOString().replace("T", " ").replace("Z", "")} UTC`;
 }
 
+/** Formats a timestamp as `2026-11-27 05:22:12 UTC`. */
+export const utcSecond = (ms) => utcTime(ms).replace(/\.\d+/, "");
+
 /** Formats a timestamp as `05:22:12`, in the user's time zone. */
 export function timeOfDay(ms, withSeconds = true) {
   return new Date(ms).toLocaleTimeString("en-GB", {
@@ -86,20 +91,29 @@ export function timeOfDayMs(ms) {
 
 /**
  * Formats the start of an interval with the precision that its length requires: `27 Nov, 05:00`. Times of day are in
- * the user's time zone. Intervals of a day or longer are dated in `timeZone`, where they start at midnight.
+ * the user's time zone. Intervals of a day or longer are dated in UTC, where they start at midnight.
  */
-export function dateLabel(ms, lengthMs, timeZone = "UTC") {
+export function dateLabel(ms, lengthMs) {
   if (lengthMs < 900_000) return timeOfDay(ms, lengthMs < 60_000);
-  // A day can have 23 hours.
-  const more = lengthMs < 23 * 3_600_000 ? { hour: "2-digit", minute: "2-digit" } : { year: "numeric", timeZone };
+  const more = lengthMs < 86_400_000 ? { hour: "2-digit", minute: "2-digit" } : { year: "numeric", timeZone: "UTC" };
   return new Date(ms).toLocaleString("en-GB", { day: "numeric", month: "short", ...more });
 }
 
-/** Renders how much of `total` is used, as a bar and a percentage. Shows 100% only if nothing is left. */
-export function usageBar(used, total) {
+/**
+ * Renders how much of `total` is used, or only `used` if `total` is null. The bar turns amber at `NEAR_PERCENT`, and
+ * red when neither the total nor `credits` have anything left.
+ */
+export function usageBar(used, total, credits) {
+  if (total === null) return formatCount(used);
   const percent = total > 0 ? Math.floor((100 * used) / total) : 100;
-  const bar = h("meter", { min: 0, max: 100, value: percent, "aria-hidden": "true" });
-  return h("span", { class: "share" }, bar, `${formatCount(percent)}%`);
+  const state = percent >= 100 && !credits ? "bad" : percent >= NEAR_PERCENT ? "warn" : "ok";
+  return h(
+    "span",
+    { class: "share", "data-state": state },
+    `${formatCount(used)} of ${formatCount(total)} `,
+    h("strong", {}, `${formatCount(percent)}%`),
+    h("meter", { min: 0, max: 100, value: percent, "aria-hidden": "true" }),
+  );
 }
 
 /** Capitalizes a message of the API, and adds the full stop. */
@@ -145,3 +159,6 @@ export function safeText(text, lengthMax = 200) {
   const shown = escapeText(String(text).slice(0, lengthMax + 1));
   return h("bdi", {}, shown.length > lengthMax ? `${shown.slice(0, lengthMax)}…` : shown);
 }
+
+/** Renders each untrusted text on its own line. */
+export const safeLines = (lines) => lines.map((line) => h("div", {}, safeText(line, 4096)));

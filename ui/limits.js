@@ -1,101 +1,85 @@
-/**
- * Parses and formats limits in the command line's syntax: `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,OPTION…]`, separated by
- * spaces.
- */
+/** Describes limits, policies and exceptions in words. */
 
-const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
-const PERIODS = ["day", "week", "month", "year"];
-const OPTIONS = ["burst=N", "timezone=ZONE", "anchor=DAY|TIME", "metered", "alert=N%", ...ALGORITHMS];
-/** A whole second in RFC 3339. Without the offset, the browser would assume the user's time zone. */
-const TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(Z|[+-]\d\d:\d\d)$/;
-/** The units in which windows are formatted, with their lengths in milliseconds. */
-const UNITS = { day: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
-/** All units that the parser accepts. The command line prints long windows in months and years of average length. */
-const KNOWN_UNITS = {
-  ...UNITS,
-  d: 86_400_000,
-  days: 86_400_000,
-  min: 60_000,
-  month: 2_630_016_000,
-  months: 2_630_016_000,
-  year: 31_557_600_000,
-};
+import { formatCount, utcSecond } from "./format.js";
 
-/** Parses a list of limits. The node validates whether the options of each limit are compatible. */
-export function parseLimits(text) {
-  return text.trim().split(/\s+/).map(parseLimit);
+export const UNITS_MS = { day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1_000, millisecond: 1 };
+export const PERIODS = ["day", "week", "month", "year"];
+const WEEKDAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
+/** The units of the command line's syntax, in which months and years have their average lengths. */
+const SYNTAX_UNITS_MS = { ms: 1, s: 1e3, m: 6e4, h: 36e5, day: 864e5, month: 2_630_016e3, year: 31_557_600e3 };
+/** A limit in the command line's syntax, within a text. The groups are its name and the rest. */
+const SYNTAX = /(?<!\S)(?:(\S+?)=)?(\d+(?:\/(?:\d+[a-z]|day|week|month|year)|,concurrency)[^\s;]*)/g;
+
+/** Returns a window as `[number, unit]`, in the largest unit that divides it. */
+export function splitWindow(ms) {
+  const [unit, unitMs] = Object.entries(UNITS_MS).find(([, unitMs]) => ms % unitMs === 0);
+  return [ms / unitMs, unit];
 }
 
-export function formatLimits(limits) {
-  return limits.map(formatLimit).join(" ") || "unlimited";
+function describeWindow({ period, windowMs }) {
+  if (period) return `per calendar ${period}`;
+  if (!windowMs) return "at a time";
+  const [number, unit] = splitWindow(windowMs);
+  return number === 1 ? `per ${unit}` : `per ${formatCount(number)} ${unit}s`;
 }
 
-/** Formats a policy or an exception. */
-export function formatRule({ limits, blocked, unlimited, shadow, billingPeriod: period }) {
-  const terms = blocked ? "blocked" : (limits || unlimited) && formatLimits(limits ?? []);
-  const options = period && [period.timeZone && `timezone=${period.timeZone}`, formatAnchor(period)];
-  const billing = period && `(billing period: ${options.filter(Boolean).join(",") || "that of each limit"})`;
-  return [terms, billing, shadow && "(shadow)"].filter(Boolean).join(" ");
+/** Describes the name and rate of a limit: `tokens: 1,000 per 15 minutes`. */
+export function describeRate(limit) {
+  return `${limit.name ? `${limit.name}: ` : ""}${formatCount(limit.requests)} ${describeWindow(limit)}`;
 }
 
-const formatAnchor = ({ anchorTime: ms }) =>
-  Number.isInteger(ms) && `anchor=${new Date(ms).toISOString().replace(".000", "")}`;
-
-function parseLimit(text) {
-  const [rate, ...options] = text.split(",");
-  const [, name, requests, window] = /^(?:([^=]+)=)?(\d+)(?:\/(.+))?$/.exec(rate) ?? [];
-  if (!requests || (!window && !options.includes("concurrency"))) {
-    throw new Error(`${text}: expected requests and a window, such as 100/60s or day=1000/24h`);
-  }
-  const limit = { name, requests: Number(requests) };
-  if (PERIODS.includes(window)) limit.period = window;
-  else if (window) limit.windowMs = parseWindow(window);
-  const alerts = [];
-  for (const option of options) {
-    const [key, value] = option.split("=");
-    if (key === "burst" && /^\d+$/.test(value)) limit.burst = Number(value);
-    else if (key === "timezone" && value) limit.timeZone = value;
-    else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
-    else if (key === "anchor" && TIME.test(value) && Date.parse(value) >= 0) limit.anchorTime = Date.parse(value);
-    else if (key === "alert" && /^\d+%$/.test(value)) alerts.push(Number.parseInt(value, 10));
-    else if (option === "metered") limit.metered = true;
-    else if (ALGORITHMS.includes(option)) limit.algorithm = option;
-    else throw new Error(`${option || text}: expected one of ${OPTIONS.join(", ")}`);
-  }
-  return alerts.length > 0 ? { ...limit, alertPercents: alerts } : limit;
-}
-
-function formatLimit(limit) {
-  const { name, requests, windowMs, period, timeZone, algorithm, burst, anchorDay, metered, alertPercents } = limit;
-  const window = period ?? (windowMs && formatWindow(windowMs));
-  const parts = [
-    `${name === null ? "" : `${name}=`}${requests}${window ? `/${window}` : ""}`,
-    algorithm !== ALGORITHMS[0] && algorithm,
-    timeZone && `timezone=${timeZone}`,
-    burst && `burst=${burst}`,
-    anchorDay && `anchor=${anchorDay}`,
-    formatAnchor(limit),
+/** Describes the options of a limit or of a billing period: `metered, alerts at 80%`. */
+export function describeOptions({ algorithm, burst, period, anchorDay, anchorTime, timeZone, metered, alertPercents }) {
+  const options = [
+    { "sliding-window": "sliding window", "token-bucket": "token bucket" }[algorithm],
+    burst && `bursts of up to ${formatCount(burst)}`,
+    anchorDay && `starts on ${period === "week" ? WEEKDAYS[anchorDay - 1] : `day ${anchorDay}`}`,
+    Number.isInteger(anchorTime) && `anchored at ${utcSecond(anchorTime)}`,
+    timeZone && `${timeZone} time`,
     metered && "metered",
-    ...(alertPercents ?? []).map((percent) => `alert=${percent}%`),
+    alertPercents?.length && `alerts at ${alertPercents.join("% and ")}%`,
   ];
-  return parts.filter(Boolean).join(",");
+  return options.filter(Boolean).join(", ");
 }
 
-/** Parses a duration such as `1h30m` to milliseconds. */
-function parseWindow(text) {
-  const parts = /^(\d+[a-z]+)+$/.test(text) ? [...text.matchAll(/(\d+)([a-z]+)/g)] : [];
-  const ms = parts.reduce((sum, [, number, unit]) => sum + number * KNOWN_UNITS[unit], 0);
-  if (!(ms > 0))
-    throw new Error(`${text}: expected a window such as 1500ms, 60s, 1h30m or 7days, or day, week, month or year`);
-  return ms;
+function describeLimit(limit) {
+  const options = describeOptions(limit);
+  return describeRate(limit) + (options && ` (${options})`);
 }
 
-function formatWindow(ms) {
-  let text = "";
-  for (const [unit, length] of Object.entries(UNITS)) {
-    const number = Math.floor(ms / length);
-    if (number > 0) text += `${number}${unit}${unit === "day" && number > 1 ? "s" : ""}`;
-    ms %= length;
+/** Describes a policy or an exception, as a list of lines. */
+export function describeRule({ limits, blocked, unlimited, shadow, billingPeriod }) {
+  const lines = [
+    ...(limits ?? []).map(describeLimit),
+    blocked ? "Blocked" : (unlimited || limits?.length === 0) && "Unlimited",
+    billingPeriod && `Billing period: ${describeOptions(billingPeriod) || "default"}`,
+    shadow && "Shadow policy: allows every check",
+  ];
+  return lines.filter(Boolean);
+}
+
+/** Replaces the limits in a node's message with their descriptions. */
+export function rewordLimits(text) {
+  return text.replace(SYNTAX, (rule, name) => describeLimit(parseLimit({ rule, name })));
+}
+
+/** Parses `rule`, a limit that a node reports in the command line's syntax. Its `name` can contain any character. */
+export function parseLimit({ rule, name }) {
+  const [rate, ...options] = rule.slice(name ? name.length + 1 : 0).split(",");
+  const [requests, window = ""] = rate.split("/");
+  const limit = { name, requests: Number(requests), windowMs: 0, alertPercents: [] };
+  if (PERIODS.includes(window)) limit.period = window;
+  for (const [, number, unit] of window.matchAll(/(\d+)(year|month|day|ms|h|m|s)/g)) {
+    limit.windowMs += number * SYNTAX_UNITS_MS[unit];
   }
-  return text;
+  for (const [key, value] of options.map((option) => option.split("="))) {
+    if (key === "burst") limit.burst = Number(value);
+    else if (key === "timezone") limit.timeZone = value;
+    else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
+    else if (key === "anchor") limit.anchorTime = Date.parse(value);
+    else if (key === "alert") limit.alertPercents.push(Number.parseInt(value, 10));
+    else if (key === "metered") limit.metered = true;
+    else if (key) limit.algorithm = key;
+  }
+  return limit;
 }

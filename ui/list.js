@@ -1,7 +1,7 @@
-/** A table for a list that the node returns in pages. */
+/** Elements that show a list from the node. */
 
-import { readPages } from "./api.js";
-import { button, fill, h } from "./dom.js";
+import { listBindings, readPages } from "./api.js";
+import { button, fill, h, select } from "./dom.js";
 import { emptyBox, loadingBox, problemBox } from "./problem.js";
 import { Table } from "./table.js";
 
@@ -26,7 +26,7 @@ export function pagedList({ read, order, none, signal, ...options }) {
       if (order) rows.sort(order);
       cursor = found.cursor;
       table.update(rows);
-      fill(results, rows.length ? table.element : emptyBox(cursor ? "Nothing so far." : none));
+      fill(results, rows.length ? table.element : emptyBox(cursor ? "No results have been found yet." : none));
       rest.hidden = !cursor;
     } catch (error) {
       if (!signal.aborted) fill(results, problemBox(error, load));
@@ -37,4 +37,20 @@ export function pagedList({ read, order, none, signal, ...options }) {
 
   load();
   return h("div", { class: "list" }, results, rest);
+}
+
+/** Renders a drop-down list with the options `first`, followed by the bindings of a class once they are loaded. */
+export function bindingSelect(className, first, chosen, signal) {
+  const element = select({ name: "binding" }, first, chosen);
+  const add = (name) => {
+    if ([...element.options].some(({ value }) => value === name)) return;
+    element.append(h("option", { selected: name === chosen }, name));
+  };
+  if (chosen) add(chosen);
+  // A restricted token cannot list the bindings, but can still use the view.
+  listBindings(className, signal).then(
+    (names) => names.forEach(add),
+    () => {},
+  );
+  return element;
 }

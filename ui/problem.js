@@ -11,7 +11,7 @@ const ADVICE = {
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
   insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume automatically.",
   revision_changed: "Another user has changed or created it. The page now shows the current version.",
-  unknown_outcome: "It may or may not have been applied. Check before you do it again.",
+  unknown_outcome: "The change may have been applied. Check the current state before you try again.",
 };
 
 function adviceFor({ status, code }) {
@@ -29,7 +29,7 @@ function adviceFor({ status, code }) {
 export function problemBox(error, onRetry, extra) {
   const wantsToken = error.status === 401 || error.status === 403;
   const tokenLabel = error.status === 401 ? "Enter a token" : "Enter another token";
-  const title = h("strong", {}, error.title ?? "Something went wrong in this page");
+  const title = h("strong", {}, error.title ?? "Unexpected error");
   return h(
     "div",
     { class: "problem", role: "alert" },

@@ -1,6 +1,6 @@
 /** Verifies the proof of an audit entry in the browser. docs/guide/evidence.md describes the formats. */
 
-import { request, withQuery } from "./api.js";
+import { request } from "./api.js";
 import { parseExact } from "./exact.js";
 
 const utf8 = (text) => new TextEncoder().encode(text);
@@ -9,21 +9,18 @@ const toBase64 = (bytes) => btoa(String.fromCharCode(...bytes));
 const concatBytes = async (...parts) => new Uint8Array(await new Blob(parts).arrayBuffer());
 const sha256 = async (...parts) => new Uint8Array(await crypto.subtle.digest("SHA-256", await concatBytes(...parts)));
 
-const proofError = (message) => Object.assign(new Error(message), { title: "Not proven" });
+const proofError = (message) => Object.assign(new Error(message), { title: "Verification failed" });
 
 /**
  * Verifies that the log contains this entry. Returns the log's name, size and root, the entry's position, the nodes
  * that signed the checkpoint, whether the entry is redacted, and when it was imported.
  * @throws {Error} if the proof is invalid, or if the browser cannot verify it
  */
-export async function verifyEntry(entry) {
+export async function verifyEntry(entry, proofPath) {
   if (!globalThis.crypto?.subtle)
     throw proofError("Browsers can verify this only over HTTPS, or on the node's own machine.");
   const { id, timestamp } = entry;
-  const [proof, policy] = await Promise.all([
-    getText(withQuery("proof", { id, timestamp })),
-    getText("ledger/tlog/policy"),
-  ]);
+  const [proof, policy] = await Promise.all([getText(proofPath), getText("ledger/tlog/policy")]);
   const [head, checkpoint, signatures] = proof.split("\n\n");
   const [, extra, index, ...hashes] = head.split("\n").map((line) => line.replace(/^(extra|index) /, ""));
   const [origin, size, root] = checkpoint.split("\n");

@@ -1,4 +1,4 @@
-/** Routes within the page, such as `#/objects/RATE_LIMITER?prefix=wix`. */
+/** Routes within the page, such as `#/audit?type=login`. */
 
 /** Parses a URL hash to `{ view, rest, query }`: the view's name, the remaining path segments, and the parameters. */
 export function parseHash(hash) {
@@ -9,14 +9,14 @@ export function parseHash(hash) {
 
 /** Builds the URL hash for a route. Omits parameters that have no value. */
 export function link(parts, query = {}) {
-  const kept = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
+  const kept = Object.entries(query).filter(([, value]) => value);
   const search = new URLSearchParams(kept).toString();
   return `#/${parts.map(encodeURIComponent).join("/")}${search ? `?${search}` : ""}`;
 }
 
-/** Navigates to a hash. If it is the current hash, the browser would do nothing, so `reload` is called instead. */
-export function navigate(hash, reload) {
-  if (hash === location.hash) reload?.();
+/** Navigates to a hash. If it is the current hash, the browser would do nothing, so the view is reloaded. */
+export function navigate(hash) {
+  if (hash === location.hash) window.dispatchEvent(new Event("hashchange"));
   else location.hash = hash;
 }
 

@@ -14,8 +14,7 @@ export class Table {
 
   /**
    * Creates an empty table. Each column is `{ title, cell(row), kind }`. `key(row)` returns a unique value, and
-   * `caption` describes the rows. If `kind` is `lines`, each row takes one line. If it is `compact`, a row takes two
-   * lines on a phone: one for the first cell, and one for the others.
+   * `caption` describes the rows. If `kind` is `lines`, each row takes one line.
    */
   constructor({ caption, columns, key, kind }) {
     this.#columns = columns;
@@ -55,7 +54,7 @@ export class Table {
   }
 }
 
-/** Renders a table whose rows never change. */
+/** Renders a table from the given rows. */
 export function staticTable(caption, rows, columns) {
   const table = new Table({ caption, columns, key: (row) => row });
   table.update(rows);

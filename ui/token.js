@@ -83,15 +83,8 @@ export function open(problem) {
       h("h2", { id: "token-title" }, "Token"),
       h("p", {}, escapeText(why)),
       field("API token", input),
-      h(
-        "p",
-        { class: "muted" },
-        "Stored only in this tab, until it is closed. For viewing, the scope ",
-        h("code", {}, "read"),
-        " is enough; an administrator creates a token with ",
-        h("code", {}, "tallykeep tokens create"),
-        ".",
-      ),
+      h("p", { class: "note" }, 'The token is stored until you close this tab. Viewing requires the scope "read".'),
+      h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create".'),
       actions(
         h("button", { type: "submit", class: "main" }, "Use this token"),
         current() && button("Remove the token", remove),

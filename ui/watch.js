@@ -1,7 +1,8 @@
 /** Polls this node's view of the cluster, and records what has changed since the page was opened. */
 
 import { getJson } from "./api.js";
-import { h } from "./dom.js";
+import { banner, h, patch } from "./dom.js";
+import { timeOfDay, toSentence } from "./format.js";
 import { poll } from "./poll.js";
 
 const INTERVAL_MS = 1_000;
@@ -51,7 +52,8 @@ function describeError({ status }) {
 function diffReports(before, now) {
   const changes = [];
   if (now.leader !== before.leader) {
-    const text = now.leader === null ? "No leader is known" : `Node ${now.leader} leads now, in term ${now.term}`;
+    const text =
+      now.leader === null ? "No leader is known" : `Node ${now.leader} became the leader in term ${now.term}`;
     changes.push({ text, state: now.leader === null ? "bad" : "ok" });
   } else if (now.term !== before.term && now.leader !== null) {
     changes.push({ text: `Node ${now.leader} was elected again, in term ${now.term}`, state: "ok" });
@@ -73,17 +75,35 @@ function diffReports(before, now) {
   return changes;
 }
 
-/** Renders links to this page on the other reachable nodes. */
-export function otherPageLinks() {
-  const { report } = watched;
-  const others = report?.nodes.filter((node) => node.id !== report.id && node.role !== "unreachable") ?? [];
-  if (others.length === 0) return [];
-  return ["Each node has its own metrics: ", ...nodeLinks(others), "."];
+/** Renders this node's health findings, problems first, and updates them until `signal` is aborted. */
+export function healthFindings(signal) {
+  const element = h("div", { class: "list" });
+  listen(() => patch(element, watched.report && renderFindings(watched)), signal);
+  return element;
 }
 
-/** Renders comma-separated links to this page on the given nodes. */
-export function nodeLinks(nodes) {
-  return nodes.flatMap((node, index) => [index ? ", " : "", h("a", { href: pageUrl(node) }, `node ${node.id}`)]);
+function renderFindings({ report, error, atMs }) {
+  if (error) return banner("warn", "Out of date.", `This view was last updated at ${timeOfDay(atMs)}.`);
+  const isHealthy = report.findings.every(({ severity }) => severity === "warning");
+  const each = report.findings.map(({ severity, node, message, advice }) => {
+    const text = `${toSentence(message)} ${toSentence(advice)}`;
+    return banner(severity === "warning" ? "warn" : "bad", node === null ? "Cluster:" : `Node ${node}:`, text);
+  });
+  return [isHealthy && banner("ok", "Healthy.", `Node ${report.id} reports no problems.`), ...each];
+}
+
+/** Renders a note that a view covers only this node. */
+export function scopeNote(signal) {
+  const element = h("p", { class: "note" });
+  listen(() => patch(element, "This view covers only the node that serves the page.", otherPageLinks()), signal);
+  return element;
+}
+
+/** Renders links to this page on the other nodes. */
+export function otherPageLinks() {
+  const others = watched.report?.nodes.filter((node) => node.id !== watched.report.id) ?? [];
+  const links = others.map((node) => h("a", { href: pageUrl(node) }, `node ${node.id}`));
+  return links.length > 0 && [...links.flatMap((link, index) => [index ? " or " : " Switch to ", link]), "."];
 }
 
 /** Returns the URL of this page on another node, at that node's client address. */

@@ -6,7 +6,7 @@ import { before, test } from "node:test";
 
 import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, send } from "./support/nodes.js";
+import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
 
 const context = ending();
 let cluster;
@@ -50,11 +50,11 @@ test("entries are found by type, user, ip and time, and the address says what wa
   await found(page, 4);
   assert.equal(await field("User").inputValue(), "");
   await field("Type").fill("");
-  await field("IP").fill("203.0.113.7");
+  await field("IP address").fill("203.0.113.7");
   await search();
   await found(page, 1);
   assert.match(await rows(page).textContent(), /wix_request.*api_call.*user-3.*203\.0\.113\.7.*"sent":7/s);
-  await field("IP").fill("203.0.113.99");
+  await field("IP address").fill("203.0.113.99");
   await search();
   await page.locator(".empty", { hasText: "No matching entries" }).waitFor();
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-01T00:00:30&to=2020-01-02T00:00:30`);
@@ -66,6 +66,59 @@ test("entries are found by type, user, ip and time, and the address says what wa
   assert.equal(await field("From").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
   await page.locator(".problem", { hasText: /is after endTime \d+999/ }).waitFor();
+  assert.deepEqual(page.faults, []);
+  await page.context().close();
+});
+
+test("alternatives, text, details and the order select the entries, and the export matches", async () => {
+  const entries = [
+    { type: "order", action: "placed", userId: "Doe, Ann", details: { order: { id: 17 } } },
+    { type: "order", action: "paid", userId: "bob", details: { order: { id: "17" }, note: "by card" } },
+    { type: "order", action: "cancelled", userId: "eve", details: { order: { id: 18 } } },
+  ];
+  await send(endpoint, "/log/batch", { entries });
+  const page = await openPage(browser, endpoint, "#/audit?type=order");
+  await page.getByRole("combobox", { name: "Order" }).selectOption("asc");
+  for (const [name, value, actions] of [
+    ["Action", "placed, cancelled", "placed,cancelled"],
+    ["User", 'bob, "Doe, Ann"', "placed,paid"],
+    ["Contains text", "card", "paid"],
+    ["Details", "order.id=17", "placed,paid"],
+    ["Details", 'order.id="17", 18', "paid,cancelled"],
+    ["Details", "order.id=17, note=by card", "paid"],
+  ]) {
+    const input = page.getByRole("textbox", { name });
+    await input.fill(value);
+    await input.press("Enter");
+    await waitFor(
+      value,
+      async () => (await page.locator("td[data-title=Action]").allTextContents()).join() === actions,
+    );
+    const [download] = await Promise.all([page.waitForEvent("download"), page.getByText("Export CSV").click()]);
+    assert.equal((await readFile(await download.path(), "utf8")).match(/placed|paid|cancelled/g).join(), actions);
+    await input.fill("");
+  }
+  assert.deepEqual(page.faults, []);
+  await page.context().close();
+});
+
+test("entries of the admin audit log and of the usage log are found and verified", async () => {
+  await putPolicy(endpoint, "billed", {
+    limits: [{ name: "calls", requests: 1, period: "year", metered: true, alertPercents: [100] }],
+  });
+  await send(endpoint, "/check", { type: "billed", identifier: "acme" });
+  const page = await openPage(browser, endpoint, "#/audit");
+  for (const [label, hasText] of [
+    ["Admin audit log", "policies.put"],
+    ["Usage log", "threshold"],
+  ]) {
+    await page.getByRole("combobox", { name: "Log" }).selectOption({ label });
+    await page.getByRole("button", { name: "Search" }).click();
+    await rows(page).filter({ hasText }).first().click();
+    await page.getByRole("button", { name: "Verify" }).click();
+    await page.getByRole("heading", { name: "Verified" }).waitFor();
+    await page.getByRole("button", { name: "Close" }).click();
+  }
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -90,7 +143,7 @@ test("a search goes on behind an empty page", async () => {
 test("an entry is shown whole, with its numbers as they were written", async () => {
   const exact = '{"type":"exact","action":"numbers","details":{"amount":10.50,"large":12345678901234567890}}';
   const numbers = /"amount": 10\.50,\s+"large": 12345678901234567890/;
-  const { id } = await (await fetch(`${endpoint}/log`, { method: "POST", body: exact })).json();
+  assert.equal((await fetch(`${endpoint}/log`, { method: "POST", body: exact })).status, 200);
   const page = await openPage(browser, endpoint, "#/audit?type=exact");
   await found(page, 1);
   await rows(page).getByRole("button").click();
@@ -99,11 +152,9 @@ test("an entry is shown whole, with its numbers as they were written", async () 
   assert.deepEqual(await barriers(page), []);
   await picture(page, "audit-entry");
   await dialog.getByRole("link", { name: "find all entries with this action" }).click();
-  await waitFor("the search is another", async () => page.url().endsWith("#/audit?action=numbers&range=all"));
+  await waitFor("the search is another", async () => page.url().endsWith("#/audit?action=%22numbers%22&range=all"));
   await found(page, 1);
   assert.equal(await page.getByRole("dialog").count(), 0);
-  await page.goto(`${endpoint}/ui#/objects/AUDIT_LOGGER/name/${dayOf(id)}`);
-  assert.match(await page.locator(".storage").textContent(), numbers);
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -118,7 +169,7 @@ test("an entry is proven in the browser, and an altered one is not", async () =>
     return page.getByRole("dialog");
   };
   const dialog = await verify();
-  await dialog.getByRole("heading", { name: "Proven" }).waitFor();
+  await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   assert.match(await dialog.textContent(), /Signed by.*\/node\d, .*\/node\d, /);
   await picture(page, "audit-proof");
   await dialog.getByRole("button", { name: "Close" }).click();
@@ -150,7 +201,7 @@ test("a redacted entry is proven too", async () => {
     await page.getByRole("button", { name: "Verify" }).click();
   };
   await verify();
-  await dialog.getByRole("heading", { name: "Proven" }).waitFor();
+  await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   await dialog.getByRole("button", { name: "Close" }).click();
 
   // Nothing in its text is hashed, so a node could write anything there.
@@ -199,13 +250,10 @@ test("older entries come page by page", async () => {
   const page = await openPage(browser, endpoint, "#/audit?type=many");
   await found(page, 50);
   for (const number of [100, 120]) {
-    await page.getByRole("button", { name: "Older entries" }).click();
+    await page.getByRole("button", { name: "Load more" }).click();
     await found(page, number);
   }
-  await waitFor(
-    "there is no more",
-    async () => !(await page.getByRole("button", { name: "Older entries" }).isVisible()),
-  );
+  await waitFor("there is no more", async () => !(await page.getByRole("button", { name: "Load more" }).isVisible()));
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -220,7 +268,7 @@ test("older entries come without a gap after more was logged than one can follow
   await found(page, 500);
   await page.getByRole("button", { name: "Following" }).click();
   await found(page, 50);
-  await page.getByRole("button", { name: "Older entries" }).click();
+  await page.getByRole("button", { name: "Load more" }).click();
   await found(page, 100);
   assert.match(await rows(page).last().textContent(), /n500/);
   assert.deepEqual(page.faults, []);
@@ -292,7 +340,7 @@ test("hostile entries are texts and nothing else", async () => {
   // A hostile address is no better.
   await page.goto(`${endpoint}/ui#/audit?type=${encodeURIComponent("<img src=x onerror=alert(7)>")}`);
   await page.locator(".empty").waitFor();
-  await page.goto(`${endpoint}/ui#/objects/%E0%A4%A/name/${encodeURIComponent("<script>alert(8)</script>")}`);
+  await page.goto(`${endpoint}/ui#/policies/%E0%A4%A/${encodeURIComponent("<script>alert(8)</script>")}`);
   await page.locator(".view :is(.problem, .empty)").first().waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();

@@ -4,33 +4,18 @@ import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
 import { waitFor } from "../../clients/js/test/support/wait.js";
-import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
+import { barriers, openPage, overflow, startBrowser } from "./support/browser.js";
 import { clusterWithData, ending } from "./support/nodes.js";
 
-const VIEWS = [
-  "cluster",
-  "traffic",
-  "tail",
-  "storage",
-  "objects",
-  "audit",
-  "limiters",
-  "policies",
-  "identifier",
-  "quotas",
-];
-const TITLES = [
-  "Cluster",
-  "Traffic",
-  "Tail",
-  "Storage",
-  "Objects",
-  "Audit log",
-  "Top limiters",
-  "Policies",
-  "Identifier",
-  "Near a limit",
-];
+const VIEWS = {
+  overview: "Overview",
+  usage: "Limits and usage",
+  "customer?identifier=user-7": "user-7",
+  policies: "Limits and usage",
+  cluster: "Cluster",
+  audit: "Audit log",
+  tail: "Cluster",
+};
 
 const context = ending();
 let cluster;
@@ -84,12 +69,11 @@ test("the page and its files forbid what they do not need, and are sent once", a
 test("every view is without barriers, light and dark", async () => {
   for (const colorScheme of ["light", "dark"]) {
     const page = await openPage(browser, endpoint, "", { colorScheme, reducedMotion: "reduce" });
-    for (const [place, view] of VIEWS.entries()) {
+    for (const [view, name] of Object.entries(VIEWS)) {
       await page.goto(`${endpoint}/ui#/${view}`);
-      await page.getByRole("heading", { level: 1, name: TITLES[place] }).waitFor();
+      await page.getByRole("heading", { level: 1, name }).waitFor();
       await settled(page);
       assert.deepEqual(await barriers(page), [], `${view}, ${colorScheme}`);
-      if (colorScheme === "dark") await picture(page, `${view}-dark`);
     }
     assert.deepEqual(page.faults, []);
     await page.context().close();
@@ -103,11 +87,10 @@ test("on a phone nothing reaches over the edge", async () => {
     hasTouch: true,
     isMobile: true,
   });
-  for (const view of VIEWS) {
+  for (const view of Object.keys(VIEWS)) {
     await page.goto(`${endpoint}/ui#/${view}`);
     await settled(page);
     assert.equal(await overflow(page), 0, view);
-    await picture(page, `${view}-phone`);
   }
   assert.deepEqual(await barriers(page), []);
   assert.deepEqual(page.faults, []);
@@ -117,7 +100,8 @@ test("on a phone nothing reaches over the edge", async () => {
 test("everything is reached by keyboard, and what has the focus is seen", async () => {
   const page = await openPage(browser, endpoint);
   await settled(page);
-  const focused = () => page.evaluate(() => document.activeElement?.textContent.trim());
+  const focused = () =>
+    page.evaluate(() => document.activeElement.ariaLabel ?? document.activeElement.textContent.trim());
   await page.keyboard.press("Tab");
   assert.equal(await focused(), "Skip to content");
   assert.ok(await page.locator(".skip").evaluate((link) => link.getBoundingClientRect().top >= 0));
@@ -126,13 +110,13 @@ test("everything is reached by keyboard, and what has the focus is seen", async 
 
   await page.getByRole("link", { name: "tallykeep" }).focus();
   const walked = [];
-  for (let step = 0; step < 2 + VIEWS.length; step += 1) {
+  for (let step = 0; step < 6; step += 1) {
     await page.keyboard.press("Tab");
     walked.push(await focused());
     const outline = await page.evaluate(() => getComputedStyle(document.activeElement).outlineStyle);
     assert.equal(outline, "solid", walked.at(-1));
   }
-  assert.deepEqual(walked, ["Token", "Theme: system", ...TITLES]);
+  assert.deepEqual(walked, ["Overview", "Limits and usage", "Audit log", "Cluster", "Find a customer", "Token"]);
   await page.getByRole("link", { name: "Audit log" }).focus();
   await page.keyboard.press("Enter");
   await page.getByRole("heading", { level: 1, name: "Audit log" }).waitFor();
@@ -144,6 +128,7 @@ test("everything is reached by keyboard, and what has the focus is seen", async 
   await page.keyboard.type("payment");
   await page.keyboard.press("Enter");
   await waitFor("payments alone", async () => (await page.locator("tbody tr").count()) === 4);
+  assert.equal(await page.evaluate(() => document.activeElement.name), "type");
   await page.locator("tbody button").first().focus();
   await page.keyboard.press("Enter");
   await page.getByRole("dialog").waitFor();
@@ -160,7 +145,7 @@ test("everything is reached by keyboard, and what has the focus is seen", async 
 });
 
 test("what has the focus keeps it while figures change", async () => {
-  const page = await openPage(browser, endpoint);
+  const page = await openPage(browser, endpoint, "#/cluster");
   const link = page.locator('.node[data-node="2"] a');
   await link.waitFor();
   await link.focus();
@@ -168,24 +153,5 @@ test("what has the focus keeps it while figures change", async () => {
   await asked;
   await page.waitForResponse(/\/admin\/cluster/);
   assert.ok(await link.evaluate((one) => one === document.activeElement));
-  await page.context().close();
-});
-
-test("the theme is the system's until one is chosen, and the choice is kept", async () => {
-  const page = await openPage(browser, endpoint, "", { colorScheme: "dark" });
-  const ground = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
-  const dark = await ground();
-  const button = page.locator("#theme");
-  await button.click();
-  assert.equal(await button.textContent(), "Theme: light");
-  assert.notEqual(await ground(), dark);
-  await page.reload();
-  assert.equal(await button.textContent(), "Theme: light");
-  await button.click();
-  assert.equal(await button.textContent(), "Theme: dark");
-  assert.equal(await ground(), dark);
-  await button.click();
-  assert.equal(await button.textContent(), "Theme: system");
-  assert.deepEqual(page.faults, []);
   await page.context().close();
 });

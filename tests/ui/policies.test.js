@@ -5,7 +5,7 @@ import { before, test } from "node:test";
 
 import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, send } from "./support/nodes.js";
+import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
 
 const context = ending();
 let cluster;
@@ -20,20 +20,25 @@ before(async () => {
 
 const check = (identifier) => send(endpoint, "/check", { identifier, type: "api" });
 const dialog = (page) => page.getByRole("dialog");
-const limitsIn = (place) => place.getByRole("textbox", { name: "Limits" });
+
+/** Fills the editor's last limit. `fields` maps labels to values. */
+async function enterLimit(page, fields) {
+  const group = page.getByRole("group", { name: "Limit" }).last();
+  for (const [label, value] of Object.entries(fields)) {
+    if (["Unit", "Algorithm"].includes(label)) await group.getByLabel(label).selectOption({ label: value });
+    else await group.getByLabel(label, { exact: true }).fill(value);
+  }
+}
+
+async function search(page, identifier) {
+  await page.getByRole("searchbox").fill(identifier);
+  await page.keyboard.press("Enter");
+}
+
 const press = (place, name) => place.getByRole("button", { name, exact: true }).click();
 
 /** Stores the policy of `api`, or what applies to `identifier` instead, as another operator would. */
-async function put(body, identifier) {
-  const path = identifier === undefined ? "api" : `api/identifiers/${identifier}`;
-  const headers = { "Content-Type": "application/json" };
-  const answer = await fetch(`${endpoint}/admin/policies/${path}`, {
-    method: "PUT",
-    headers,
-    body: JSON.stringify(body),
-  });
-  assert.equal(answer.status, 200);
-}
+const put = (body, identifier) => putPolicy(endpoint, identifier ? `api/identifiers/${identifier}` : "api", body);
 
 /** What the table says of the policy of `api`, without its time. */
 async function shown(page, ...cells) {
@@ -44,77 +49,82 @@ async function shown(page, ...cells) {
   });
 }
 
-test("limits are read and shown as the command line has them", async () => {
-  const page = await openPage(browser, endpoint);
-  const found = await page.evaluate(async () => {
-    const { formatLimits, parseLimits } = await import("./ui/limits.js");
-    /** As a node returns them. */
-    const complete = (limit) => ({ name: null, algorithm: "fixed-window", ...JSON.parse(JSON.stringify(limit)) });
-    const texts = [
-      "100/60s day=1000/24h",
-      "api=100/1m,token-bucket,burst=20\n5/1500ms,sliding-window",
-      "10,concurrency",
-      "3/month m=3/day,timezone=Asia/Tokyo",
-      "1/1month13h26m24s",
-      "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
-      "1/year,anchor=2027-01-15T11:30:00+01:00",
-    ];
-    const wrong = ["", "100", "-1/60s", "=1/60s", "1/0s", "1/60", "1/60s,leaky", "1/60s,burst=x", "1/day,timezone="];
-    wrong.push("1/year,anchor=2027-01-15T10:30:00", "1/year,anchor=2027-13-15T10:30:00Z");
-    const isRead = (text) => {
-      try {
-        return parseLimits(text).length > 0;
-      } catch {
-        return false;
-      }
-    };
-    return {
-      parsed: parseLimits(texts[0]),
-      formatted: texts.map((text) => formatLimits(parseLimits(text).map(complete))),
-      wronglyRead: wrong.filter(isRead),
-    };
-  });
-  assert.deepEqual(found, {
-    parsed: [
-      { name: undefined, requests: 100, windowMs: 60_000 },
-      { name: "day", requests: 1000, windowMs: 86_400_000 },
-    ],
-    formatted: [
-      "100/1m day=1000/1day",
-      "api=100/1m,token-bucket,burst=20 5/1s500ms,sliding-window",
-      "10,concurrency",
-      "3/month m=3/day,timezone=Asia/Tokyo",
-      "1/31days",
-      "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
-      "1/year,anchor=2027-01-15T10:30:00Z",
-    ],
-    wronglyRead: [],
-  });
+test("every kind of limit is shown in words, and the editor saves it unchanged", async () => {
+  const limits = {
+    "100 per minute (token bucket, bursts of up to 20)": {
+      requests: 100,
+      windowMs: 60_000,
+      algorithm: "token-bucket",
+      burst: 20,
+    },
+    "5 per 1,500 milliseconds (sliding window)": { requests: 5, windowMs: 1_500, algorithm: "sliding-window" },
+    "10 at a time": { requests: 10, algorithm: "concurrency" },
+    "a=b, c/d: 0 per 400 days": { name: "a=b, c/d", requests: 0, windowMs: 400 * 86_400_000 },
+    "3 per calendar week (starts on Sunday, Asia/Tokyo time)": {
+      requests: 3,
+      period: "week",
+      anchorDay: 7,
+      timeZone: "Asia/Tokyo",
+    },
+    "calls: 1,000 per calendar month (starts on day 31, metered, alerts at 80% and 100%)": {
+      name: "calls",
+      requests: 1000,
+      period: "month",
+      anchorDay: 31,
+      metered: true,
+      alertPercents: [80, 100],
+    },
+    "1 per calendar year (anchored at 2026-10-25 01:30:00 UTC)": {
+      requests: 1,
+      period: "year",
+      anchorTime: Date.parse("2026-10-25T01:30:00Z"),
+    },
+  };
+  await putPolicy(endpoint, "kinds", { limits: Object.values(limits) });
+  const read = async () => (await (await fetch(`${endpoint}/admin/policies/kinds`)).json()).limits;
+  const stored = await read();
+  const page = await openPage(browser, endpoint, "#/policies", { timezoneId: "Europe/Berlin" });
+  await press(page, "Change…");
+  assert.deepEqual(await page.locator("[data-title=Limits] div").allTextContents(), Object.keys(limits));
+  await press(dialog(page), "Change");
+  await page.getByText("The policy was saved.").waitFor();
+  assert.deepEqual(await read(), stored);
+  // For a customer, the node reports the same limits as text.
+  await search(page, "ann");
+  await page.locator(".card").waitFor();
+  const cells = await page.locator("[data-title=Limit]").allTextContents();
+  assert.deepEqual(
+    cells,
+    Object.keys(limits).map((text) => text.replace(/ \(|\)/g, "")),
+  );
+  await fetch(`${endpoint}/admin/policies/kinds`, { method: "DELETE" });
+  assert.deepEqual(page.faults, []);
   await page.context().close();
 });
 
 test("a policy is created, changed and deleted, and nobody overwrites what they have not seen", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
-  const limitsText = "2/1h day=1000/day,timezone=Europe/Berlin";
-  await page.getByText("No policy is stored").waitFor();
+  const limitsText = "2 per hourday: 1,000 per calendar day (Europe/Berlin time)";
+  await page.getByText("There are no policies").waitFor();
   await press(page, "New policy…");
   await dialog(page).getByLabel("Type").fill("api");
-  const limits = limitsIn(dialog(page));
-  await limits.fill("2");
   await press(dialog(page), "Create");
   // The browser says what is wrong with it, and nothing is sent.
   await page.locator("dialog :invalid").first().waitFor();
-  await limits.fill("2/1h,burst=5");
+  await enterLimit(page, { Amount: "2", Unit: "hours" });
+  await press(page, "Add a limit");
+  await enterLimit(page, { Name: "day", Amount: "1000", Unit: "calendar day", "Time zone": "Nowhere" });
   await press(dialog(page), "Create");
   // The node says what is wrong with it, and what was typed is still there.
-  await page.getByText("only allowed with token-bucket").waitFor();
+  await page.locator(".problem", { hasText: /zone/i }).waitFor();
   await press(page, "Try again");
-  assert.equal(await limits.inputValue(), "2/1h,burst=5");
-  await limits.fill(limitsText);
+  await enterLimit(page, { "Time zone": "Europe/Berlin" });
+  await press(page, "Add a limit");
+  await press(page.locator(".limit").last(), "Remove");
   assert.deepEqual(await barriers(page), []);
   await picture(page, "policy-new");
   await press(dialog(page), "Create");
-  await shown(page, "api", "RATE_LIMITER", limitsText, "no", "0", "1");
+  await shown(page, "api", "RATE_LIMITER", limitsText, "0");
   const statuses = [];
   for (let sent = 0; sent < 3; sent += 1) statuses.push((await check("user-1")).status);
   assert.deepEqual(statuses, [200, 200, 429]);
@@ -123,18 +133,18 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   const other = await openPage(browser, endpoint, "#/policies");
   await shown(other, "api");
   await press(page, "Change…");
-  await dialog(page).getByLabel("Shadow").selectOption("yes");
+  await dialog(page).getByLabel("Mode").selectOption("yes");
   await press(dialog(page), "Change");
-  await shown(page, "api", "RATE_LIMITER", limitsText, "yes", "0", "2");
+  await shown(page, "api", "RATE_LIMITER", `${limitsText}Shadow policy: allows every check`);
   assert.equal((await check("user-1")).body.wouldRefuse, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
   await other.getByText(/Another user has changed/).waitFor();
-  await shown(other, "api", "RATE_LIMITER", limitsText, "yes", "0", "2");
+  await shown(other, "api", "RATE_LIMITER", `${limitsText}Shadow policy: allows every check`);
   await picture(other, "policy-changed");
   await press(other, "Delete…");
   await press(dialog(other), "Delete");
-  await other.getByText("No policy is stored").waitFor();
+  await other.getByText("There are no policies").waitFor();
   assert.equal((await check("user-1")).body.code, "no_policy");
   assert.deepEqual([page.faults, other.faults], [[], []]);
   await page.context().close();
@@ -143,12 +153,11 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
 
 test("what applies to an identifier is explained, and an exception from it is set and removed", async () => {
   await put({ limits: { requests: 1, windowMs: 3_600_000 } });
-  const page = await openPage(browser, endpoint, "#/identifier");
-  await page.getByRole("textbox", { name: "Identifier" }).fill("user/2");
-  await press(page, "Search");
+  const page = await openPage(browser, endpoint);
+  await search(page, "user/2");
   await page.getByRole("link", { name: "api" }).click();
   const rule = page.locator(".card");
-  await rule.filter({ hasText: /No limit is used up.*The policy of the type applies: 1\/1h/s }).waitFor();
+  await rule.filter({ hasText: /Policy.*Within all limits.*1 per hour/s }).waitFor();
   await waitFor("the second check is refused", async () => (await check("user/2")).status === 429);
 
   const except = async (kind, fill) => {
@@ -158,14 +167,14 @@ test("what applies to an identifier is explained, and an exception from it is se
     await press(dialog(page), "Set");
     await waitFor("it is carried out", async () => (await dialog(page).count()) === 0);
   };
-  await except("limits", () => limitsIn(dialog(page)).fill("5/1h"));
-  await rule.filter({ hasText: /has an exception.*5\/1h/s }).waitFor();
+  await except("limits", () => enterLimit(page, { Amount: "5", Unit: "hours" }));
+  await rule.filter({ hasText: /Exception.*5 per hour/s }).waitFor();
   assert.deepEqual(
     [(await check("user/2")).status, (await check("user-3")).status, (await check("user-3")).status],
     [200, 200, 429],
   );
   await except("unlimited");
-  await rule.filter({ hasText: /it has no limit/ }).waitFor();
+  await rule.filter({ hasText: /This customer has no limit/ }).waitFor();
   await except("blocked", async () => {
     await press(dialog(page), "Set");
     // A block has an end.
@@ -174,60 +183,58 @@ test("what applies to an identifier is explained, and an exception from it is se
     assert.deepEqual(await barriers(page), []);
     await picture(page, "policy-exception");
   });
-  await rule.filter({ hasText: /Denied: it is blocked. The block ends in \d+ days/ }).waitFor();
+  await rule.filter({ hasText: /Denied. This customer is blocked. The block ends in \d+ days/ }).waitFor();
   assert.equal((await check("user/2")).status, 429);
   assert.deepEqual(await barriers(page), []);
   await picture(page, "identifier-blocked");
-  await page.getByRole("link", { name: "Policies" }).click();
-  await shown(page, "api", "RATE_LIMITER", "1/1h", "no", "1");
-  await send(endpoint, "/reserve", { identifier: "user-4", type: "api" });
-  await page.getByText(/Reservations that are not settled: 1\./).waitFor();
+  await page.goto(`${endpoint}/ui#/policies`);
+  await shown(page, "api", "RATE_LIMITER", "1 per hour", "1");
   assert.deepEqual(await barriers(page), []);
   await picture(page, "policies");
   await page.setViewportSize({ width: 360, height: 740 });
   assert.equal(await overflow(page), 0);
   await picture(page, "policies-phone");
   await page.goBack();
-  for (const beneath of [/policy of its type: it has no limit/, "The policy of the type applies"]) {
+  for (const beneath of [/This customer has no limit/, /apiPolicy/]) {
     await press(rule, "Remove the exception…");
     await press(dialog(page), "Remove");
     await rule.filter({ hasText: beneath }).waitFor();
   }
-  await page.getByRole("link", { name: "Policies" }).click();
-  await shown(page, "api", "RATE_LIMITER", "1/1h", "no", "0");
+  await page.goto(`${endpoint}/ui#/policies`);
+  await shown(page, "api", "RATE_LIMITER", "1 per hour", "0");
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
 
 test("an exception that somebody else has changed is not overwritten, and is explained anew", async () => {
   await put({ limits: { requests: 1, windowMs: 3_600_000 } });
-  const page = await openPage(browser, endpoint, "#/identifier?identifier=user-5&type=api");
+  const page = await openPage(browser, endpoint, "#/customer?identifier=user-55&type=api");
   const rule = page.locator(".card");
-  await rule.filter({ hasText: "The policy of the type applies" }).waitFor();
-  await put({ unlimited: true }, "user-5");
+  await rule.filter({ hasText: /apiPolicy/ }).waitFor();
+  await put({ unlimited: true }, "user-55");
   await press(rule, "Set an exception…");
-  await limitsIn(dialog(page)).fill("3/1h");
+  await enterLimit(page, { Amount: "3", Unit: "hours" });
   await press(dialog(page), "Set");
   await page.getByText(/Another user has changed/).waitFor();
-  await rule.filter({ hasText: "it has no limit" }).waitFor();
+  await rule.filter({ hasText: "This customer has no limit" }).waitFor();
 
-  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-5");
+  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-55");
   await press(rule, "Remove the exception…");
   await press(dialog(page), "Remove");
-  await rule.filter({ hasText: "7/1h" }).waitFor();
-  await put({ unlimited: true }, "user-5");
-  await press(page, "Search");
-  await rule.filter({ hasText: "it has no limit" }).waitFor();
+  await rule.filter({ hasText: "7 per hour" }).waitFor();
+  await put({ unlimited: true }, "user-55");
+  await search(page, "user-55");
+  await rule.filter({ hasText: "This customer has no limit" }).waitFor();
 
   // It looks the same as before, but it is another exception.
   const before = await rule.getAttribute("data-revision");
-  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-5");
-  await put({ unlimited: true }, "user-5");
-  await press(page, "Search");
+  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-55");
+  await put({ unlimited: true }, "user-55");
+  await search(page, "user-55");
   await waitFor("it is explained anew", async () => (await rule.getAttribute("data-revision")) !== before);
   await press(rule, "Remove the exception…");
   await press(dialog(page), "Remove");
-  await rule.filter({ hasText: "The policy of the type applies" }).waitFor();
+  await page.getByRole("table", { name: "Policies without usage" }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -38,9 +38,9 @@ async function shown(page, number) {
   await waitFor(`${number} requests are shown`, async () => (await rows(page).count()) === number);
 }
 
-test("requests appear as they are answered, and lead to their objects", async () => {
+test("requests appear as they are answered, and lead to their customers", async () => {
   const page = await openTail("#/tail");
-  assert.match(await page.locator(".empty").textContent(), /Nothing yet/);
+  assert.match(await page.locator(".empty").textContent(), /Requests appear here/);
   await check("wix", "user-7", 5);
   await check("gamma", "told-of");
   await send(endpoint, "/log", { type: "tailed", action: "seen", details: {} });
@@ -53,9 +53,8 @@ test("requests appear as they are answered, and lead to their objects", async ()
   assert.equal(await rows(page).nth(2).locator(".state").getAttribute("data-state"), "warn");
   assert.deepEqual(await barriers(page), []);
   await picture(page, "tail");
-  await rows(page).nth(2).getByRole("link", { name: "wix:user-7" }).click();
-  await page.getByRole("heading", { name: "Storage" }).waitFor();
-  assert.match(page.url(), /#\/objects\/RATE_LIMITER\/name\/wix%3Auser-7$/);
+  await rows(page).nth(2).getByRole("link", { name: "user-7" }).click();
+  await page.getByText("“5 per hour” is used up").waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -81,7 +80,7 @@ test("a tail is of the binding, name and status that is asked for, and the addre
   assert.match(page.url(), /#\/tail\?binding=RATE_LIMITER$/);
   await all();
   await shown(page, 3);
-  await filter({ "Object's name": "wix:*" });
+  await filter({ "Object name": "wix:*" });
   await shown(page, 0);
   await all();
   await shown(page, 2);
@@ -157,12 +156,12 @@ test("what was left out is said, and a stream that breaks off is taken up again"
   await page.route(/\/admin\/tail/, (route) => route.fulfill({ status: 200, contentType: "text/event-stream", body }), {
     times: 1,
   });
-  await page.getByRole("link", { name: "Tail" }).click();
+  await page.goto(`${endpoint}/ui#/tail`);
   await shown(page, 1);
   assert.match(await rows(page).textContent(), /900 µs.*wix:é/);
   // The stream has ended, and the next one is the node's own.
   await live(page);
-  await page.locator(".problem", { hasText: "1,234 requests were dropped" }).waitFor();
+  await page.locator(".health", { hasText: "1,234 requests are not shown" }).waitFor();
   await picture(page, "tail-dropped");
   await check("gamma", "after-all");
   await shown(page, 2);
@@ -175,7 +174,7 @@ test("a node that cannot answer yet is asked again", async () => {
   // As a node answers that has just started, and does not know yet which tokens are valid.
   const refusal = { status: 503, json: { title: "Service Unavailable", detail: "just started" } };
   await page.route(/\/admin\/tail/, (route) => route.fulfill(refusal), { times: 2 });
-  await page.getByRole("link", { name: "Tail" }).click();
+  await page.goto(`${endpoint}/ui#/tail`);
   await page.locator(".problem", { hasText: "Just started" }).waitFor();
   await live(page);
   assert.equal(await page.locator(".problem").count(), 0);

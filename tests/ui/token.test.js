@@ -104,12 +104,12 @@ test("a token is sent as a header, and is in no address, cookie or lasting stora
   await page.locator(".health[data-state=ok]").waitFor();
   // Every view is filled with what `read` may see.
   for (const [view, seen] of [
-    ["traffic", ".tile:has-text('Connections') .figure"],
+    ["overview", ".chart canvas"],
     ["tail", ".toolbar:has-text('Live')"],
-    ["storage", "tbody tr:has-text('entry')"],
-    ["objects", "tbody a"],
+    ["cluster", "tbody tr:has-text('RATE_LIMITER')"],
+    ["customer?identifier=user-3", ".card"],
+    ["usage", ".view-usage .empty"],
     ["audit", "tbody tr"],
-    ["limiters", ".view :is(tbody tr, .empty)"],
     ["policies", ".view .empty"],
   ]) {
     await page.goto(`${endpoint}/ui#/${view}`);
@@ -152,12 +152,26 @@ test("what a token does not reach is said, and another one can be given", async 
   await waitFor("the trouble is over", async () => (await trouble.textContent()) === "");
   await page.locator(".health[data-state=ok]").waitFor();
   // To look is not to reset.
-  await page.goto(`${endpoint}/ui#/objects/RATE_LIMITER?prefix=gamma%3Auser-3`);
-  await page.locator("tbody a").first().click();
+  await page.goto(`${endpoint}/ui#/customer?identifier=user-3`);
   await page.getByRole("button", { name: "Reset…" }).click();
   await page.getByRole("dialog").getByRole("button", { name: "Reset" }).click();
-  await page.locator(".storage .problem", { hasText: /token "reads alone" does not have the scope check/ }).waitFor();
+  await page.locator(".view .problem", { hasText: /token "reads alone" does not have the scope check/ }).waitFor();
   await picture(page, "token-refused-reset");
+  assert.deepEqual(page.faults, []);
+  await page.context().close();
+});
+
+test("audit entries are found by the token that wrote them", async () => {
+  const token = await create("writer", ["log", "read"]);
+  const body = JSON.stringify({ type: "signed", action: "sent" });
+  await fetch(`${endpoint}/log`, { method: "POST", headers: { Authorization: `Bearer ${token}` }, body });
+  const page = await openPage(browser, endpoint, "#/audit");
+  await give(page, token);
+  await page.getByText("Showing 13 entries").waitFor();
+  await page.getByLabel("Written by token").fill(token.split("_")[1]);
+  await page.keyboard.press("Enter");
+  await page.getByText("Showing 1 entry").waitFor();
+  assert.match(await page.locator("tbody").textContent(), /signed/);
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

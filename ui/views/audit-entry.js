@@ -5,12 +5,12 @@ import { NONE, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
 import { link } from "../router.js";
-import { FIELDS } from "./audit-filter.js";
+import { FIELDS, logPath } from "./audit-filter.js";
 
-const STANDARD_FIELDS = ["id", "timestamp", "type", "action", "userId", "ip", "tenant", "details"];
+const STANDARD_FIELDS = ["id", "timestamp", "details", ...FIELDS.map(([name]) => name)];
 
 /** Shows an entry in a dialog. */
-export function showEntry(entry) {
+export function showEntry(entry, log) {
   const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !STANDARD_FIELDS.includes(name)));
   const status = h("span", { role: "status", class: "muted" });
   const copy = async () => {
@@ -24,7 +24,8 @@ export function showEntry(entry) {
   const proof = h("div", { role: "status" });
   const verify = async () => {
     try {
-      fill(proof, renderProof(await verifyEntry(entry)));
+      const path = await logPath(log, "proof", { id: entry.id, timestamp: entry.timestamp });
+      fill(proof, renderProof(await verifyEntry(entry, path)));
     } catch (error) {
       fill(proof, problemBox(error));
     }
@@ -36,7 +37,7 @@ export function showEntry(entry) {
     factList([
       ["Time", h("span", {}, utcTime(entry.timestamp), " (", timeTag(entry.timestamp), ")")],
       ["Id", h("code", {}, escapeText(entry.id))],
-      ...FIELDS.map(([name, label]) => [label, fieldValue(name, entry[name], () => dialog.close())]),
+      ...FIELDS.map(([name, label]) => [label, fieldValue(log, name, entry[name], () => dialog.close())]),
     ]),
     h("h3", {}, "Details"),
     jsonBlock(entry.details, "Details"),
@@ -57,7 +58,7 @@ export function showEntry(entry) {
 function renderProof({ origin, position, size, root, signers, isRedacted, importedMs }) {
   const signed = signers.map(({ name, atMs }) => h("div", {}, `${name}, ${utcTime(atMs)}`));
   return [
-    h("h3", {}, "Proven"),
+    h("h3", {}, "Verified"),
     factList([
       ["Log", h("code", {}, origin)],
       ["Entry", `${position} of ${size}`],
@@ -65,22 +66,22 @@ function renderProof({ origin, position, size, root, signers, isRedacted, import
       ...(isRedacted
         ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]]
         : []),
-      ["Root", h("code", {}, root)],
+      ["Root hash", h("code", {}, root)],
       ["Signed by", h("div", {}, signed)],
     ]),
   ];
 }
 
 /** Renders the value of a field, with a link to all entries that have the same value. */
-function fieldValue(name, text, onNavigate) {
+function fieldValue(log, name, text, onNavigate) {
   if (text === undefined || text === null) return NONE;
-  const href = link(["audit"], { [name]: text, range: "all" });
+  const href = link(["audit"], { [name]: JSON.stringify(text), range: "all", binding: log });
   const hint = h("span", { class: "unseen" }, ` entries with this ${name}`);
   return h("span", {}, safeText(text, 512), " ", h("a", { href, onclick: onNavigate }, "find all", hint));
 }
 
 /** Renders indented JSON. `label` names it for screen readers. */
-export function jsonBlock(content, label) {
+function jsonBlock(content, label) {
   const text = escapeText(JSON.stringify(content, null, 2) ?? NONE, true);
   return h("pre", { tabindex: "0", dir: "ltr", "aria-label": label, role: "region" }, text);
 }

@@ -1,15 +1,16 @@
 /** Exports the matching audit entries to a file. */
 
-import { request, withQuery } from "../api.js";
+import { request } from "../api.js";
 import { fill, h } from "../dom.js";
 import { formatBytes } from "../format.js";
 import { problemBox } from "../problem.js";
+import { logPath } from "./audit-filter.js";
 
 /**
  * Creates a button that saves the entries matching `query()` as CSV. It uses `fetch`, because a link cannot send the
  * token.
  */
-export function exportButton(query) {
+export function exportButton(log, query) {
   let running;
   const status = h("div", { class: "status", role: "status" });
   const button = h("button", { type: "button", onclick: () => (running ? running.abort() : save()) }, "Export CSV");
@@ -18,7 +19,8 @@ export function exportButton(query) {
     running = new AbortController();
     fill(button, "Cancel the export");
     try {
-      const path = withQuery("export", { ...query(), format: "csv" });
+      const { details, ...filter } = query();
+      const path = await logPath(log, "export", { ...filter, details: JSON.stringify(details), format: "csv" });
       const response = await request(path, { signal: running.signal, timeoutMs: 0 });
       const pieces = [];
       let length = 0;

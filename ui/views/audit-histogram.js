@@ -5,15 +5,17 @@ import { Chart } from "../chart.js";
 import { fill } from "../dom.js";
 import { formatCount, dateLabel, formatDuration } from "../format.js";
 import { problemBox } from "../problem.js";
+import { logPath } from "./audit-filter.js";
 
 const BARS_MAX = 100;
 const DAY_MS = 86_400_000;
 const INTERVALS_MS = [1, 10, 60, 300, 900, 3_600, 10_800, 21_600].map((seconds) => seconds * 1000);
 
 /** Fills `element` with a histogram of the entries that match `filter`, if there are any. `signal` cancels it. */
-export async function showHistogram(element, filter, signal) {
+export async function showHistogram(element, log, filter, signal) {
   fill(element);
-  const post = (path, fields) => (cursor) => postJson(path, { ...filter, ...fields, cursor }, { signal });
+  const post = (route, fields) => async (cursor) =>
+    postJson(await logPath(log, route), { ...filter, ...fields, cursor }, { signal });
   const oldest = () => nextPage("entries", undefined, post("query", { order: "asc", limit: 1 }));
   try {
     const startTime = filter.startTime ?? (await oldest()).entries[0]?.timestamp;
@@ -35,11 +37,11 @@ export async function showHistogram(element, filter, signal) {
         ? `Incomplete: counting has stopped at ${total}. Choose a shorter range.`
         : `${total} in total. Each bar is ${formatDuration(intervalMs)}.`,
       format: formatCount,
-      lines: [{ label: "entries", value: ([, entries]) => entries }],
-      barLabel: ([ms]) => dateLabel(ms, intervalMs),
+      lines: { entries: "Entries" },
+      barLabel: ({ ms }) => dateLabel(ms, intervalMs),
     });
     fill(element, chart.element);
-    chart.update([...bars].sort(([one], [other]) => one - other));
+    chart.update([...bars].sort(([one], [other]) => one - other).map(([ms, entries]) => ({ ms, entries })));
   } catch (error) {
     if (!signal.aborted) fill(element, problemBox(error));
   }

@@ -3,16 +3,13 @@
 import { getExactJson, nextPage } from "../api.js";
 import { actions, announce, button, fill, h } from "../dom.js";
 import { exportButton } from "./audit-export.js";
-import { filterForm, toQuery } from "./audit-filter.js";
+import { filterForm, logPath, toFilter } from "./audit-filter.js";
 import { showHistogram } from "./audit-histogram.js";
 import { showEntry } from "./audit-entry.js";
 import { utcTime, safeText, timeTag } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { navigate, link } from "../router.js";
 import { Table } from "../table.js";
-
-export const title = "Audit log";
 
 const PAGE_ENTRIES = 50;
 /** Maximum number of entries that the page keeps while it follows the log. */
@@ -25,8 +22,8 @@ function timeButton({ id, timestamp }) {
   return h("button", { type: "button", class: "link", title: utcTime(timestamp), "data-id": id }, timeTag(timestamp));
 }
 
-export function mount(container, { query: first }, viewSignal) {
-  let parameters = first;
+export function mount(container, { query }, viewSignal) {
+  const { binding: log, order } = query;
   let entries = [];
   let cursor;
   /** Whether entries are missing between the list and `cursor`, because more arrived than the page keeps. */
@@ -38,7 +35,7 @@ export function mount(container, { query: first }, viewSignal) {
   viewSignal.addEventListener("abort", () => search.abort());
 
   const table = new Table({
-    caption: "Entries, newest first",
+    caption: "Entries",
     key: (entry) => entry.id,
     kind: "lines entries",
     columns: [
@@ -46,7 +43,7 @@ export function mount(container, { query: first }, viewSignal) {
       { title: "Type", cell: (entry) => safeText(entry.type, 60) },
       { title: "Action", cell: (entry) => safeText(entry.action, 60) },
       { title: "User", cell: (entry) => safeText(entry.userId, 60) },
-      { title: "IP", kind: "code", cell: (entry) => safeText(entry.ip, 60) },
+      { title: "IP address", kind: "code", cell: (entry) => safeText(entry.ip, 60) },
       {
         title: "Details",
         kind: "preview",
@@ -59,39 +56,40 @@ export function mount(container, { query: first }, viewSignal) {
     const id = row?.querySelector("[data-id]").dataset.id;
     const entry = entries.find((one) => one.id === id);
     // Selecting text is not a click.
-    if (entry && !String(getSelection())) showEntry(entry);
+    if (entry && !String(getSelection())) showEntry(entry, log);
   });
 
-  const exporting = exportButton(() => toQuery(parameters));
+  const exporting = exportButton(log, () => ({ ...toFilter(query), order }));
   const follow = button("Follow", () => (following ? stopFollowing() : startFollowing()));
   follow.setAttribute("aria-pressed", "false");
+  follow.disabled = order === "asc";
   const status = h("p", { class: "muted", role: "status" });
   const results = h("div", {});
-  const more = button("Older entries", () => load(true));
-  const form = h("div", {});
+  const more = button("Load more", () => load(true));
+  const form = filterForm(query, viewSignal);
   const histogram = h("div", {});
   const toolbar = h("div", { class: "toolbar" }, follow, exporting.button, status);
   fill(container, form, histogram, toolbar, exporting.status, results, actions(more));
   more.hidden = true;
 
-  const fetchPage = (fields, signal) => getExactJson("query", { method: "POST", body: fields, signal });
+  const fetchPage = async (body, signal) => getExactJson(await logPath(log, "query"), { method: "POST", body, signal });
 
   async function load(isMore = false) {
     if (!isMore) {
       search.abort();
       search = new AbortController();
-      activeQuery = toQuery(parameters);
+      activeQuery = toFilter(query);
       entries = [];
       hasGap = false;
       more.hidden = true;
       fill(results, loadingBox());
-      showHistogram(histogram, activeQuery, search.signal);
+      showHistogram(histogram, log, activeQuery, search.signal);
     }
     const { signal } = search;
     more.disabled = true;
     try {
       const found = await nextPage("entries", isMore ? cursor : undefined, (cursor) =>
-        fetchPage({ ...activeQuery, limit: PAGE_ENTRIES, cursor }, signal),
+        fetchPage({ ...activeQuery, order, limit: PAGE_ENTRIES, cursor }, signal),
       );
       entries = isMore ? [...entries, ...found.entries] : found.entries;
       cursor = found.cursor;
@@ -109,14 +107,14 @@ export function mount(container, { query: first }, viewSignal) {
     if (entries.length === 0) {
       fill(status, "");
       const text = following
-        ? "Nothing yet. Entries appear here as they are logged."
+        ? "Entries appear here as they are logged."
         : "No matching entries. Try a longer time range or fewer filters.";
       return fill(results, emptyBox(text));
     }
     table.update(entries);
     fill(results, table.element);
     const noun = entries.length === 1 ? "entry" : "entries";
-    fill(status, `${entries.length}${cursor && !following ? " newest" : ""} ${noun}`);
+    fill(status, `Showing ${entries.length} ${noun}`);
   }
 
   function startFollowing() {
@@ -124,7 +122,7 @@ export function mount(container, { query: first }, viewSignal) {
     fill(follow, "Following");
     // The histogram would become stale, and recounting for each new entry is too expensive.
     histogram.hidden = true;
-    const { endTime: _end, ...filter } = toQuery(parameters);
+    const { endTime: _end, ...filter } = toFilter(query);
     const fetchNew = async (pollSignal) => {
       const signal = AbortSignal.any([pollSignal, search.signal]);
       const startTime = entries[0]?.timestamp ?? filter.startTime;
@@ -155,25 +153,8 @@ export function mount(container, { query: first }, viewSignal) {
     histogram.hidden = false;
     if (hasGap) return load();
     render();
-    showHistogram(histogram, activeQuery, search.signal);
+    showHistogram(histogram, log, activeQuery, search.signal);
   }
 
-  function showSearch() {
-    const next = (values) => navigate(link(["audit"], values), load);
-    // Keep the focus in the form, for keyboard users.
-    const index = [...(form.firstChild?.elements ?? [])].indexOf(document.activeElement);
-    const newForm = filterForm(parameters, next);
-    form.replaceChildren(newForm);
-    if (index >= 0) newForm.elements[index].focus();
-    load();
-  }
-
-  showSearch();
-  return {
-    update({ query }) {
-      if (following) stopFollowing();
-      parameters = query;
-      showSearch();
-    },
-  };
+  load();
 }

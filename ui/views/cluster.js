@@ -1,87 +1,57 @@
-/** The cluster view: the health findings, the leader, and the replication progress of each node. */
+/** The cluster view: the health findings, the state of each node, and storage. */
 
+import { getJson } from "../api.js";
 import { factList, fill, h, patch, section, tile } from "../dom.js";
-import { NONE, formatCount, timeTag, timeOfDay } from "../format.js";
-import { emptyBox, loadingBox } from "../problem.js";
-import { Table } from "../table.js";
-import { listen, pageUrl, watched } from "../watch.js";
+import { NONE, formatBytes, formatCount, timeTag, usageBar } from "../format.js";
+import { pagedList } from "../list.js";
+import { emptyBox } from "../problem.js";
+import { recorded } from "../recorder.js";
+import { staticTable } from "../table.js";
+import { healthFindings, listen, pageUrl, watched } from "../watch.js";
 
-export const title = "Cluster";
-
-const STATES = { warning: "warn", problem: "bad" };
+const DISK = { ample: "enough space", filling: "filling up", low: "low", critical: "very low", full: "nearly full" };
 
 export function mount(container, _route, signal) {
-  const banner = h("div", { class: "stack" });
-  const tiles = h("dl", { class: "tiles" });
-  const nodes = h("ul", { class: "nodes" });
-  const changes = h("div", {});
-  const certificates = h("div", {});
-  const listed = new Table({
-    caption: "Certificates in use on this node",
-    key: (row) => row.for,
+  const status = h("div", { class: "stack" });
+  const bindings = pagedList({
+    signal,
+    read: async () => ({ rows: (await getJson("admin/bindings", { signal })).bindings }),
+    none: "This node has no bindings.",
+    caption: "Storage by binding",
+    key: (row) => row.name,
     columns: [
-      { title: "Presented to", cell: (row) => row.for },
-      { title: "Expires", cell: (row) => timeTag(row.notAfter) },
-      { title: "CA expires", cell: (row) => (row.caNotAfter === null ? NONE : timeTag(row.caNotAfter)) },
-      { title: "Serial number", kind: "code", cell: (row) => h("bdi", {}, row.serial) },
+      { title: "Binding", kind: "code", cell: (row) => row.name },
+      { title: "Class", cell: (row) => row.class },
+      { title: "Objects", kind: "wide", cell: (row) => usageBar(row.objects, row.objectsMax) },
+      { title: "Size", kind: "number", cell: (row) => formatBytes(row.bytes) },
     ],
   });
-  const known = h(
-    "div",
-    { class: "stack" },
-    tiles,
-    section("nodes", "Nodes", nodes),
-    section("changes", "Since this page was opened", changes),
-    section("certificates", "Certificates", certificates),
-  );
-  fill(container, banner, known);
-  fill(nodes, h("li", {}, loadingBox()));
+  fill(container, healthFindings(signal), status, bindings);
 
-  function draw() {
-    const { report, error } = watched;
-    known.hidden = !report;
-    if (!report) return fill(banner, emptyBox("No cluster status has been received yet."));
-    const stale = error && healthBanner("warn", "Not up to date", `Last updated at ${timeOfDay(watched.atMs)}.`);
-    patch(banner, stale ?? renderFindings(report));
+  listen(() => {
+    const { report, error, changes } = watched;
+    if (!report) return;
     container.classList.toggle("stale", error !== undefined);
-    patch(tiles, summaryTiles(report));
     const cards = report.nodes.map((node) => nodeCard(node, report));
-    patch(nodes, cards);
-    patch(changes, changeList());
-    if (report.certificates.length === 0) {
-      fill(certificates, emptyBox("This node does not use TLS, which is safe only on a trusted network."));
-    } else {
-      listed.update(report.certificates);
-      fill(certificates, listed.element);
-    }
-  }
-  listen(draw, signal);
+    patch(status, [
+      h("dl", { class: "tiles" }, summaryTiles(report, recorded.latest)),
+      section("nodes", "Nodes", h("ul", { class: "nodes" }, cards)),
+      changes.length > 0 && changesTable(changes),
+      certificatesTable(report.certificates),
+    ]);
+  }, signal);
 }
 
-function healthBanner(state, name, text) {
-  return h("div", { class: "health", "data-state": state }, h("strong", {}, name), " ", text);
-}
-
-/** Renders the health findings of the node that serves the page. That node lists problems first. */
-function renderFindings(report) {
-  const isHealthy = report.findings.every(({ severity }) => severity === "warning");
-  const each = report.findings.map(({ severity, node, message, advice }) =>
-    healthBanner(STATES[severity], node === null ? "Cluster" : `Node ${node}`, `${message}: ${advice}`),
-  );
-  const text = `Node ${report.id} reports no problems. The command "tallykeep status" queries all nodes.`;
-  return [isHealthy && healthBanner("ok", "Healthy", text), ...each];
-}
-
-function summaryTiles(report) {
-  const reachable = report.nodes.filter((node) => node.role !== "unreachable").length;
-  const { applied, hash } = report.stateHash;
-  const shortHash = h("span", { class: "code", title: `hash of the state: ${hash}` }, `hash ${hash.slice(0, 12)}`);
+function summaryTiles({ id, leader, term, nodes }, metrics) {
+  const reachable = nodes.filter((node) => node.role !== "unreachable").length;
+  const [build] = metrics?.findSamples("tallykeep_build_info") ?? [];
+  const own = `On node ${id}`;
   return [
-    report.leader === null ? tile("Leader", "none", undefined, "bad") : tile("Leader", `Node ${report.leader}`),
-    tile("Term", formatCount(report.term), "grows with each election"),
-    tile("Reachable nodes", `${reachable} of ${report.nodes.length}`),
-    tile("Applied here", formatCount(applied), shortHash),
-    tile("Command version", String(report.version), "of the log"),
+    tile("Leader", leader === null ? "None" : `Node ${leader}`, `Term ${term}`, leader === null && "bad"),
+    tile("Reachable nodes", `${reachable} of ${nodes.length}`),
+    tile("Free disk space", formatBytes(metrics?.sum("tallykeep_disk_free_bytes")), own),
+    tile("Memory in use", formatBytes(metrics?.sum("process_resident_memory_bytes")), own),
+    tile("Version", build?.labels.version ?? NONE, own),
   ];
 }
 
@@ -90,10 +60,6 @@ function nodeCard(node, report) {
   const isLost = node.role === "unreachable";
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
-  const disk =
-    { ample: "enough space", filling: "filling up", low: "low", critical: "very low", full: "nearly full" }[
-      node.disk
-    ] ?? NONE;
   const state = isLost ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
   const role = h("span", { class: "pill", "data-role": node.role }, node.role);
@@ -105,18 +71,27 @@ function nodeCard(node, report) {
       ["Health", h("span", { class: "state", "data-state": state }, healthy)],
       ["Lag", lag === undefined ? NONE : lag === 0 ? "none" : lag === 1 ? "1 entry" : `${formatCount(lag)} entries`],
       ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
-      ["Disk", disk],
+      ["Disk", DISK[node.disk] ?? NONE],
       ["Voter", node.voter ? "yes" : "no"],
-      ["Clients", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
-      ["Peers", h("bdi", {}, node.peer)],
+      ["HTTP address", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
+      ["Peer address", h("bdi", {}, node.peer)],
     ]),
   );
 }
 
-function changeList() {
-  if (watched.changes.length === 0) return emptyBox("Nothing has changed.");
-  const each = watched.changes.map(({ atMs, text, state }) =>
-    h("li", {}, timeTag(atMs), h("span", { class: "state", "data-state": state }, text)),
-  );
-  return h("ol", { class: "changes" }, each);
+function changesTable(changes) {
+  return staticTable("Events since this page was opened", changes, [
+    { title: "Time", cell: ({ atMs }) => timeTag(atMs) },
+    { title: "Event", cell: ({ state, text }) => h("span", { class: "state", "data-state": state }, text) },
+  ]);
+}
+
+function certificatesTable(certificates) {
+  if (certificates.length === 0) return emptyBox("This node does not use TLS. Run it only on a trusted network.");
+  return staticTable("Certificates of this node", certificates, [
+    { title: "Presented to", cell: (row) => row.for },
+    { title: "Expires", cell: (row) => timeTag(row.notAfter) },
+    { title: "CA expires", cell: (row) => (row.caNotAfter === null ? NONE : timeTag(row.caNotAfter)) },
+    { title: "Serial number", kind: "code", cell: (row) => row.serial },
+  ]);
 }

@@ -2,14 +2,13 @@
 
 import { encodePath, postJson, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
+import { field, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
 
-const amountInput = (value) =>
-  h("input", { type: "number", name: "amount", min: 1, max: Number.MAX_SAFE_INTEGER, value, required: true });
+const amountInput = (value) => numberInput("amount", value, { required: true });
 
 /** Renders a choice among the names of `limits`, after the options `first`. */
-function limitSelect(limits = [], ...first) {
+function limitSelect(limits, ...first) {
   const names = [...new Set(limits.map(({ name }) => name).filter(Boolean))];
   return select({ name: "limit" }, [...first, ...names.map((name) => [name, escapeText(name)])]);
 }
@@ -20,9 +19,14 @@ export function confirmRefund({ binding, id, type, limits }, identifier, status,
   const limit = limitSelect(limits, ["", "all limits"]);
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  confirmChange("Refund to this limiter?", "Refund", status, done, {
-    intro: ["The count of ", subject(identifier), " is reduced.", type && " With the scope billing, so is its bill."],
-    fields: [limits && field("Limit", limit), field("Requests", amount)],
+  confirmChange("Refund usage?", "Refund", status, done, {
+    intro: [
+      "The count of ",
+      subject(identifier),
+      " is reduced.",
+      type && " If your token has the scope billing, the bill is reduced too.",
+    ],
+    fields: [field("Limit", limit), field("Amount", amount)],
     async apply() {
       const path = `do/${encodePath(binding, "id", id)}/refund`;
       const number = amount.valueAsNumber;
@@ -39,14 +43,14 @@ export function confirmReset({ binding, id, type, limits }, identifier, status, 
   confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
     intro: ["The count of ", subject(identifier), " is cleared irreversibly. Its bill and its credits do not change."],
-    fields: limits && field("Limit", limit),
+    fields: field("Limit", limit),
     async apply() {
       await postJson(`do/${encodePath(binding, "id", id)}/reset`, {
         type,
         identifier,
         limit: limit.value || undefined,
       });
-      return "The count is reset.";
+      return "The count was reset.";
     },
   });
 }
@@ -57,13 +61,16 @@ export function confirmGrant({ binding, type, identifier }, limits, status, done
   const id = textInput("grant", "", { required: true, placeholder: "such as the id of the payment" });
   const expires = timeInput("expires", undefined, Date.now());
   confirmChange("Grant credits?", "Grant", status, done, {
-    intro: [subject(identifier), " draws from them once a period's allowance is used. This needs the scope billing."],
+    intro: [
+      subject(identifier),
+      " uses credits once a period's allowance is used up. This requires the scope billing.",
+    ],
     fields: [field("Limit", limit), field("Amount", amount), field("Id", id), field("Expires (optional)", expires)],
     async apply() {
       const grant = { limit: limit.value, id: id.value, amount: amount.valueAsNumber, expiresTime: readTime(expires) };
       const body = { type, identifier, ...grant };
       const { headers } = await request(withQuery("grants", { binding }), { method: "POST", body });
-      return headers.has("Idempotency-Replayed") ? "This grant exists already." : "The credits are granted.";
+      return headers.has("Idempotency-Replayed") ? "This grant already exists." : "The credits were granted.";
     },
   });
 }
@@ -71,10 +78,10 @@ export function confirmGrant({ binding, type, identifier }, limits, status, done
 export function confirmRevoke({ binding, type, identifier }, { id }, status, done) {
   confirmChange("Revoke this grant?", "Revoke", status, done, {
     isDanger: true,
-    intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This needs the scope billing."],
+    intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This requires the scope billing."],
     async apply() {
       await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id });
-      return "The grant is revoked.";
+      return "The grant was revoked.";
     },
   });
 }

@@ -2,16 +2,13 @@
 
 import { listBindings, getJson } from "../api.js";
 import { actions, button, fill, h } from "../dom.js";
-import { NONE, formatCount, safeText, timeTag } from "../format.js";
-import { formatLimits } from "../limits.js";
+import { NONE, formatCount, safeLines, safeText, timeTag } from "../format.js";
+import { describeRule } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { listen, recorded } from "../recorder.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
 import { mountPolicy } from "./policy.js";
 import { deletePolicy, editPolicy } from "./policy-change.js";
-
-export const title = "Policies";
 
 const policyKey = ({ binding, type }) => JSON.stringify([binding, type]);
 
@@ -26,24 +23,21 @@ export function mount(container, { rest: [binding, type] }, signal) {
 
   const status = h("span", { role: "status" });
   const table = new Table({
-    caption: "Stored limits, for checks without limits of their own",
+    caption: "Policies for checks that specify no limits",
     key: policyKey,
     kind: "policies",
     columns: [
       { title: "Type", cell: (row) => policyLink(row, safeText(row.type, 512)) },
       { title: "Binding", kind: "code", cell: (row) => row.binding ?? NONE },
-      { title: "Limits", kind: "code", cell: (row) => safeText(formatLimits(row.limits), 4096) },
-      { title: "Shadow", cell: (row) => (row.shadow ? "yes" : "no") },
+      { title: "Limits", cell: (row) => safeLines(describeRule(row)) },
       { title: "Exceptions", kind: "number", cell: (row) => policyLink(row, formatCount(row.exceptions)) },
-      { title: "Revision", kind: "number", cell: (row) => formatCount(row.revision) },
       { title: "Updated", cell: (row) => timeTag(row.updatedTime) },
       { title: "Actions", cell: (row) => row.binding !== null && policyActions(row) },
     ],
   });
   const results = h("div", {}, loadingBox());
-  const reservations = h("p", { class: "muted" });
-  const create = button("New policy…", () => editPolicy({ revision: 0 }, bindings, status, load));
-  fill(container, actions(create, status), results, reservations);
+  const create = button("New policy…", () => editPolicy({ revision: 0 }, bindings, status, load), "main");
+  fill(container, actions(create, status), results);
 
   /** Renders a row's buttons. They outlive changes to the policy, so they look up its current version on each click. */
   function policyActions(row) {
@@ -61,15 +55,11 @@ export function mount(container, { rest: [binding, type] }, signal) {
         listBindings("RateLimiter", signal),
       ]);
       table.update(policies);
-      fill(results, policies.length ? table.element : emptyBox("No policy is stored: each check has its own limits."));
+      fill(results, policies.length ? table.element : emptyBox("There are no policies yet."));
     } catch (error) {
       if (!signal.aborted) fill(results, problemBox(error, load));
     }
   }
 
   load();
-  listen(() => {
-    const open = recorded.latest?.sum("tallykeep_reservations");
-    fill(reservations, `Reservations that are not settled: ${formatCount(open)}.`);
-  }, signal);
 }

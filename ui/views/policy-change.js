@@ -2,20 +2,19 @@
 
 import { encodePath, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
+import { field, readTime, select, textInput, timeInput } from "../dom.js";
 import { formatCount } from "../format.js";
-import { formatLimits, parseLimits } from "../limits.js";
+import { limitEditor, readLimits } from "./limit-editor.js";
 
-const LIMITS = "Limits, such as 100/60s calls=1000/month,anchor=31,metered,alert=80%";
 const SHADOW = [
-  ["no", "no: deny checks over the limits"],
-  ["yes", "yes: allow all checks, and only report them"],
+  ["no", "Enforce: deny checks that exceed a limit"],
+  ["yes", "Shadow: allow every check, and report those that exceed a limit"],
 ];
 const EXCEPTIONS = [
-  ["limits", "replace or add limits; the others stay in force"],
-  ["unlimited", "no limit"],
-  ["blocked", "blocked: every check is denied"],
-  ["billingPeriod", "billing period of all calendar limits"],
+  ["limits", "Replace or add limits, and keep the others"],
+  ["unlimited", "Unlimited: allow every check"],
+  ["blocked", "Blocked: deny every check"],
+  ["billingPeriod", "Set the billing period of all calendar limits"],
 ];
 
 /** Returns the API path of a policy or, if `identifier` is set, of that identifier's exception. */
@@ -32,25 +31,20 @@ export function editPolicy(policy, bindings, status, done) {
   const names = bindings.map((name) => [name, name]);
   const binding = select({ name: "binding" }, names, policy.binding);
   const type = textInput("type", policy.type, { required: true });
-  const limits = limitsInput(policy.limits);
+  const limits = limitEditor(policy.limits);
   const shadow = select({ name: "shadow" }, SHADOW, policy.shadow ? "yes" : "no");
   confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", status, done, {
     intro: [
-      "It applies at once, on all nodes, to checks of ",
+      "The policy applies immediately to checks of ",
       isNew ? "its type" : subject(policy.type),
-      " that have no limits of their own.",
+      " that specify no limits.",
     ],
-    fields: [
-      isNew && field("Binding", binding),
-      isNew && field("Type", type),
-      field(LIMITS, limits),
-      field("Shadow", shadow),
-    ],
+    fields: [isNew && field("Binding", binding), isNew && field("Type", type), limits, field("Mode", shadow)],
     async apply(confirm) {
-      const body = { limits: parseLimits(limits.value), shadow: shadow.value === "yes" };
+      const body = { limits: readLimits(limits), shadow: shadow.value === "yes" };
       const path = policyPath({ binding: binding.value, type: type.value }, confirm);
       await request(path, { method: "PUT", body, revision: policy.revision });
-      return "The policy is stored.";
+      return "The policy was saved.";
     },
   });
 }
@@ -65,7 +59,7 @@ export function deletePolicy(policy, status, done) {
     ],
     async apply() {
       await request(policyPath(policy), { method: "DELETE", revision: policy.revision });
-      return "The policy is deleted.";
+      return "The policy was deleted.";
     },
   });
 }
@@ -77,13 +71,13 @@ export function deletePolicy(policy, status, done) {
 export function editException(rule, exceptions, status, done) {
   const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => exceptions[0]?.[name]);
   const kind = select({ name: "kind", onchange: choose }, EXCEPTIONS, currentKind);
-  const limits = limitsInput(exceptions[0]?.limits);
+  const limits = limitEditor(exceptions[0]?.limits);
   const until = timeInput("until", rule.until, Date.now());
   const anchor = timeInput("anchor", exceptions.at(-1)?.billingPeriod?.anchorTime);
   const zone = textInput("zone", exceptions.at(-1)?.billingPeriod?.timeZone);
   const fields = [
     field("Exception", kind),
-    field(LIMITS, limits),
+    limits,
     field("Until (required for a block)", until),
     field("Start of one period, in your local time (optional)", anchor),
     field("Time zone, such as Europe/Berlin (optional)", zone),
@@ -97,17 +91,17 @@ export function editException(rule, exceptions, status, done) {
   choose();
   confirmChange("Set an exception?", "Set", status, done, {
     intro: [
-      "It replaces the permanent exception of ",
+      "This replaces the permanent exception of ",
       subject(rule.identifier),
       " or, with an end time, the timed one. A billing period is set independently of both.",
     ],
     fields,
     async apply(confirm) {
-      const what = kind.value === "limits" ? { limits: parseLimits(limits.value) } : { [kind.value]: true };
+      const what = kind.value === "limits" ? { limits: readLimits(limits) } : { [kind.value]: true };
       const billingPeriod = { anchorTime: readTime(anchor), timeZone: zone.value || undefined };
       const body = kind.value === "billingPeriod" ? { billingPeriod } : { ...what, until: readTime(until) };
       await request(policyPath(rule, confirm), { method: "PUT", body, revision: rule.revision });
-      return "The exception is stored.";
+      return "The exception was saved.";
     },
   });
 }
@@ -119,26 +113,7 @@ export function removeException(rule, status, done) {
     intro: [`This removes the ${what} of `, subject(rule.identifier), "."],
     async apply(confirm) {
       await request(policyPath(rule, confirm), { method: "DELETE", revision: rule.revision });
-      return "The exception is removed.";
+      return "The exception was removed.";
     },
   });
-}
-
-/** Renders the input for limits. The browser shows syntax errors as validation messages. */
-function limitsInput(limits) {
-  const check = () => {
-    let message = "";
-    try {
-      parseLimits(input.value);
-    } catch (error) {
-      message = error.message;
-    }
-    input.setCustomValidity(message);
-  };
-  const input = h(
-    "textarea",
-    { name: "limits", rows: 2, required: true, spellcheck: "false", oninput: check },
-    limits && formatLimits(limits),
-  );
-  return input;
 }

@@ -1,9 +1,8 @@
 /** The change history of policies and exceptions, read from the admin audit log. */
 
 import { listBindings, encodePath, postJson } from "../api.js";
-import { h } from "../dom.js";
-import { utcTime, safeText, timeTag } from "../format.js";
-import { formatRule } from "../limits.js";
+import { utcSecond, safeLines, safeText, timeTag } from "../format.js";
+import { describeRule, rewordLimits } from "../limits.js";
 import { pagedList } from "../list.js";
 
 /** Renders the changes to a policy, including those made by imports of Envoy domains. */
@@ -13,12 +12,16 @@ export function policyHistory({ binding, type }, signal) {
     const into = new URLSearchParams(target.split("?")[1]).get("binding") ?? binding;
     const changes = what?.dryRun || into !== binding ? [] : (what?.changes ?? []);
     const own = changes.filter((change) => change.type === type);
-    return own.map(({ before, after }) => ({ entry, before: before ?? "none", after: after ?? "none" }));
+    return own.map(({ before, after }) => ({
+      entry,
+      before: [rewordLimits(before ?? "None")],
+      after: [rewordLimits(after ?? "None")],
+    }));
   };
   return historyTable(signal, {
     searches: [findChanges({ kind: "policy", binding, type }), { filter: { action: "policies.post" }, rows: imported }],
     caption: "History",
-    none: "The admin audit log has no change of this policy. It keeps changes as long as other entries.",
+    none: "The admin audit log contains no changes to this policy.",
   });
 }
 
@@ -26,8 +29,8 @@ export function policyHistory({ binding, type }, signal) {
 export function exceptionHistory(identifier, signal) {
   return historyTable(signal, {
     searches: [findChanges({ identifier })],
-    caption: "History of its exceptions",
-    none: "The admin audit log has no change of an exception for this identifier.",
+    caption: "History of exceptions",
+    none: "The admin audit log contains no changes to this customer's exceptions.",
     columns: [{ title: "Type", cell: ({ entry }) => safeText(entry.details.what.changed.type) }],
   });
 }
@@ -36,12 +39,12 @@ export function exceptionHistory(identifier, signal) {
 function findChanges(changed) {
   const details = Object.fromEntries(Object.entries(changed).map(([name, value]) => [`what.changed.${name}`, value]));
   const text = (rule) => {
-    if (rule === null) return "none";
-    return formatRule(rule) + (rule.until ? ` until ${utcTime(rule.until).replace(/\.\d+/, "")}` : "");
+    if (rule === null) return ["None"];
+    return describeRule(rule).concat(rule.until ? `Until ${utcSecond(rule.until)}` : []);
   };
   const rows = (entry) => {
     const { what } = entry.details;
-    const before = what.before === undefined ? "not recorded" : text(what.before);
+    const before = what.before === undefined ? ["Not recorded"] : text(what.before);
     return [{ entry, before, after: text(entry.action === "policies.delete" ? null : what) }];
   };
   return { filter: { action: ["policies.put", "policies.delete"], details }, rows };
@@ -60,7 +63,10 @@ function historyTable(signal, { searches, columns = [], ...options }) {
     );
     const rows = pages.flatMap(({ entries }, index) => entries.flatMap(searches[index].rows));
     const next = pages.map(({ cursor }) => cursor ?? null);
-    return { rows: rows.filter(({ before, after }) => before !== after), cursor: next.some(Boolean) && next };
+    return {
+      rows: rows.filter(({ before, after }) => before.join() !== after.join()),
+      cursor: next.some(Boolean) && next,
+    };
   }
   const who = ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip);
   return pagedList({
@@ -70,11 +76,11 @@ function historyTable(signal, { searches, columns = [], ...options }) {
     order: (one, other) => (one.entry.id < other.entry.id ? 1 : -1),
     key: ({ entry }) => entry.id,
     columns: [
-      { title: "When", kind: "brief", cell: ({ entry }) => timeTag(entry.timestamp) },
-      { title: "Who", kind: "brief", cell: ({ entry }) => safeText(who(entry)) },
+      { title: "Time", kind: "brief", cell: ({ entry }) => timeTag(entry.timestamp) },
+      { title: "Changed by", kind: "brief", cell: ({ entry }) => safeText(who(entry)) },
       ...columns,
-      { title: "From", cell: ({ before }) => h("code", {}, safeText(before, 4096)) },
-      { title: "To", cell: ({ after }) => h("code", {}, safeText(after, 4096)) },
+      { title: "Before", cell: ({ before }) => safeLines(before) },
+      { title: "After", cell: ({ after }) => safeLines(after) },
     ],
   });
 }

@@ -2,11 +2,11 @@
 
 import { getJson, withQuery } from "../api.js";
 import { factList, fill, h } from "../dom.js";
-import { NONE, safeText, timeTag } from "../format.js";
-import { formatRule } from "../limits.js";
+import { NONE, safeLines, safeText, timeTag } from "../format.js";
+import { describeRule } from "../limits.js";
 import { pagedList } from "../list.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { link } from "../router.js";
+import { customerLink } from "./customer.js";
 import { policyPath } from "./policy-change.js";
 import { policyHistory } from "./policy-history.js";
 
@@ -15,8 +15,7 @@ const PAGE_EXCEPTIONS = 100;
 export function mountPolicy(container, { binding, type }, signal) {
   const summary = h("div", {}, loadingBox());
   const excepted = h("div", {});
-  const back = h("p", {}, h("a", { href: link(["policies"]) }, "← all policies"));
-  fill(container, back, summary, policyHistory({ binding, type }, signal), excepted);
+  fill(container, summary, excepted, policyHistory({ binding, type }, signal));
 
   async function load() {
     try {
@@ -24,7 +23,7 @@ export function mountPolicy(container, { binding, type }, signal) {
       const pairs = [
         ["Type", safeText(type, 512)],
         ["Binding", h("code", {}, binding)],
-        ["Limits", h("code", {}, safeText(formatRule(policy), 4096))],
+        ["Limits", safeLines(describeRule(policy))],
         ["Updated", timeTag(policy.updatedTime)],
       ];
       fill(summary, factList(pairs, { class: "facts card" }));
@@ -32,12 +31,11 @@ export function mountPolicy(container, { binding, type }, signal) {
     } catch (error) {
       if (signal.aborted) return;
       // A deleted policy still has its history.
-      fill(summary, error.status === 404 ? emptyBox("This type has no policy now.") : problemBox(error, load));
+      fill(summary, error.status === 404 ? emptyBox("This type has no policy.") : problemBox(error, load));
     }
   }
 
   function exceptionList() {
-    const page = (identifier) => link(["identifier"], { identifier, type });
     return pagedList({
       signal,
       async read(cursor) {
@@ -45,12 +43,12 @@ export function mountPolicy(container, { binding, type }, signal) {
         const found = await getJson(withQuery(path, { binding, limit: PAGE_EXCEPTIONS, cursor }), { signal });
         return { rows: found.exceptions, cursor: found.cursor };
       },
-      none: "No exception applies now.",
-      caption: "Exceptions that apply now",
+      none: "This policy has no exceptions.",
+      caption: "Exceptions",
       key: ({ identifier, until }) => JSON.stringify([identifier, until]),
       columns: [
-        { title: "Identifier", cell: (row) => h("a", { href: page(row.identifier) }, safeText(row.identifier)) },
-        { title: "Change to the policy", cell: (row) => h("code", {}, safeText(formatRule(row), 4096)) },
+        { title: "Identifier", cell: (row) => customerLink(row) },
+        { title: "Change to the policy", cell: (row) => safeLines(describeRule(row)) },
         { title: "Ends", cell: (row) => (row.until ? timeTag(row.until) : NONE) },
       ],
     });

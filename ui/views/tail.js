@@ -1,25 +1,25 @@
 /** The live view of the requests that this node serves. */
 
-import { getJson, request, withQuery } from "../api.js";
-import { announce, button, fill, h } from "../dom.js";
+import { request, withQuery } from "../api.js";
+import { announce, banner, button, field, fill, h, searchForm, textInput } from "../dom.js";
 import { readEvents } from "../events.js";
 import { NONE, utcTime, formatCount, safeText, timeOfDayMs, formatLatency } from "../format.js";
 import { emptyBox, problemBox } from "../problem.js";
-import { navigate, link } from "../router.js";
+import { bindingSelect } from "../list.js";
 import { Table } from "../table.js";
-import { listen, otherPageLinks, watched } from "../watch.js";
-import { filterForm, matchesFilter, setBindings, toParameters } from "./tail-filter.js";
+import { scopeNote } from "../watch.js";
+import { customerLink } from "./customer.js";
 
-export const title = "Tail";
-
+/** The binding value that also selects the requests of operators, probes and this page, which have no binding. */
+const EVERYTHING = "*";
+const SCOPES = Object.entries({ "": "All client requests", [EVERYTHING]: "All requests" });
 /** Maximum number of requests shown. */
 const ROWS_MAX = 200;
 const DRAW_MS = 200;
 const RETRY_MS = 1_000;
 
-export function mount(container, { query: first }, viewSignal) {
-  let parameters = first;
-  let bindings = [];
+export function mount(container, { query: { binding, name, status } }, viewSignal) {
+  const filter = { binding: binding === EVERYTHING ? undefined : binding, name, status: status?.replace(/\s/g, "") };
   /** The received requests, newest last. There can be more than are shown. */
   let rows = [];
   /** The number of requests received when the view was paused, or undefined if it is not paused. */
@@ -45,22 +45,22 @@ export function mount(container, { query: first }, viewSignal) {
       { title: "Duration", kind: "number", cell: ({ durationMs }) => formatLatency(durationMs / 1000) },
       { title: "Request", kind: "code", cell: ({ method, endpoint }) => safeText(`${method} ${endpoint}`) },
       { title: "Binding", kind: "code", cell: ({ binding }) => safeText(binding) },
-      { title: "Object", cell: objectLink },
-      { title: "Identifier", cell: ({ identifier }) => safeText(identifier) },
+      { title: "Object", cell: ({ name, id }) => safeText(name ?? id) },
+      { title: "Identifier", cell: (row) => (row.identifier ? customerLink(row) : NONE) },
     ],
   });
-  const scope = h("p", { class: "muted" });
-  const form = h("div", {});
+  const form = searchForm("tail", "Filter", [
+    field("Binding", bindingSelect(undefined, SCOPES, binding, viewSignal)),
+    field("Object name", textInput("name", name, { placeholder: "login:*", maxlength: 1024 })),
+    field("Status", textInput("status", status, { placeholder: "429, 5xx" })),
+  ]);
   const pause = button("Pause", () => setPaused(pausedAt === undefined));
   pause.setAttribute("aria-pressed", "false");
-  const clear = button("Clear", () => {
-    clearRows();
-    draw();
-  });
+  const clear = button("Clear", clearRows);
   const statusLine = h("p", { class: "muted" });
   const note = h("div", {});
   const results = h("div", {});
-  fill(container, scope, form, h("div", { class: "toolbar" }, pause, clear, statusLine), note, results);
+  fill(container, form, h("div", { class: "toolbar" }, pause, clear, statusLine), note, results, scopeNote(viewSignal));
 
   async function follow() {
     following.abort();
@@ -69,7 +69,7 @@ export function mount(container, { query: first }, viewSignal) {
     clearTimeout(retrying);
     setState("Connecting…");
     try {
-      const response = await request(withQuery("admin/tail", toParameters(parameters)), { signal, timeoutMs: 0 });
+      const response = await request(withQuery("admin/tail", filter), { signal, timeoutMs: 0 });
       trouble = undefined;
       setState("Live");
       for await (const { type, data } of readEvents(response.body)) {
@@ -92,7 +92,7 @@ export function mount(container, { query: first }, viewSignal) {
   }
 
   function addRequest(event) {
-    if (!matchesFilter(event, parameters)) return;
+    if (event.binding === null && binding !== EVERYTHING) return;
     received += 1;
     rows.push({ ...event, key: String(received) });
     if (rows.length >= 2 * ROWS_MAX) rows = rows.slice(-ROWS_MAX);
@@ -111,6 +111,7 @@ export function mount(container, { query: first }, viewSignal) {
     received = dropped = 0;
     if (pausedAt !== undefined) pausedAt = 0;
     table.update([]);
+    draw();
   }
 
   function setState(text) {
@@ -127,8 +128,6 @@ export function mount(container, { query: first }, viewSignal) {
   function draw() {
     clearTimeout(drawing);
     drawing = undefined;
-    const node = watched.report ? `node ${watched.report.id}` : "this node";
-    fill(scope, `The requests that ${node} serves from now on. `, ...otherPageLinks());
     const isPaused = pausedAt !== undefined;
     const parts = [
       isPaused && state === "Live" ? "Paused" : state,
@@ -140,42 +139,16 @@ export function mount(container, { query: first }, viewSignal) {
     fill(statusLine, parts.join(" · "));
     fill(note, trouble, dropped > 0 && droppedBox(dropped));
     const isEmpty = table.element.querySelector("tbody").childElementCount === 0;
-    fill(results, isEmpty ? emptyBox("Nothing yet. Requests appear here as they complete.") : table.element);
-  }
-
-  function restart() {
-    const next = (values) => navigate(link(["tail"], values), follow);
-    form.replaceChildren(filterForm(parameters, bindings, next));
-    if (pausedAt !== undefined) setPaused(false);
-    clearRows();
-    follow();
-  }
-
-  /** Loads the form's bindings. Errors are ignored: the form works without them, and the stream reports node errors. */
-  async function loadBindings() {
-    try {
-      const found = await getJson("admin/bindings", { signal: viewSignal });
-      bindings = found.bindings.map(({ name }) => name);
-      setBindings(form.querySelector("select"), bindings);
-    } catch {}
+    fill(results, isEmpty ? emptyBox("Requests appear here as they complete.") : table.element);
   }
 
   document.addEventListener("token", follow, { signal: viewSignal });
-  document.addEventListener("token", loadBindings, { signal: viewSignal });
   viewSignal.addEventListener("abort", () => {
     following.abort();
     clearTimeout(retrying);
     clearTimeout(drawing);
   });
-  restart();
-  loadBindings();
-  listen(draw, viewSignal);
-  return {
-    update({ query }) {
-      parameters = query;
-      restart();
-    },
-  };
+  follow();
 }
 
 /** Returns the display state for an HTTP status. A 429 is only a warning, because denying is a limiter's purpose. */
@@ -184,23 +157,7 @@ function displayState(status) {
   return status >= 400 ? "warn" : "ok";
 }
 
-function objectLink({ binding, name, id }) {
-  if (binding === null || (name === null && id === null)) return NONE;
-  // A path cannot contain these names.
-  if (name === "." || name === "..") return safeText(name);
-  const segments = name === null ? ["id", id] : ["name", name];
-  return h("a", { href: link(["objects", binding, ...segments]) }, safeText(name ?? id));
-}
-
 function droppedBox(dropped) {
-  return h(
-    "div",
-    { class: "problem", "data-state": "warn", role: "status" },
-    h("p", {}, h("strong", {}, `${formatCount(dropped)} ${dropped === 1 ? "request was" : "requests were"} dropped`)),
-    h(
-      "p",
-      {},
-      "The node serves requests faster than this browser can read them, and never waits for a viewer. Filters run on the node, so a filter reduces the loss.",
-    ),
-  );
+  const title = `${formatCount(dropped)} ${dropped === 1 ? "request is" : "requests are"} not shown.`;
+  return banner("warn", title, "The node serves requests faster than this browser can read them. Add a filter.");
 }

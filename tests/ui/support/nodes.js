@@ -1,5 +1,6 @@
 /** Three nodes with something to show, started as the JavaScript client's tests do it. */
 
+import assert from "node:assert/strict";
 import { after } from "node:test";
 
 import { startCluster } from "../../../clients/js/test/support/cluster.js";
@@ -16,6 +17,13 @@ export function ending() {
 export async function send(endpoint, path, body) {
   const answer = await fetch(endpoint + path, { method: "POST", body: JSON.stringify(body) });
   return { status: answer.status, body: await answer.json() };
+}
+
+/** Stores a policy, or an exception if `path` is `TYPE/identifiers/IDENTIFIER`. */
+export async function putPolicy(endpoint, path, body) {
+  const options = { method: "PUT", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  const response = await fetch(`${endpoint}/admin/policies/${path}`, options);
+  assert.equal(response.status, 200, await response.text());
 }
 
 /** Three nodes: a limiter that refuses, one that does not, and some audit entries, through node 1. */

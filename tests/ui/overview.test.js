@@ -1,4 +1,4 @@
-/** Traffic, storage, objects and top limiters. */
+/** The overview, and the refunds and resets to which it leads. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
@@ -33,49 +33,19 @@ function load() {
 
 test("traffic: requests, refusals and latencies come from the node's metrics", async () => {
   const stop = load();
-  const page = await openPage(browser, endpoint, "#/traffic");
+  const page = await openPage(browser, endpoint, "#/overview");
   const tile = (name) => page.locator(".tile", { hasText: name }).locator(".figure");
   const number = async (name) => Number.parseFloat((await tile(name).first().textContent()).replaceAll(",", ""));
   await waitFor("requests are drawn", async () => (await number("Requests")) > 1);
   await waitFor("refusals are too", async () => (await number("Denied")) > 1);
   await waitFor("a median is known", async () => /^[\d.]+ (µs|ms|s)$/.test(await tile("Median").textContent()));
-  const row = page.locator("tbody tr", { hasText: "/check" });
-  await row.first().waitFor();
-  assert.match(await row.first().textContent(), /\/checkRATE_LIMITER/);
-  // The page's own questions are none of the clients'.
-  assert.equal(await page.locator("tbody tr", { hasText: "/metrics" }).count(), 0);
-  assert.equal(await page.locator(".chart canvas").count(), 3);
-  assert.match(await page.locator(".view").textContent(), /requests to node 1.*node 2, node 3/s);
-
-  await page.getByLabel("Endpoint").selectOption({ label: "/log, AUDIT_LOGGER" });
-  await waitFor("nobody logs now", async () => (await tile("Requests").first().textContent()) === "0/s");
-  await page.getByLabel("Endpoint").selectOption({ label: "all requests of clients" });
-  await waitFor("lines are drawn", async () => (await page.locator(".legend .figure").first().textContent()) !== "–");
-  await page.getByRole("combobox", { name: "Time" }).selectOption("300");
-  await waitFor(
-    "some looks",
-    async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 6,
-  );
-  await picture(page, "traffic");
-  await page.emulateMedia({ colorScheme: "dark" });
-  await picture(page, "traffic-busy-dark");
+  assert.equal(await page.locator(".chart canvas").count(), 2);
+  await page.getByText("Switch to node 2 or node 3.").waitFor();
+  await picture(page, "overview");
   await stop();
-  assert.deepEqual(page.faults, []);
-  await page.context().close();
-});
-
-test("storage: disk, memory, tables and alarms of the node", async () => {
-  const page = await openPage(browser, endpoint, "#/storage");
-  await page.locator(".tile", { hasText: "Disk, free" }).locator(".figure", { hasText: /iB$/ }).waitFor();
-  const cells = page.locator("tbody tr", { hasText: /^entry/ });
-  await cells.waitFor();
-  assert.match(await page.locator(".columns").textContent(), /Ticks[\d,]+.*Last entry[\d,]+.*Version\d+\.\d+\.\d+/s);
-  assert.equal(await page.locator("tbody tr", { hasText: /^log/ }).count(), 1);
-  await waitFor(
-    "some looks",
-    async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 2,
-  );
-  await picture(page, "storage");
+  await send(endpoint, "/reserve", { identifier: "held", config: { requests: 1, windowMs: 60_000 } });
+  await waitFor("the reservation is shown", async () => (await number("Open reservations")) === 1);
+  await waitFor("the page's own requests are not counted", async () => (await number("Requests")) === 0);
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -121,35 +91,24 @@ test("metrics are read as Prometheus reads them", async () => {
   await page.context().close();
 });
 
-test("objects are found by binding and name, looked into, and a limiter is given back to and reset", async () => {
-  const page = await openPage(browser, endpoint, "#/objects");
-  await page.getByLabel("Name starts with").fill("gamma:user-1");
-  await page.getByRole("button", { name: "Show" }).click();
-  const names = page.locator("tbody a");
-  // Of the twelve that were checked: user-1, user-10, user-11.
-  await waitFor("they are found", async () => (await names.count()) === 3);
-  await picture(page, "objects");
-  await page.getByLabel("Name starts with").fill("wix:user-7");
-  await page.getByRole("button", { name: "Show" }).click();
-  await waitFor("it is alone", async () => (await names.count()) === 1);
-  await names.first().click();
-  await page.getByRole("heading", { name: "Storage" }).waitFor();
-  await page.getByRole("button", { name: "Live state" }).click();
-  await page.locator(".live", { hasText: /Counted5/ }).waitFor();
-  await picture(page, "object-limiter");
-  await page.getByRole("button", { name: "Refund…" }).click();
-  await page.getByLabel("Requests").fill("0");
+test("a denied customer is listed, and its count is refunded and reset", async () => {
+  const page = await openPage(browser, endpoint);
+  await page.locator("tr", { hasText: "wix:user-7" }).getByRole("link").click();
+  const card = page.locator(".card", { hasText: "wix" });
+  await card.getByText("5 of 5").waitFor();
+  await card.getByRole("button", { name: "Refund…" }).click();
+  await page.getByLabel("Amount").fill("0");
   await page.locator("dialog").getByRole("button", { name: "Refund" }).click();
   // The browser says what is wrong with it, and nothing is sent.
   await page.locator("dialog :invalid").first().waitFor();
-  await page.getByLabel("Requests").fill("2");
-  await picture(page, "object-credit");
+  await page.getByLabel("Amount").fill("2");
+  await picture(page, "refund");
   await page.locator("dialog").getByRole("button", { name: "Refund" }).click();
   await page.getByText("2 refunded.").waitFor();
-  await page.locator(".live", { hasText: /Counted3/ }).waitFor();
-  await page.getByRole("button", { name: "Reset…" }).click();
+  await card.getByText("3 of 5").waitFor();
+  await card.getByRole("button", { name: "Reset…" }).click();
   await page.locator("dialog").getByRole("button", { name: "Reset" }).click();
-  await page.getByText("The count is reset.").waitFor();
+  await page.getByText("The count was reset.").waitFor();
   const again = await send(endpoint, "/check", {
     identifier: "user-7",
     type: "wix",
@@ -164,34 +123,23 @@ test("who gives back again because the answer was lost gives back once", async (
   const check = () =>
     send(endpoint, "/check", { identifier: "lost", type: "gamma", config: { requests: 50, windowMs: 3_600_000 } });
   for (let sent = 0; sent < 5; sent += 1) await check();
-  const page = await openPage(browser, endpoint, "#/objects/RATE_LIMITER/name/gamma%3Alost");
+  const page = await openPage(browser, endpoint, "#/customer?identifier=lost");
   const lose = async (route) => {
     await route.fetch();
     await route.abort();
   };
   await page.route("**/refund", lose, { times: 1 });
   await page.getByRole("button", { name: "Refund…" }).click();
-  await page.getByLabel("Requests").fill("2");
+  await page.getByLabel("Amount").fill("2");
   const give = page.locator("dialog").getByRole("button", { name: "Refund" });
   await give.click();
   await page
-    .locator(".problem", { hasText: "Check before you do it again" })
+    .locator(".problem", { hasText: "may have been applied" })
     .getByRole("button", { name: "Try again" })
     .click();
   await give.click();
   await page.getByText("2 refunded.").waitFor();
   assert.equal((await check()).body.remaining, 50 - 4);
-  assert.deepEqual(page.faults, []);
-  await page.context().close();
-});
-
-test("who is refused most is listed, and leads to the limiter", async () => {
-  const page = await openPage(browser, endpoint, "#/limiters");
-  const row = page.locator("tbody tr", { hasText: "wix:user-7" });
-  await row.waitFor();
-  await picture(page, "limiters");
-  await row.getByRole("link", { name: "wix:user-7" }).click();
-  await page.getByRole("heading", { name: "Storage" }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -1,0 +1,146 @@
+/** The result of a search for a customer: the limits and usage of one identifier, in all of its limiters. */
+
+import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.js";
+import { field, fill, h, searchForm, textInput } from "../dom.js";
+import { safeLines, safeText } from "../format.js";
+import { describeRule } from "../limits.js";
+import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { link } from "../router.js";
+import { staticTable } from "../table.js";
+import { customerCard, isDenied } from "./customer-card.js";
+import { policyPath } from "./policy-change.js";
+import { exceptionHistory } from "./policy-history.js";
+
+/** Number of limiters that are looked up concurrently. There can be a thousand policies. */
+const CONCURRENCY = 4;
+/** No route lists the types that have no policy, so they are taken from the names of a sample of limiters. */
+const SAMPLE_LIMITERS = 1_000;
+const SAMPLE_TYPES_MAX = 20;
+
+/** Renders a link to a customer. The optional fields identify a type or a limiter that the search might not find. */
+export function customerLink({ identifier, type, binding, name, id }) {
+  return h("a", { href: link(["customer"], { identifier, type, binding, name, id }) }, safeText(identifier));
+}
+
+export function mount(container, { query }, viewSignal) {
+  const { identifier, type } = query;
+  if (!identifier) return fill(container, emptyBox("Search for the identifier that the customer's checks contain."));
+  let search = new AbortController();
+  const status = h("div", { role: "status" });
+  const results = h("div", { class: "stack" }, loadingBox());
+  const entries = (filter, text) =>
+    h("a", { href: link(["audit"], { [filter]: JSON.stringify(identifier), range: "all" }) }, text);
+  const audit = h(
+    "p",
+    { class: "muted" },
+    "Show the audit entries of this ",
+    entries("userId", "user"),
+    " or ",
+    entries("tenant", "tenant"),
+  );
+  fill(container, audit, status, results);
+
+  function onChanged() {
+    status.scrollIntoView({ block: "nearest" });
+    load();
+  }
+
+  // The policy of the requested type is shown even if it is unused, so that an exception can be set.
+  const isShown = ({ rule, limiter, periods, grants, denials }) =>
+    rule.source === "exception" ||
+    (rule.source === "policy" && rule.type === type) ||
+    limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
+    periods.length + grants.length + denials > 0;
+
+  async function load() {
+    search.abort();
+    search = new AbortController();
+    const signal = AbortSignal.any([search.signal, viewSignal]);
+    try {
+      const bindings = await listBindings("RateLimiter", signal);
+      const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, signal)));
+      const found = searches.flatMap(({ found }) => found);
+      const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
+      const unused = found.filter((one) => !isShown(one) && one.rule.source === "policy");
+      // Cards that look unchanged must be replaced too, because their buttons hold a revision.
+      results.replaceChildren();
+      fill(
+        results,
+        shown.map((one) => customerCard(one, status, onChanged, signal)),
+        shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
+        searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
+        searches.some((one) => one.isSampled) && typeForm(query),
+        unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
+        exceptionHistory(identifier, signal),
+      );
+    } catch (error) {
+      if (!signal.aborted) results.replaceChildren(problemBox(error, load));
+    }
+  }
+
+  load();
+}
+
+/**
+ * Looks up an identifier in one binding. `found` contains the data of a card for each limiter that may count it.
+ * `isTruncated` is true if older periods were not fetched, and `isSampled` if a type without a policy may be missing.
+ */
+async function searchBinding(binding, query, signal) {
+  const { identifier } = query;
+  const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
+  const [{ policies }, top, sample, usage] = await Promise.all([
+    get("admin/policies"),
+    get("admin/limiters/top", { binding, limit: 100 }),
+    get("admin/objects", { binding, limit: SAMPLE_LIMITERS }),
+    readPages("periods", undefined, (cursor) => get("usage", { binding, identifier, cursor }), Infinity),
+  ]);
+  const denied = top.limiters.filter((one) => one.identifier === identifier);
+  const known = [query, ...policies.filter((one) => one.binding === binding), ...usage.periods].map(({ type }) => type);
+  const sampled = [...new Set(sample.objects.map(({ name }) => name?.match(/^([^:]+):/)?.[1]))];
+  const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
+  const waiting = [
+    ...[...types].map((type) => ({ name: `${type}:${identifier}` })),
+    ...sample.objects.filter(({ name }) => name?.endsWith(`:${identifier}`)),
+    ...denied,
+    ...(query.binding === binding && (query.name || query.id) ? [query] : []),
+    { name: identifier },
+  ];
+  const paths = [...new Set(waiting.map(({ name, id }) => (name ? encodePath("name", name) : encodePath("id", id))))];
+
+  async function lookUp(path) {
+    const limiter = await get(`admin/limiters/${encodePath(binding)}/${path}`, { identifier });
+    const { type } = limiter;
+    const [rule, { grants }] = await Promise.all([
+      type ? get(policyPath({ binding, type, identifier })) : { binding, identifier, source: "none" },
+      type ? get("grants", { binding, type, identifier }) : { grants: [] },
+    ]);
+    // Only the list has the stored changes. Its cursor is the first identifier of a page.
+    const list = () => get(`admin/policies/${encodePath(type)}/identifiers`, { binding, cursor: identifier, limit: 1 });
+    const { exceptions = [] } = rule.source === "exception" ? await list() : {};
+    const denials = denied.find(({ id }) => id === limiter.id)?.refusedMin ?? 0;
+    return { rule, limiter, grants, exceptions, denials, periods: usage.periods.filter((one) => one.type === type) };
+  }
+  // A limiter can be found both by its name and by its id.
+  const found = new Map();
+  while (paths.length > 0) {
+    for (const one of await Promise.all(paths.splice(0, CONCURRENCY).map(lookUp))) found.set(one.limiter.id, one);
+  }
+  return { found: [...found.values()], isTruncated: Boolean(usage.cursor), isSampled: Boolean(sample.cursor) };
+}
+
+function typeForm({ identifier, type }) {
+  const fields = [textInput("identifier", identifier, { type: "hidden" }), field("Type", textInput("type", type))];
+  return emptyBox(
+    "The search can miss a rarely used type that has no policy.",
+    searchForm("customer", "Look up", fields),
+  );
+}
+
+function unusedTable(rules) {
+  const page = ({ identifier, type }) => link(["customer"], { identifier, type });
+  return staticTable("Policies without usage", rules, [
+    { title: "Type", cell: (rule) => h("a", { href: page(rule) }, safeText(rule.type, 512)) },
+    { title: "Binding", kind: "code", cell: (rule) => rule.binding },
+    { title: "Limits", cell: (rule) => safeLines(describeRule(rule)) },
+  ]);
+}

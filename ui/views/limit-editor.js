@@ -1,0 +1,68 @@
+/** The form for the limits of a policy or an exception. The node validates whether their options are compatible. */
+
+import { actions, button, field, h, numberInput, select, textInput } from "../dom.js";
+import { PERIODS, UNITS_MS, splitWindow } from "../limits.js";
+
+const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
+const ALGORITHM_OPTIONS = ALGORITHMS.map((name) => [name, name.replace("-", " ")]);
+const UNIT_OPTIONS = [
+  ...Object.entries(UNITS_MS)
+    .map(([unit, ms]) => [ms, `${unit}s`])
+    .reverse(),
+  ...PERIODS.map((period) => [period, `calendar ${period}`]),
+];
+
+/** Renders a group of fields for each limit. `readLimits` returns their values. */
+export function limitEditor(limits = [{}]) {
+  const add = actions(button("Add a limit", () => add.before(limitFields({}))));
+  return h("fieldset", { class: "stack" }, limits.map(limitFields), add);
+}
+
+function limitFields(limit) {
+  const [length, unit] = splitWindow(limit.windowMs || UNITS_MS.minute);
+  // The anchor is in UTC, because a local time can be ambiguous, and saving it could then move the period.
+  const anchor = Number.isInteger(limit.anchorTime) && new Date(limit.anchorTime).toISOString().slice(0, 19);
+  const group = h(
+    "fieldset",
+    { class: "limit", "aria-label": "Limit", onchange: () => disableUnusedFields(group.elements) },
+    field("Name", textInput("label", limit.name, { placeholder: "optional" })),
+    field("Amount", numberInput("requests", limit.requests, { min: 0, required: true })),
+    field("Per", numberInput("window", length, { required: true })),
+    field("Unit", select({ name: "unit" }, UNIT_OPTIONS, limit.period ?? UNITS_MS[unit])),
+    field("Algorithm", select({ name: "algorithm" }, ALGORITHM_OPTIONS, limit.algorithm)),
+    field("Burst", numberInput("burst", limit.burst)),
+    field("Time zone", textInput("timeZone", limit.timeZone, { placeholder: "UTC" })),
+    field("First day", numberInput("anchorDay", limit.anchorDay, { max: 31, placeholder: 1 })),
+    field("Or anchor time (UTC)", h("input", { name: "anchorTime", type: "datetime-local", step: 1, value: anchor })),
+    field("Metered", h("input", { name: "metered", type: "checkbox", checked: limit.metered })),
+    field("Alerts at (%)", textInput("alerts", limit.alertPercents?.join(", "), { pattern: "[\\d, %]*" })),
+    button("Remove", () => group.remove(), "quiet"),
+  );
+  disableUnusedFields(group.elements);
+  return group;
+}
+
+function disableUnusedFields({ algorithm, unit, window, burst, timeZone, anchorDay, anchorTime }) {
+  unit.disabled = algorithm.value === "concurrency";
+  const isCalendar = !unit.disabled && PERIODS.includes(unit.value);
+  window.disabled = unit.disabled || isCalendar;
+  burst.disabled = algorithm.value !== "token-bucket";
+  timeZone.disabled = anchorDay.disabled = anchorTime.disabled = !isCalendar;
+}
+
+export function readLimits(editor) {
+  const read = (input, convert = String) => (input.disabled || !input.value ? undefined : convert(input.value));
+  return [...editor.querySelectorAll(".limit")].map(({ elements: inputs }) => ({
+    name: read(inputs.label),
+    requests: read(inputs.requests, Number),
+    windowMs: read(inputs.window, (length) => length * inputs.unit.value),
+    period: PERIODS.find((period) => period === read(inputs.unit)),
+    algorithm: read(inputs.algorithm),
+    burst: read(inputs.burst, Number),
+    timeZone: read(inputs.timeZone),
+    anchorDay: read(inputs.anchorDay, Number),
+    anchorTime: read(inputs.anchorTime, (time) => Date.parse(`${time}Z`)),
+    metered: inputs.metered.checked,
+    alertPercents: inputs.alerts.value.match(/\d+/g)?.map(Number),
+  }));
+}

@@ -1,0 +1,40 @@
+/** The customers' usage of metered limits in the current period. */
+
+import { getJson, withQuery } from "../api.js";
+import { field, fill, searchForm, select } from "../dom.js";
+import { formatCount, safeText, timeTag, usageBar } from "../format.js";
+import { bindingSelect, pagedList } from "../list.js";
+import { customerLink } from "./customer.js";
+
+const PERCENTS = [["", "Any amount"], ...["50", "80", "90", "100"].map((one) => [one, `${one}% or more`])];
+
+const usedShare = ({ total, quota }) => (quota === null ? 0 : total / Math.max(quota, 1));
+
+export function mount(container, { query: { binding, percent } }, signal) {
+  const form = searchForm("usage", "Filter", [
+    field("Allowance used", select({ name: "percent" }, PERCENTS, percent)),
+    field("Binding", bindingSelect("RateLimiter", [["", "Default"]], binding, signal)),
+  ]);
+  const list = pagedList({
+    signal,
+    async read(cursor) {
+      const found = await getJson(withQuery("usage", { binding, status: "open", minPercent: percent, cursor }), {
+        signal,
+      });
+      return { rows: found.periods, cursor: found.cursor };
+    },
+    order: (one, other) => usedShare(other) - usedShare(one),
+    none: "No metered usage matches in the current period. Search for a customer to see all of their limits.",
+    caption: "Metered usage in the current period",
+    key: (row) => JSON.stringify([row.type, row.identifier, row.limit, row.startTime, row.endTime]),
+    columns: [
+      { title: "Identifier", cell: customerLink },
+      { title: "Type", cell: (row) => safeText(row.type) },
+      { title: "Limit", cell: (row) => safeText(row.limit) },
+      { title: "Used", kind: "wide", cell: (row) => usageBar(row.total, row.quota, row.credits?.closing) },
+      { title: "Credits", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
+      { title: "Period ends", cell: (row) => timeTag(row.endTime) },
+    ],
+  });
+  fill(container, form, list);
+}
