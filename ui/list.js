@@ -13,7 +13,12 @@ export function pagedList({ read, order, none, signal, ...options }) {
   const table = new Table(options);
   const results = h("div", {}, loadingBox());
   const more = button("Load more", load);
-  const note = h("span", { class: "muted" }, "The list is not complete yet.");
+  const note = h(
+    "span",
+    { class: "muted" },
+    "The list is not complete yet.",
+    order && " Only the loaded rows are sorted.",
+  );
   const rest = h("div", { class: "actions", hidden: true }, more, note);
   let rows = [];
   let cursor;

@@ -30,6 +30,7 @@ test("the page shows what the node tells of its cluster", async () => {
   assert.match(await page.locator('.node[data-node="2"]').textContent(), /serves this page/);
   await page.getByText("does not use TLS").waitFor();
   await page.locator(".tile", { hasText: /Free disk space.*iB/ }).waitFor();
+  await page.locator(".tile", { hasText: /Alarm executions\d/ }).waitFor();
   assert.equal(await page.locator("tr:has-text('RATE_LIMITER') [data-title=Objects]").textContent(), "13");
   // The other nodes' pages are links away, and keep the view.
   const link = page.locator('.node[data-node="3"] a');

@@ -195,13 +195,20 @@ test("a denial is attributed to open reservations, or to a used allowance withou
   const { reservation } = (await send(endpoint, "/reserve", { ...customer, cost: 10, ttlMs: 600_000 })).body;
   const page = await openPage(browser, endpoint, "#/customer?identifier=oscorp");
   await page.getByText("Denied. Open reservations hold the rest of the allowance").waitFor();
-  await send(endpoint, `/reservations/${reservation}/commit`, {});
+  // Releasing the reservation would now free nothing.
+  await send(endpoint, "/charge", { ...customer, cost: 10 });
   await page.reload();
   await page.getByText("is used up, and no credits remain").waitFor();
+  await send(endpoint, `/reservations/${reservation}/release`, {});
   await send(endpoint, "/grants", { ...customer, limit: "clips", id: "pi_0", amount: 5 });
   await page.reload();
   await page.getByText("Within all limits.").waitFor();
   assert.equal(await page.locator(".share").getAttribute("data-state"), "warn");
+  // Entering only an amount raises the allowance, instead of adding a second limit.
+  await press(page, "Set an exception…");
+  await page.getByRole("dialog").getByLabel("Amount").fill("50");
+  await press(page.getByRole("dialog"), "Set");
+  await page.getByText("10 of 50").waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

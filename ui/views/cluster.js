@@ -51,6 +51,7 @@ function summaryTiles({ id, leader, term, nodes }, metrics) {
     tile("Reachable nodes", `${reachable} of ${nodes.length}`),
     tile("Free disk space", formatBytes(metrics?.sum("tallykeep_disk_free_bytes")), own),
     tile("Memory in use", formatBytes(metrics?.sum("process_resident_memory_bytes")), own),
+    tile("Alarm executions", formatCount(metrics?.sum("tallykeep_alarm_ticks_total")), `Since node ${id} started`),
     tile("Version", build?.labels.version ?? NONE, own),
   ];
 }

@@ -104,8 +104,9 @@ function explainDenial(count, { grants, periods }) {
   if (count.balance === undefined) return [`The limit ${name} is used up. `, ...reset];
   // A reservation is counted immediately, but billed only when it is committed.
   const billed = periods.find(({ limit, endTime }) => limit === count.name && endTime === count.resetTime)?.total ?? 0;
-  const isHeld = count.count > billed || grants.some(({ limit, reserved }) => limit === count.name && reserved > 0);
-  if (isHeld) return `Open reservations hold the rest of the allowance ${name} and of any credits. `;
+  const isAllowanceHeld = billed < Math.min(count.count, count.limit);
+  const isHeld = isAllowanceHeld || grants.some(({ limit, reserved }) => limit === count.name && reserved > 0);
+  if (isHeld) return [`Open reservations hold the rest of the allowance ${name} and of any credits. `, ...reset];
   return [`The allowance ${name} is used up, and no credits remain. `, ...reset];
 }
 

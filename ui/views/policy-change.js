@@ -2,7 +2,7 @@
 
 import { encodePath, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, readTime, select, textInput, timeInput } from "../dom.js";
+import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
 import { formatCount } from "../format.js";
 import { limitEditor, readLimits } from "./limit-editor.js";
 
@@ -71,7 +71,13 @@ export function deletePolicy(policy, status, done) {
 export function editException(rule, exceptions, status, done) {
   const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => exceptions[0]?.[name]);
   const kind = select({ name: "kind", onchange: choose }, EXCEPTIONS, currentKind);
-  const limits = limitEditor(exceptions[0]?.limits);
+  // A new exception starts as a replacement of one limit, because an additional limit could never allow more.
+  const { name, windowMs, period, algorithm } = rule.limits?.find(({ metered }) => metered) ?? rule.limits?.[0] ?? {};
+  const limits = limitEditor(exceptions[0]?.limits ?? [{ name, windowMs, period, algorithm }]);
+  const help =
+    "A limit replaces the policy's limit with the same name, and inherits its metering and any empty billing options. " +
+    "A limit with a new name applies in addition.";
+  limits.prepend(h("p", { class: "note" }, help));
   const until = timeInput("until", rule.until, Date.now());
   const anchor = timeInput("anchor", exceptions.at(-1)?.billingPeriod?.anchorTime);
   const zone = textInput("zone", exceptions.at(-1)?.billingPeriod?.timeZone);

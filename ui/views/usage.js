@@ -31,7 +31,7 @@ export function mount(container, { query: { binding, percent } }, signal) {
       { title: "Identifier", cell: customerLink },
       { title: "Type", cell: (row) => safeText(row.type) },
       { title: "Limit", cell: (row) => safeText(row.limit) },
-      { title: "Used", kind: "wide", cell: (row) => usageBar(row.total, row.quota, row.credits?.closing) },
+      { title: "Billed", kind: "wide", cell: (row) => usageBar(row.total, row.quota, row.credits?.closing) },
       { title: "Credits", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
       { title: "Period ends", cell: (row) => timeTag(row.endTime) },
     ],
