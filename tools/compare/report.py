@@ -58,7 +58,7 @@ def figure(number):
     """Formats a number with about three significant digits, or None as an empty string."""
     if number is None:
         return ""
-    if number >= 100:
+    if number >= 100 or number == 0:
         return f"{number:,.0f}"
     if number >= 10:
         return f"{number:.1f}"
@@ -83,9 +83,10 @@ def table(header, rows, left):
 def section(started, described, options, text):
     """Returns the section for the manual: the date, the machine and the tables."""
     machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
-    rounds = "one round" if options.rounds == 1 else f"medians of {options.rounds} rounds"
+    rounds = "one round" if options.rounds == 1 else f"the median of {options.rounds} rounds"
     return (
-        f"Measured on {started:%-d %B %Y}, {rounds} of {options.seconds} s a row:\n\n"
+        f"Each throughput figure is {rounds} of {options.seconds} seconds. "
+        f"The benchmark ran on {started:%-d %B %Y} with this setup:\n\n"
         f"{machine}\n\n{text}"
     )
 

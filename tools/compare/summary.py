@@ -57,7 +57,7 @@ def targets(results):
         add(f"checks/s from Node ÷ {names.IOREDIS_WAITAOF}, {callers} callers", ratios, must, aim)
     for scenario, theirs, aim in (("node", names.IOREDIS, 2.5), ("python", names.REDIS_PY, 2)):
         ratios = results.ratios("load_cpu_us", scenario, names.OURS, theirs, 1)
-        add(f"application's CPU for a lone check ÷ {theirs}", ratios, 4, aim, at_most=True)
+        add(f"client CPU per check, one caller, ÷ {theirs}", ratios, 4, aim, at_most=True)
     ratios = results.ratios("rate", "python", names.OURS_ASYNCIO, names.REDIS_PY_ASYNCIO, 256)
     add("checks/s from asyncio ÷ redis-py, 256 callers", ratios, None, 1.5)
     ratios = results.ratios("rate", "server", names.CHECK_KEY, names.CHECK, 256)
@@ -116,16 +116,16 @@ def headline(results):
     for what, name, scenario, loads, callers in (
         ("Node, 16 callers: checks/s", "rate", "node", node, 16),
         ("Node, 256 callers: checks/s", "rate", "node", node, 256),
-        ("Node, 256 callers: its CPU for a check, µs", "load_cpu_us", "node", node, 256),
-        ("Node, one caller: its CPU for a check, µs", "load_cpu_us", "node", lone_node, 1),
+        ("Node, 256 callers: client CPU per check, µs", "load_cpu_us", "node", node, 256),
+        ("Node, one caller: client CPU per check, µs", "load_cpu_us", "node", lone_node, 1),
         ("Node, one caller: median latency, ms", "p50_ms", "node", lone_node, 1),
         ("Python, 256 callers with asyncio: checks/s", "rate", "python", asyncio, 256),
-        ("Python, one caller: its CPU for a check, µs", "load_cpu_us", "python", lone_python, 1),
+        ("Python, one caller: client CPU per check, µs", "load_cpu_us", "python", lone_python, 1),
     ):
         found = {load: results.median(name, (scenario, load, callers)) for load in loads if load}
         best = (max if name == "rate" else min)(found, key=found.get)
         cells = {load: figure(median) for load, median in found.items()}
         cells[best] = f"**{cells[best]}**"
         rows.append([what, *(cells.get(load, "–") for load in loads)])
-    header = ["in the application", "tallykeep", "Valkey with `WAITAOF`", "Valkey without"]
+    header = ["in the application", "tallykeep", "Valkey with `WAITAOF`", "Valkey without it"]
     return table(header, rows, left=1)
