@@ -92,9 +92,9 @@ pub struct Settings {
     /// The `[env.NAME]` of the `wrangler` file whose bindings are served. By default, the top-level bindings are
     /// served.
     pub environment: Option<String>,
-    /// How long audit entries are kept. Older entries are deleted. A [setting of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
-    /// files.
+    /// How long audit entries are kept. Older entries are deleted. This is a [setting of the
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
+    /// cluster.
     #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
@@ -152,8 +152,8 @@ pub struct Settings {
     pub policies: Vec<PolicySettings>,
     /// Limits for the size and the number of a binding's objects. A day of the audit log is one object. Without a
     /// quota, it can grow until the disk is nearly full. These are [settings of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster or a new binding takes
-    /// them from the files.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
+    /// cluster or a new binding.
     #[serde(default)]
     pub quotas: Vec<QuotaSettings>,
     /// Heartbeats and elections. Use the same values on all nodes. With short election timeouts, a new leader is
@@ -162,8 +162,8 @@ pub struct Settings {
     #[serde(default = "defaults::<RaftSettings>")]
     pub raft: RaftSettings,
     /// Stored responses to requests with an `Idempotency-Key`. These are [settings of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes them from the
-    /// files.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
+    /// cluster.
     #[serde(default = "defaults::<IdempotencySettings>")]
     pub idempotency: IdempotencySettings,
     /// Memory for the state, and disk space. The log uses additional memory: up to twice `snapshot_log_bytes`, but at
@@ -175,8 +175,8 @@ pub struct Settings {
     #[serde(default = "defaults::<TlsSettings>")]
     pub tls: TlsSettings,
     /// With this table, an audit entry expires only after the archive stores an intact copy. It is a [setting of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
-    /// files. A directory must be shared by all nodes.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
+    /// cluster. A directory must be shared by all nodes.
     pub archive: Option<ArchiveSettings>,
     /// With this table, the node creates [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
     /// table on all nodes.
