@@ -34,7 +34,7 @@ func main() {
 	limits, audit, admin := client.RateLimitsAPI, client.AuditLogAPI, client.OperatorsAPI
 	ctx := context.WithValue(context.Background(), tk.ContextAccessToken, os.Getenv("TALLYKEEP_TOKEN"))
 
-	tokens := tk.Limit{Requests: 5_000_000_000, Algorithm: tk.TOKEN_BUCKET.Ptr()}
+	tokens := tk.Limit{Requests: 5_000_000_000, Algorithm: tk.ALGORITHM_TOKEN_BUCKET.Ptr()}
 	tokens.SetWindowMs(34_000_000_000)
 	tokens.SetName("tokens")
 	must(admin.PutPolicy(ctx, "llm").PutPolicyRequest(tk.PutPolicyRequest{Limits: tokens}).Execute())

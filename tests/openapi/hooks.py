@@ -48,6 +48,7 @@ BEYOND_SCHEMAS = {
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
     "only a join token",
+    "expected a signed note",
     "no witness has cosigned the ledger",
     "so timestamp is required too",
     "a redaction needs a filter",
