@@ -1,6 +1,8 @@
 //! A Raft log that a release has written still produces the same state, so both builds can run in one cluster. See
 //! `tests/formats/README.md` at the repository's root.
 
+#![allow(clippy::disallowed_types, reason = "the test reads files, but the machine does not")]
+
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;

@@ -128,6 +128,21 @@ async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
 
     let api = cluster.api().clone();
     let mut exchanges = store_samples(&api, 1, "before").await;
+    // Each build sends the other a snapshot. This precedes the load, because an empty node rejects requests.
+    for program in [&new, &old] {
+        for id in cluster.ids() {
+            cluster.terminate(id).await;
+            cluster.install(id, program);
+            if id == 1 {
+                cluster.wipe(id);
+            }
+            let log_start = cluster.log(id).len();
+            cluster.restart_with(id, &pinned);
+            cluster.wait_ready().await;
+            assert!(id != 1 || cluster.log(id)[log_start..].contains("installed a snapshot"));
+        }
+    }
+
     let load = Load::start(&api, &cluster.ids(), WORKERS);
     for (round, program, environment) in
         [("trial", &new, &pinned[..]), ("rollback", &old, &[]), ("upgrade", &new, &[])]
@@ -137,17 +152,8 @@ async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
             load.progress(SOME).await;
             cluster.terminate(id).await;
             cluster.install(id, program);
-            // The other two nodes run the other build, so a snapshot passes between the builds.
-            let needs_snapshot = id == 1 && round != "upgrade";
-            if needs_snapshot {
-                cluster.wipe(id);
-            }
-            let log_start = cluster.log(id).len();
             cluster.restart_with(id, environment);
             cluster.wait_ready().await;
-            assert!(
-                !needs_snapshot || cluster.log(id)[log_start..].contains("installed a snapshot")
-            );
             exchanges.extend(store_samples(&api, id, &format!("{round}-{id}")).await);
             for exchange in &exchanges {
                 exchange.assert_repeats(&api, id).await;
