@@ -31,8 +31,8 @@ HOT_KEYS = 10_000
 SETTINGS = {
     # Longer than the entries are old, until it is their age that is measured.
     "retention": "60d",
-    # The counts of all identifiers have room in half of it, as an operator would have it.
-    "storage__limiter_cache_bytes": 4 * 1024**3,
+    # The counts must fit into half of the cache, with a margin because its partitions fill unevenly.
+    "storage__limiter_cache_bytes": 5 * 1024**3,
 }
 LOAD_TIMEOUT_S = 300
 # Beside the usual, for snapshots that come every few seconds.

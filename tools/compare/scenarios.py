@@ -108,7 +108,7 @@ def server(stage):
     pipeline = f"Valkey, pipelines of {BATCH_CHECKS}"
     yield nodes, Load(CHECK, 256, wrk(addresses, "check"))
     yield nodes, Load(CHECK_KEY, 256, wrk(addresses, "keyed"))
-    yield nodes, Load(f"{CHECK}, 95 % refused", 256, wrk(addresses, "refused"), refused=True)
+    yield nodes, Load(f"{CHECK}, 95 % denied", 256, wrk(addresses, "refused"), refused=True)
     yield workerd, Load(f"workerd, {CHECK}", 16, workerd.load)
     yield nodes, Load(batch, BATCHES, wrk(addresses, "batch"))
     yield valkey, Load(f"{pipeline} with `WAITAOF`", BATCHES, pipelines(valkey, waitaof=True))
