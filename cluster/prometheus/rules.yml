@@ -116,7 +116,7 @@ groups:
           runbook_url: docs/operations/alerts.md#upgrade_unfinished
 
       # Health findings. The node owns the thresholds and the label `severity`. These rules only decide how long a finding may
-      # last before somebody is notified. A finding raises one alert, however many nodes report it.
+      # last before an alert fires. A finding raises one alert, however many nodes report it.
 
       - alert: TallykeepIntegrity
         expr: >-
