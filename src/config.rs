@@ -93,13 +93,13 @@ pub struct Settings {
     /// served.
     pub environment: Option<String>,
     /// How long audit entries are kept. Older entries are deleted. This is a [setting of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
-    /// cluster.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the value in this file is used only
+    /// when the cluster is created.
     #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
     /// Lock the retention, so that it can only be lengthened. No command undoes this, except restoring a backup from
-    /// before the lock. A setting of the cluster, like `retention`.
+    /// before the lock. Like `retention`, this value is used only when the cluster is created.
     #[schemars(extend("default" = false))]
     pub retention_locked: Option<bool>,
     /// Maximum size of the Raft log before the node creates a snapshot and deletes the older entries. Each node uses a
@@ -110,14 +110,13 @@ pub struct Settings {
     #[schemars(range(min = 64 * 1024))]
     pub snapshot_log_bytes: Option<u64>,
     /// The newest version of the replicated command format that this node supports. The cluster uses only versions that
-    /// all nodes support. So while one node keeps the value from before an upgrade, you can still go back to the old
-    /// build.
+    /// all nodes support. To be able to roll back an upgrade, set this to the previous version on at least one node.
     #[serde_inline_default(VERSION_MAX)]
     #[schemars(range(min = VERSION_MIN, max = VERSION_MAX))]
     pub version_max: u8,
-    /// Maximum number of client connections from one IPv4 address, or from one IPv6 /64 network. With or without it, an
-    /// address gets at most half of the connections that other addresses leave free. Connections from loopback are not
-    /// limited. Behind a proxy, all connections come from the address of the proxy.
+    /// Maximum number of client connections from one IPv4 address, or from one IPv6 /64 network. Regardless of this
+    /// setting, one address can use at most half of the connections that other addresses are not using. Connections
+    /// from loopback are not limited. Behind a proxy, all connections come from the address of the proxy.
     #[schemars(range(min = 1, max = CLIENT_CONNECTIONS_MAX))]
     pub connections_per_address_max: Option<usize>,
     /// Additional host names, without ports, by which clients reach this node, such as the name of a proxy or a
@@ -140,30 +139,30 @@ pub struct Settings {
     /// not be complete.
     #[serde_inline_default(true)]
     pub bootstrap: bool,
-    /// All nodes of the cluster, including this one, with the same list on each. No address may occur twice. The list
-    /// decides which nodes belong to the cluster only while a node has no log yet. Afterwards, `tallykeep members`
+    /// All nodes of the cluster, including this one, with the same list on each. No address may occur twice. A node
+    /// takes the cluster's membership from this list only until it has a Raft log. Afterwards, `tallykeep members`
     /// shows and changes the members.
     #[schemars(length(min = 1, max = NODES_MAX))]
     pub nodes: Vec<Node>,
-    /// The policies of a new cluster. A policy sets the limits of checks that do not specify any. The policies are
-    /// stored in the cluster once. Afterwards, `tallykeep policy` shows and changes them.
+    /// The policies of a new cluster. A policy sets the limits of checks that do not specify any. This list is used
+    /// only when the cluster is created. Afterwards, use `tallykeep policy` to show and change policies.
     #[serde(default)]
     #[schemars(length(max = POLICIES_MAX))]
     pub policies: Vec<PolicySettings>,
     /// Limits for the size and the number of a binding's objects. A day of the audit log is one object. Without a
     /// quota, it can grow until the disk is nearly full. These are [settings of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
-    /// cluster or a new binding.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the values in this file are used only
+    /// when the cluster or the binding is created.
     #[serde(default)]
     pub quotas: Vec<QuotaSettings>,
     /// Heartbeats and elections. Use the same values on all nodes. With short election timeouts, a new leader is
-    /// elected sooner after a failure. With long ones, a leader on a busy or distant machine is not replaced without
-    /// need.
+    /// elected sooner after a failure. Long timeouts avoid unnecessary elections when the leader is busy or the network
+    /// is slow.
     #[serde(default = "defaults::<RaftSettings>")]
     pub raft: RaftSettings,
     /// Stored responses to requests with an `Idempotency-Key`. These are [settings of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
-    /// cluster.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the values in this file are used only
+    /// when the cluster is created.
     #[serde(default = "defaults::<IdempotencySettings>")]
     pub idempotency: IdempotencySettings,
     /// Memory for the state, and disk space. The log uses additional memory: up to twice `snapshot_log_bytes`, but at
@@ -175,8 +174,8 @@ pub struct Settings {
     #[serde(default = "defaults::<TlsSettings>")]
     pub tls: TlsSettings,
     /// With this table, an audit entry expires only after the archive stores an intact copy. It is a [setting of the
-    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the file applies only to a new
-    /// cluster. A directory must be shared by all nodes.
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the value in this file is used only
+    /// when the cluster is created. If the archive is a directory, all nodes must share it.
     pub archive: Option<ArchiveSettings>,
     /// With this table, the node creates [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
     /// table on all nodes.
@@ -196,7 +195,7 @@ pub struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// The node's id. No other node of the cluster may ever have had it.
+    /// The node's id. Ids must be unique, and the id of a removed node cannot be reused.
     #[schemars(range(min = 1))]
     pub id: u64,
     /// The `host:port` at which clients reach the node.
@@ -209,8 +208,8 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IdempotencySettings {
-    /// How long a response is stored, unless the key specifies a shorter `ttl`. Below six minutes, an audit entry that a
-    /// client resends after an outage may be stored twice.
+    /// How long a response is stored, unless the key specifies a shorter `ttl`. If this is less than six minutes, an
+    /// audit entry that a client resends after an outage may be stored twice.
     #[schemars(extend("default" = Millis(KEY_RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
@@ -256,13 +255,13 @@ pub struct StorageSettings {
     #[schemars(extend("default" = WRITE_BUFFER_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub write_buffer_bytes: Option<usize>,
-    /// Memory for the counts of limiters. An identifier takes about 200 bytes plus its own length. If all identifiers
-    /// fit into half of this memory, no check has to read a file.
+    /// Memory for the counts of limiters. An identifier takes about 200 bytes plus its own length. To keep all counts
+    /// in memory, allow 2.5 times their total size.
     #[schemars(extend("default" = LIMITER_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub limiter_cache_bytes: Option<usize>,
-    /// Disk space that is reserved for the node itself. While no majority of the nodes has this much free space,
-    /// logging is rejected with status 507. Checks are rejected below half of it. 0 means no reserve.
+    /// Disk space that is reserved for the node itself. New audit entries are rejected with status 507 unless a
+    /// majority of the nodes has this much free space. Checks require half as much. 0 means no reserve.
     #[serde_inline_default(1024 * 1024 * 1024)]
     pub disk_reserve_bytes: u64,
 }

@@ -23,8 +23,8 @@ pub struct BackupSettings {
     #[serde_inline_default(Millis(6 * HOUR_MS))]
     #[schemars(range(min = 1000, max = 30 * 24 * HOUR_MS))]
     pub interval: Millis,
-    /// Number of backups to keep. They share their files. The oldest is removed once a new one is verified, or when
-    /// the disk is short of space.
+    /// Number of backups to keep. A file that several backups contain is stored only once. The oldest backup is removed
+    /// once a new one is verified, or when the disk is short of space.
     #[serde_inline_default(8)]
     #[schemars(range(min = 1, max = 1000))]
     pub keep: usize,

@@ -18,8 +18,8 @@ use crate::bounds::WITNESSES_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LedgerSettings {
-    /// How long after a log receives a new entry the ledger records the log's size and root hash. Each record adds
-    /// about 250 bytes to the ledger, which never expires. Only the value on the current leader is used.
+    /// The delay between a new entry in a log and the ledger's record of the log's new size and root hash. Each record
+    /// adds about 250 bytes to the ledger, which never expires. Only the value on the current leader is used.
     #[serde_inline_default(Millis(60_000))]
     #[schemars(range(min = 1000, max = LEDGER_INTERVAL_MS_MAX))]
     pub interval: Millis,
@@ -28,8 +28,9 @@ pub struct LedgerSettings {
     #[serde(default)]
     #[schemars(length(max = WITNESSES_MAX))]
     pub witnesses: Vec<WitnessSettings>,
-    /// The public half of the key in the recovery file, as `NAME+ID+KEY`. The trust policy names it, so that auditors
-    /// accept the [keys that it endorses](../guide/evidence.md#when-keys-change) after a restore. `tallykeep init` sets it.
+    /// The public half of the key in the recovery file, as `NAME+ID+KEY`. It is included in the trust policy, so that
+    /// auditors accept the [keys that it endorses](../guide/evidence.md#when-keys-change) after a restore. `tallykeep
+    /// init` sets it.
     pub recovery_key: Option<String>,
 }
 

@@ -37,7 +37,7 @@ pub struct TlsSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CaFiles {
-    /// The path of the CA's certificate. Other nodes may have certificates of any CA in this file.
+    /// The path of the CA's certificate. If the file contains several CAs, the node trusts all of them.
     pub certificate: PathBuf,
     /// The path of the CA's private key.
     pub key: PathBuf,

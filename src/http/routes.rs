@@ -146,7 +146,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/export", READ, export::export_entries.layer(export::gzip_layer())).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
             .openapi_doc("export", "Export the entries of a period", operations::describe_export),
         get("/proof", READ, proof::get_entry_proof).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
-            .openapi_doc("proof", "Prove that the log has an entry", operations::describe_proof),
+            .openapi_doc("proof", "Prove that the log contains an entry", operations::describe_proof),
         get("/do/{object}/tlog/checkpoint", VERIFY, proof::get_checkpoint).object_class(AuditLogger)
             .openapi_doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
                 |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.")),
@@ -158,10 +158,10 @@ fn build_route_table() -> Vec<Entry> {
                 |it| it.text_response("application/x-ndjson", "One entry per line; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/tile/{*tile}", VERIFY, proof::get_tile).object_class(AuditLogger).without_openapi_doc(),
         get("/ledger", VERIFY, export::export_ledger.layer(export::gzip_layer()))
-            .openapi_doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
+            .openapi_doc("ledger", "List the ledger's events, such as the creation and expiry of logs",
                 |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
         get("/ledger/proof", VERIFY, proof::get_ledger_proof)
-            .openapi_doc("ledgerProof", "Prove that the ledger has an event", |it| operations::describe_proof(it).error_statuses(&[404])),
+            .openapi_doc("ledgerProof", "Prove that the ledger contains an event", |it| operations::describe_proof(it).error_statuses(&[404])),
         get("/ledger/tlog/bundle", VERIFY, export::export_bundle.layer(export::gzip_layer())).allow_tenant_tokens_with(Scopes::VERIFY)
             .openapi_doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
                 |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
@@ -218,7 +218,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("join", "Get the id, the settings and the files of a new node",
                 |it| it.request_body::<api::Candidate>().response_body::<api::Admission>()),
         post("/admin/join/promote", JOIN, join::promote)
-            .openapi_doc("promoteJoined", "Give the new node a vote, once it runs and has caught up",
+            .openapi_doc("promoteJoined", "Promote the new node to a voter, once it has caught up",
                 |it| it.request_body::<api::Candidate>().response_body::<api::MembersResponse>()),
         post("/admin/import", ADMIN, import::import_entries)
             .openapi_doc("import", "Import exported entries", operations::describe_import),
@@ -241,7 +241,7 @@ fn build_route_table() -> Vec<Entry> {
         delete("/admin/holds/{name}", ADMIN, legal_holds::delete)
             .openapi_doc("endHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
         get("/admin/redactions", READ_OR_ADMIN, redactions::erasure_status)
-            .openapi_doc("erasure", "List the nodes whose files may still have redacted texts", operations::describe_erasure_status),
+            .openapi_doc("erasure", "List the nodes whose files may still contain redacted text", operations::describe_erasure_status),
         post("/admin/redactions", ADMIN, redactions::redact_matching)
             .openapi_doc("redactMatching", "Remove the texts of all audit entries that match a filter",
                 |it| it.strict_request_body::<api::FilteredRedaction<'_>>().response_body::<api::Redactions>().error_statuses(&[404])),
@@ -270,7 +270,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("exceptions", "List the identifiers with an exception from the policy",
                 operations::describe_list_exceptions),
         get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain_limits)
-            .openapi_doc("rule", "Show what applies to an identifier, and why",
+            .openapi_doc("rule", "Show which limits apply to an identifier, and why",
                 |it| operations::add_exception_params(it).response_body::<api::Rule>()),
         put("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::put_exception)
             .openapi_doc("putException", "Give an identifier an exception from the policy of its type",

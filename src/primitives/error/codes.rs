@@ -75,20 +75,20 @@ codes! {
     OperatorNeeded = 403, "operator_needed", "only the operator's token may do this";
     ReservedObject = 403, "reserved_object", "only nodes may write the admin audit log, and only cluster-wide tokens may read it";
     ScopeMissing = 403, "scope_missing", "the token lacks the scope that the route requires";
-    ScriptNotAllowed = 403, "script_not_allowed", "`Tallykeep-Script` names another script than that of the binding";
-    TenantNotAllowed = 403, "tenant_not_allowed", "the token is bound to a tenant, and does not allow this route or another tenant";
+    ScriptNotAllowed = 403, "script_not_allowed", "`Tallykeep-Script` does not match the binding's script name";
+    TenantNotAllowed = 403, "tenant_not_allowed", "a tenant's token was used for another tenant, or for a route that tenants cannot use";
     NotFound = 404, "not_found", "the route or the binding does not exist, or the binding is of another class";
     UnknownEntry = 404, "unknown_entry", "the entry does not exist, or has expired";
     UnknownReservation = 404, "unknown_reservation", "the reservation does not exist, or is no longer stored";
     MethodNotAllowed = 405, "method_not_allowed", "the route supports only the methods in the `Allow` header";
     AlreadyMember = 409, "already_member", "a member already has this id or address";
-    CannotJoin = 409, "cannot_join", "machines cannot join through this node, or it cannot read the files for them";
+    CannotJoin = 409, "cannot_join", "this node is not configured for `join`, or cannot read the files that a new node needs";
     ClockDiffers = 409, "clock_differs", "the time to confirm differs from the cluster's clock",
         "the cluster's clock is more than 15 minutes from this time: nothing was confirmed";
     ClocksDisagree = 409, "clocks_disagree", "no majority of the nodes' wall clocks agrees";
     ConfirmationRequired = 409, "confirmation_required", "the change is irreversible or restarts a count, and was not confirmed";
     ExceptionsFull = 409, "exceptions_full", "the maximum number of exceptions has been reached";
-    GrantExists = 409, "grant_exists", "a grant with this id has another limit or amount";
+    GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     Held = 409, "held", "a legal hold protects the entry";
     HoldExists = 409, "hold_exists", "a legal hold with this name protects entries that the new one would not",
@@ -107,7 +107,7 @@ codes! {
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
         "the reservation has expired: reserve again, with a new idempotency key";
-    ReservationSettled = 409, "reservation_settled", "the reservation was settled differently, or before the request was retried",
+    ReservationSettled = 409, "reservation_settled", "the request conflicts with an earlier commit or release of the reservation",
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";
     TokenExists = 409, "token_exists", "an active token has this name",
@@ -116,7 +116,7 @@ codes! {
         "this join token has already been used, or predates a restore: get a new one from `tallykeep members join-token`";
     TokensFull = 409, "tokens_full", "the maximum number of tokens has been reached";
     TooManyNodes = 409, "too_many_nodes", "the cluster already has the maximum number of nodes";
-    WouldLoseQuorum = 409, "would_lose_quorum", "no majority of the remaining nodes is reachable";
+    WouldLoseQuorum = 409, "would_lose_quorum", "too few of the remaining nodes are reachable to form a majority";
     CursorExpired = 410, "cursor_expired", "entries after the feed's cursor expired before they were read";
     ForeignCursor = 410, "foreign_cursor", "the feed's cursor belongs to another cluster, or predates a restore";
     RevisionChanged = 412, "revision_changed", "the revision of the policy, the exception or the settings does not match `If-Match`",
