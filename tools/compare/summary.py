@@ -85,8 +85,8 @@ def tables(results):
     shares = [results.median("others_share", key) for key in results.rounds]
     if disturbed := [share for share in shares if share > OTHERS_SHARE_MAX]:
         parts.append(
-            f"In {len(disturbed)} of the {len(shares)} rows, other processes or the host took more"
-            f" than {OTHERS_SHARE_MAX:.0%} of the machine, up to {max(disturbed):.0%}."
+            f"In {len(disturbed)} of the {len(shares)} rows, unrelated processes used between"
+            f" {OTHERS_SHARE_MAX:.0%} and {max(disturbed):.0%} of the CPU time."
         )
     return "\n\n".join(parts)
 
