@@ -85,7 +85,7 @@ def tables(results):
     shares = [results.median("others_share", key) for key in results.rounds]
     if disturbed := [share for share in shares if share > OTHERS_SHARE_MAX]:
         parts.append(
-            f"In {len(disturbed)} of the {len(shares)} rows, unrelated processes used between"
+            f"In {len(disturbed)} of the {len(shares)} rows, other processes or VMs used between"
             f" {OTHERS_SHARE_MAX:.0%} and {max(disturbed):.0%} of the CPU time."
         )
     return "\n\n".join(parts)
