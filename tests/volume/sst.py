@@ -18,6 +18,9 @@ PARTITIONED_INDEX = 2
 
 def read_blocks(table):
     """Yields all index and data blocks of a file's bytes. Fails if it cannot read one."""
+    # A node that stops at the start of a compaction can leave a file without any block.
+    if len(table) < FOOTER.size:
+        return
     size, version, magic = FOOTER.unpack(table[-FOOTER.size :])
     assert magic == MAGIC and version >= 6, "the table's format is not supported"
     offset = len(table) - FOOTER.size - TRAILER_BYTES - size
