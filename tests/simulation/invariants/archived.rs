@@ -2,15 +2,16 @@
 //! after the entry was due. After the last fault, all entries move to the archive within a bounded time.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::io::Read;
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
 use tokio::time::{Instant, sleep};
 
-use tallykeep_machine::Snapshot;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::audit::store;
+use tallykeep_machine::{SettingsRecord, Snapshot};
 
 use crate::environment::host::Host;
 use crate::environment::world::{World, lock};
@@ -64,12 +65,30 @@ async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, 
     Ok(all.map(|(place, at_ms)| (place, at_ms, has(place))).collect())
 }
 
+/// Confirms the settings as an operator would. After a recovery, no entry expires until then if the survivor's
+/// configuration file asks for a retention lock. A pause for any other reason remains, and fails the run.
+async fn resume_expiry(world: &World, hosts: &[Host]) -> Result<(), Box<dyn Error>> {
+    if !world.faults().contains_key("recovery") {
+        return Ok(());
+    }
+    for process in hosts.iter().filter_map(Host::process) {
+        let record = SettingsRecord::load(process.node.state())?;
+        let warnings = process.proposer.settings_warnings()?;
+        let asks_for_lock = warnings.iter().any(|it| it.starts_with("retention_locked is true"));
+        if asks_for_lock && record.awaited.contains(&process.node.id()) {
+            process.proposer.replace_settings(record.settings, record.revision).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Waits until all past entries have left the cluster, and checks that the archive contains them. Call this after the
 /// last fault, when the cluster's clock is correct.
 ///
 /// # Errors
 /// The invariant and an explanation.
 pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, String)> {
+    resume_expiry(world, hosts).await.map_err(|error| (FINISHES, error.to_string()))?;
     let retention = Duration::from_millis(world.plan.retention_ms.expect("there is an archive"));
     let (until_ms, deadline) = (world.true_ms(), Instant::now() + retention + ARCHIVING_MAX);
     loop {
