@@ -127,18 +127,23 @@ pub fn query(body: &[u8]) -> Verdict {
     super::assert_within_bounds(filter);
     assert!(*limit <= QUERY_LIMIT_MAX);
 
+    // The pattern names every field, so a new filter cannot be left out of the round trip.
+    let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = filter;
     let mut written = json!({
-        "order": match filter.order { Order::Asc => "asc", Order::Desc => "desc" },
+        "order": match order { Order::Asc => "asc", Order::Desc => "desc" },
         "limit": limit,
         "cursor": cursor,
     });
-    for (name, time) in [("startTime", filter.start_ms), ("endTime", filter.end_ms)] {
+    for (name, time) in [("startTime", start_ms), ("endTime", end_ms)] {
         if let Some(time) = time {
             written[name] = json!(time);
         }
     }
-    for (field, texts) in &filter.texts {
+    for (field, texts) in texts {
         written[field.name()] = json!(texts);
+    }
+    if let Some(text) = contains {
+        written["contains"] = json!(text);
     }
     let mut written = written.to_string();
     if let Some(details) = details_json(filter) {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use tallykeep::fuzzing;
 use tallykeep_http::bindings::{Bindings, Class};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_query::Order;
+use tallykeep_query::{Filter, Order};
 
 use super::allocation::{TEXT, with_memory_limit};
 use super::{Verdict, assert_client_error};
@@ -56,6 +56,8 @@ pub fn parameters(text: &[u8]) -> Verdict {
         };
     super::assert_within_bounds(&filter);
 
+    // The pattern names every field, so a new filter cannot be left out of the round trip.
+    let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = &filter;
     let mut again = match format.as_str() {
         "Json" => "format=json",
         "Ndjson" => "format=ndjson",
@@ -66,13 +68,13 @@ pub fn parameters(text: &[u8]) -> Verdict {
         other => panic!("a format that is not documented: {other}"),
     }
     .to_owned();
-    for (field, texts) in &filter.texts {
+    for (field, texts) in texts {
         let name = field.name();
         for value in texts {
             write!(again, "&{name}={}", percent_encoded(value)).expect("a String takes it");
         }
     }
-    for (name, value) in [("startTime", filter.start_ms), ("endTime", filter.end_ms)] {
+    for (name, value) in [("startTime", start_ms), ("endTime", end_ms)] {
         if let Some(value) = value {
             write!(again, "&{name}={value}").expect("a String takes it");
         }
@@ -80,7 +82,10 @@ pub fn parameters(text: &[u8]) -> Verdict {
     if let Some(details) = super::bodies::details_json(&filter) {
         write!(again, "&details={}", percent_encoded(&details)).expect("a String takes it");
     }
-    again += match filter.order {
+    if let Some(text) = contains {
+        write!(again, "&contains={}", percent_encoded(text)).expect("a String takes it");
+    }
+    again += match order {
         Order::Asc => "&order=asc",
         Order::Desc => "&order=desc",
     };
