@@ -1,7 +1,7 @@
 //! `tallykeep init` and `tallykeep join`: make this machine a node of a cluster with TLS, tokens and backups.
 //!
 //! Both commands write an ordinary configuration and start an ordinary node. A marker file exists until they finish, so
-//! that an interrupted command resumes when it is run again. Decision 0066 gives the reasons.
+//! that an interrupted command resumes when it is run again. Decision 0023 gives the reasons.
 
 pub mod certs;
 pub mod check_config;

@@ -1,4 +1,4 @@
-//! Creates and updates the recovery file. See decision 0066.
+//! Creates and updates the recovery file. See decision 0023.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -8,7 +8,7 @@
 //! the old ones if the new ones are invalid. A node that has the key of the cluster's own CA ([`Authority`]) needs no
 //! certificate: it issues one to itself, keeps it only in memory, and renews it in time.
 //!
-//! See decision 0066 for the rationale.
+//! See decision 0023 for the rationale.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod authority;

@@ -5,7 +5,7 @@
 //! by OTLP over HTTP. No request waits for the collector: if the queue is full, spans are dropped and counted. Without
 //! an exporter, a request costs a few comparisons.
 //!
-//! See decision 0036 for the rationale.
+//! See decision 0021 for the rationale.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;

@@ -134,7 +134,7 @@ fn the_wall_clock_is_read_in_one_file_of_each_program() {
     assert_eq!(readers, [src.join("audit/verify/lib.rs"), src.join("runtime/clock.rs")]);
 }
 
-/// Expected conditions and corruption have types (decision 0060). Only `peer` tests for one of these kinds, which rustls
+/// Expected conditions and corruption have types (decision 0007). Only `peer` tests for one of these kinds, which rustls
 /// returns for an invalid certificate.
 #[test]
 fn no_control_flow_depends_on_an_error_kind_of_our_own() {

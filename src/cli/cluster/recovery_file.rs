@@ -1,4 +1,4 @@
-//! The recovery file: everything besides a backup that a restore needs. See decision 0066.
+//! The recovery file: everything besides a backup that a restore needs. See decision 0023.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,7 +2,7 @@
 //!
 //! The files are embedded in the binary, identical for all users, and contain no secrets. The page gets its data from
 //! the other routes, like any client, with its user's token. The headers let a browser load and run only these files,
-//! and send requests only to this node, whatever an audit entry contains (docs/decisions/0036).
+//! and send requests only to this node, whatever an audit entry contains (docs/decisions/0021).
 
 use std::sync::LazyLock;
 

@@ -47,7 +47,7 @@ impl Members {
     }
 
     /// Returns true if node `id` cannot rejoin under the same id after a loss of data. With more than three voters, the
-    /// node's lost vote may have gone to a candidate that is unknown to the leader (decision 0011). A node that was
+    /// node's lost vote may have gone to a candidate that is unknown to the leader (decision 0004). A node that was
     /// never added cannot join either.
     pub(crate) fn forbids_rejoin(&self, id: u64) -> bool {
         !self.nodes.contains_key(&id)

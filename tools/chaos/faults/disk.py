@@ -14,7 +14,7 @@ from processes import Failure
 # Free space on the small file system: twice the node's disk reserve.
 FREE_BYTES = 128 * 1024 * 1024
 # The disk fills to below a quarter of the reserve, slowly enough for the node's check twice a
-# second. A disk that fills completely at once makes the node exit (docs/decisions/0038).
+# second. A disk that fills completely at once makes the node exit (docs/decisions/0012).
 LEFT_BYTES = 8 * 1024 * 1024
 FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02

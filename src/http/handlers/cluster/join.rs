@@ -1,4 +1,4 @@
-//! `/admin/join-tokens` and `/admin/join`: adds a machine to the cluster as a node. See decision 0066.
+//! `/admin/join-tokens` and `/admin/join`: adds a machine to the cluster as a node. See decision 0023.
 //!
 //! The machine first receives its id and its files. It then starts its node, and requests promotion until the node has
 //! caught up. Both requests can be repeated, but only by the machine that first used the token.

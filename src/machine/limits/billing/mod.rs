@@ -1,5 +1,5 @@
 //! Metered limits: their counts, bills and prepaid credits. The numbers of rules refer to `docs/reference/counting.md`, and
-//! decision 0070 gives the reasons.
+//! decision 0014 gives the reasons.
 //!
 //! An [`Account`] is the row of one identifier under one policy, with a [`Meter`] for each metered limit. Usage is always added to
 //! an open period. Late usage reopens its period, which the same write closes again.
