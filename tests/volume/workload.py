@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import itertools
 import json
+import os
 import random
 import re
 import struct
@@ -47,9 +48,9 @@ class Entries:
     """Generates entries from random lines of an access log, with Zipf-distributed users."""
 
     def __init__(self):
-        # The larger log has more distinct lines, so it compresses less well.
-        logs = (ROOT / "../shared/data/access.log", ROOT / "examples/access.log")
-        text = next(filter(Path.exists, logs)).read_text(errors="replace")
+        # A larger log has more distinct lines, so its entries compress less well.
+        log = Path(os.environ.get("ACCESS_LOG", ROOT / "examples/access.log"))
+        text = log.read_text(errors="replace")
         pattern = r'(?m)^\S+ \S+ \S+ \[.*?\] "(\S+) (\S+).*?" (\d+) (\S+) ".*?" "(.*?)"'
         self.requests = []
         for method, path, status, size, agent in re.findall(pattern, text):

@@ -290,7 +290,7 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
 
 // This test is the last one, because it leaves no machine that `cluster.url` names.
 test("the guide's Worker serves an access log exactly, while all machines are replaced", async (t) => {
-  const log = await read(process.env.WORKER_ACCESS_LOG ?? "../../../examples/access.log");
+  const log = await read(process.env.ACCESS_LOG ?? "../../../examples/access.log");
   const requests = log
     .trimEnd()
     .split("\n")
