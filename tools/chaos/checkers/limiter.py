@@ -34,7 +34,7 @@ class State:
 
     # Admitted checks in the window; 0 if none is open.
     count: int
-    # When it started, in the cluster's ms; UNTOLD if no response has told yet.
+    # When it started, in the cluster's ms; UNKNOWN_START until a response reports it.
     start_ms: int
     # A lower bound on the cluster's clock, which never goes back.
     clock_ms: int
