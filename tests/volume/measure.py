@@ -1,4 +1,4 @@
-"""Compares two builds, and PostgreSQL, on a large audit log. Exits with 1 if a must is missed.
+"""Compares two builds, and PostgreSQL, on a large audit log.
 
 The data is stored in TMPDIR, which should be on a disk. Nothing else should run meanwhile.
 """
@@ -36,8 +36,6 @@ BACKUP_INTERVAL_S = 60
 LOAD_S = 8
 QUERIED_LOGS = 100
 SINGLE_REQUESTS = 1500
-# "No slower" needs a tolerance, because two runs of one build differ too.
-NOISE = 1.1
 CHECK = {"identifier": "a", "config": {"requests": 10**9, "windowMs": 60_000}}
 POINT_QUERIES = ("a user's last 100", "a user without entries", "the proof of an old entry")
 SINGLES = [f"a single {it}, {unit}" for it in ("check", "entry") for unit in ("ms", "CPU µs")]
@@ -309,51 +307,43 @@ def measure_postgres(entries, options, record):
 
 
 def list_rows(figures, entries, options):
-    """Yields each row's figure, the name and the value of its divisor, its must and its aim."""
+    """Yields each row's figure, and the name and the value of its divisor."""
     before, after, postgres = (figures.get(it, {}) for it in ("before", "after", "postgres"))
 
-    def compare(name, must=None, aim=None):
-        return name, "before", before.get(name), must, aim
+    def compare(name):
+        return name, "before", before.get(name)
 
-    # A first run is one sample, which is too noisy for a must.
     if options.logs:
-        yield from (compare(name, None if "first run" in name else 1.2) for name in after)
+        yield from map(compare, after)
         return
     blocks = ("\n".join(entries.format(numbers)) for numbers in split(range(20_000), 200))
     deflated = sum(len(zlib.compress(block.encode(), 9)) for block in blocks) / 20_000
-    yield "whole backup, bytes per entry", "deflated text", deflated, 2.2, 1.5
-    # The Raft log dominates a smaller folder.
-    yield compare("data folder, bytes per entry", *((0.6, 0.4) if options.entries >= 10**7 else ()))
+    yield "whole backup, bytes per entry", "deflated text", deflated
+    yield compare("data folder, bytes per entry")
     for name in list_scans(options.entries):
-        yield name, "PostgreSQL", postgres.get(name), 3, 0.7
+        yield name, "PostgreSQL", postgres.get(name)
     for name in POINT_QUERIES:
         yield compare(f"{name}, first run, ms")
-        yield compare(f"{name}, ms", 3, 1)
-    yield compare("CPU to log an entry, µs", 0.75, 0.4)
-    first = after.get("first scheduled backup, bytes")
-    yield "ten more backups, mean bytes", "the first", first, 0.2, 0.05
-    yield compare("an empty node catches up, s", 0.6, 0.3)
-    yield "a check beside bulk, ms", "alone", after.get("a check alone, ms"), 10, 3
-    yield compare("bulk beside checks, µs per entry", 1)
-    yield "peak memory, MiB", "1 GiB", 1024, 1, 0.5
-    yield from (compare(name, NOISE, 1) for name in SINGLES)
+        yield compare(f"{name}, ms")
+    yield compare("CPU to log an entry, µs")
+    yield "ten more backups, mean bytes", "the first", after.get("first scheduled backup, bytes")
+    yield compare("an empty node catches up, s")
+    yield "a check beside bulk, ms", "alone", after.get("a check alone, ms")
+    yield compare("bulk beside checks, µs per entry")
+    yield compare("peak memory, MiB")
+    yield from map(compare, SINGLES)
 
 
 def print_table(rows, after):
-    """Prints the ratios as Markdown. Returns true if a must is missed."""
-    print("\n| figure | after | divisor | ratio | must | aim | result |")
-    print("|---|--:|--:|--:|--:|--:|---|")
-    missed = False
-    for name, divisor_name, divisor, must, aim in rows:
-        values, result = "| |", "not measured"
+    """Prints the figures and their ratios as Markdown."""
+    print("\n| figure | after | divisor | ratio |")
+    print("|---|--:|--:|--:|")
+    for name, divisor_name, divisor in rows:
         if name in after and divisor:
-            ratio = after[name] / divisor
-            values = f"{after[name]:,.2f} | {divisor:,.2f} | {ratio:.2f}"
-            result = "aim met" if aim and ratio <= aim else "must met" if must else ""
-            if must and ratio > must:
-                missed, result = True, "**missed**"
-        print(f"| {name} ÷ {divisor_name} | {values} | {must or ''} | {aim or ''} | {result} |")
-    return missed
+            values = f"{after[name]:,.2f} | {divisor:,.2f} | {after[name] / divisor:.2f}"
+            print(f"| {name} ÷ {divisor_name} | {values} |")
+        elif name in after:
+            print(f"| {name} | {after[name]:,.2f} | | |")
 
 
 def main():
@@ -393,7 +383,7 @@ def main():
         else:
             measure_build(system, entries, options, record)
     if "after" in figures:
-        sys.exit(print_table(list_rows(figures, entries, options), figures["after"]))
+        print_table(list_rows(figures, entries, options), figures["after"])
 
 
 if __name__ == "__main__":

@@ -1,7 +1,5 @@
 """Tables, for the terminal and for docs/reference/benchmarks.md alike: Markdown that reads well as it is."""
 
-import dataclasses
-
 from run import say
 
 BEGIN = "<!-- tools/compare.sh writes from here -->"
@@ -17,41 +15,6 @@ def line(row):
         f"  p50 {row.p50_ms:>6.2f}  p99 {row.p99_ms:>6.2f} ms  CPU {row.load_cpu_us:>5.0f} µs"
         + (f"  others {row.others_share:.0%}" if row.others_share > OTHERS_SHARE_MAX else "")
     )
-
-
-@dataclasses.dataclass(frozen=True)
-class Target:
-    """A performance target, and its measured value."""
-
-    what: str
-    aim: float
-    # What must be reached at the least, if anything.
-    must: float | None
-    # Whether less is better.
-    at_most: bool
-    # None if it was not measured.
-    measured: float | None
-
-    def against(self, bound):
-        """The bound, and whether it is met."""
-        if bound is None:
-            return ""
-        if self.measured is None:
-            verdict = "not measured"
-        else:
-            is_met = self.measured <= bound if self.at_most else self.measured >= bound
-            verdict = "met" if is_met else "missed"
-        return f"{'≤' if self.at_most else '≥'} {bound:g}: {verdict}"
-
-
-def targets_table(targets):
-    """Returns a table of the targets, their measured values, and whether they are met."""
-    bounds = ["must", "aim"] if any(target.must for target in targets) else ["aim"]
-    rows = [
-        [one.what, figure(one.measured), *(one.against(getattr(one, name)) for name in bounds)]
-        for one in targets
-    ]
-    return table(["target", "measured", *bounds], rows, left=1)
 
 
 def figure(number):

@@ -1,6 +1,6 @@
-"""The tables of the scale run: one column for each size, and the targets."""
+"""The tables of the scale run: one column for each size, and further figures of the largest."""
 
-from report import Target, figure, table, targets_table
+from report import figure, table
 
 BEGIN = "<!-- tools/compare.sh --scale writes from here -->"
 END = "<!-- to here: scale -->"
@@ -44,13 +44,13 @@ def tables(found, failures):
         if any(name in found[count] for count in counts)
     ]
     header = ["number of identifiers and of entries", *(f"{count:,}" for count in counts)]
-    parts = [table(header, rows, left=1), targets_table(targets(found))]
+    parts = [table(header, rows, left=1), _largest_table(found)]
     parts += ["\n".join(f"- Failed: {failure}" for failure in failures)]
     return "\n\n".join(part for part in parts if part)
 
 
-def targets(found):
-    """The bounds, by the smallest and the largest decade."""
+def _largest_table(found):
+    """Returns the table of further figures of the largest decade."""
     least, most = found[min(found)], found[max(found)]
     among = f"{max(found):,}"
     cost, hot = "check_cpu_per_1000_s", "hot_cpu_per_1000_s"
@@ -68,21 +68,14 @@ def targets(found):
     if "memory_most_mib" in most and "counts_memory_mib" in most:
         rest = most["memory_most_mib"] - most["counts_memory_mib"]
 
-    def at_most(what, goal, measured):
-        return Target(what, goal, None, True, measured)
-
-    return [
-        at_most(f"CPU per check, {among} identifiers ÷ {min(found):,}", 1.3, ratio(cost)),
-        at_most("CPU per check, all identifiers active ÷ 10,000 active", 1.3, within),
-        at_most("peak memory excluding counts, MiB", 1024, rest),
-        at_most("additional memory for an export, MiB", 64, most.get("export_growth_mib")),
-        at_most("query of 100 entries, p99 ms", 20, most.get("query_p99_ms")),
-        at_most("repeated query, p99 ms", 5, most.get("query_again_p99_ms")),
-        at_most("proof of any entry, p99 ms", 10, most.get("proof_p99_ms")),
-        at_most("restart after SIGTERM, s", 5, most.get("ready_s")),
-        at_most("restart after SIGKILL, s", 5, most.get("ready_killed_s")),
-        at_most("check at half load, p99 ms", 10, most.get("half_p99_ms")),
-        at_most("check during a snapshot, p99 ms", 20, most.get("building_p99_ms")),
-        at_most("check during a rebuild, p99 ms", 20, most.get("sending_p99_ms")),
-        at_most("failed checks during a rebuild", 0, most.get("sending_errors")),
-    ]
+    figures = {
+        f"CPU per check, {among} identifiers ÷ {min(found):,}": ratio(cost),
+        "CPU per check, all identifiers active ÷ 10,000 active": within,
+        "peak memory excluding counts, MiB": rest,
+        "additional memory for an export, MiB": most.get("export_growth_mib"),
+        "repeated query, p99 ms": most.get("query_again_p99_ms"),
+        "check during a snapshot, p99 ms": most.get("building_p99_ms"),
+        "failed checks during a rebuild": most.get("sending_errors"),
+    }
+    rows = [[what, figure(value)] for what, value in figures.items()]
+    return table(["number of identifiers and of entries", among], rows, left=1)

@@ -17,7 +17,7 @@ CALLERS = (1, 16, 256)
 # Batches in flight.
 BATCHES = 24
 APART_CALLERS = 48
-# The loads that targets and README.md refer to.
+# The loads that the ratios and README.md refer to.
 OURS = "tallykeep"
 OURS_TLS = "tallykeep, with TLS and a token"
 OURS_ASYNCIO = "tallykeep, asyncio"

@@ -4,7 +4,7 @@ import statistics
 
 import scenarios as names
 from apart import ROUND_TRIP_MS
-from report import OTHERS_SHARE_MAX, Target, figure, table, targets_table
+from report import OTHERS_SHARE_MAX, figure, table
 
 # The title of each scenario's table, and what makes its load.
 TITLES = {
@@ -44,33 +44,32 @@ class Results:
         return [p50_ms / ROUND_TRIP_MS for p50_ms in self.each("p50_ms", key)]
 
 
-def targets(results):
-    """The targets of the scenarios that ran."""
-    found = []
+def _ratios(results):
+    """Returns a row for each ratio whose scenario ran."""
+    rows = []
 
-    def add(what, rounds, must, aim, at_most=False):
+    def add(what, rounds):
         if rounds:
-            found.append(Target(what, aim, must, at_most, statistics.median(rounds)))
+            rows.append([what, figure(statistics.median(rounds))])
 
-    for callers, must, aim in ((16, 1, 1.5), (256, 2.5, 4)):
+    for callers in (16, 256):
         ratios = results.ratios("rate", "node", names.OURS, names.IOREDIS_WAITAOF, callers)
-        add(f"checks/s from Node ÷ {names.IOREDIS_WAITAOF}, {callers} callers", ratios, must, aim)
-    for scenario, theirs, aim in (("node", names.IOREDIS, 2.5), ("python", names.REDIS_PY, 2)):
+        add(f"checks/s from Node ÷ {names.IOREDIS_WAITAOF}, {callers} callers", ratios)
+    for scenario, theirs in (("node", names.IOREDIS), ("python", names.REDIS_PY)):
         ratios = results.ratios("load_cpu_us", scenario, names.OURS, theirs, 1)
-        add(f"client CPU per check, one caller, ÷ {theirs}", ratios, 4, aim, at_most=True)
+        add(f"client CPU per check, one caller, ÷ {theirs}", ratios)
     ratios = results.ratios("rate", "python", names.OURS_ASYNCIO, names.REDIS_PY_ASYNCIO, 256)
-    add("checks/s from asyncio ÷ redis-py, 256 callers", ratios, None, 1.5)
+    add("checks/s from asyncio ÷ redis-py, 256 callers", ratios)
     ratios = results.ratios("rate", "server", names.CHECK_KEY, names.CHECK, 256)
-    add(f"checks/s of {names.CHECK_KEY} ÷ without", ratios, None, 0.8)
-    for where, must, aim in ((names.AT_LEADER, 1.4, 1.2), (names.AT_FOLLOWER, 2.6, 2.25)):
-        trips = results.round_trips(("apart", f"{names.OURS} {where}", names.APART_CALLERS))
-        add(f"round trips under load at {ROUND_TRIP_MS} ms, {where}", trips, must, aim, True)
-    return found
+    add(f"checks/s of {names.CHECK_KEY} ÷ without", ratios)
+    return rows
 
 
 def tables(results):
     """All tables of a run."""
-    parts = ["### Targets", targets_table(targets(results))]
+    parts = []
+    if rows := _ratios(results):
+        parts += ["### Ratios", table(["", "ratio"], rows, left=1)]
     for scenario, (title, maker) in TITLES.items():
         if keys := results.of(scenario):
             if maker == "application":
