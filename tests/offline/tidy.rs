@@ -221,10 +221,8 @@ fn every_decision_is_numbered_and_listed() {
         .collect();
     names.sort();
     let index = fs::read_to_string(dir.join("README.md")).unwrap();
-    // The number of a deleted record is not used again.
-    let numbers: BTreeSet<u32> = names.iter().map(|name| name[..4].parse().unwrap()).collect();
-    assert_eq!(numbers.len(), names.len(), "two records have the same number");
-    for name in &names {
+    for (number, name) in (1..).zip(&names) {
+        assert!(name.starts_with(&format!("{number:04}-")), "{name} is not record {number}");
         assert!(index.contains(name.as_str()), "docs/decisions/README.md does not list {name}");
     }
     assert!(!names.is_empty());
