@@ -1,13 +1,9 @@
-//! The RPCs between the nodes of a cluster: those of openraft, and those of the protocol around Raft.
+//! The RPCs between the nodes of a cluster: those of Raft, and those of the protocol around Raft.
 
 use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
-};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
@@ -21,23 +17,24 @@ use super::membership::join::Grant;
 use super::membership::peers::Status;
 use super::node::Node;
 use super::recovery::history::{CompareReply, Position};
-use super::types::{NodeAddress, TypeConfig};
+use super::types::NodeAddress;
+use super::wire::{AppendReply, AppendRequest, TransferRequest, Vote, VoteReply, VoteRequest};
 
 tallykeep_peer::calls! {
     /// Replicates log entries, or serves as a heartbeat.
-    APPEND = 1: AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<TypeConfig>, ordered();
+    APPEND = 1: AppendRequest => AppendReply, ordered();
     /// Requests a vote.
-    VOTE = 2: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
+    VOTE = 2: VoteRequest => VoteReply;
     /// Requests a pre-vote.
-    PRE_VOTE = 3: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
+    PRE_VOTE = 3: VoteRequest => VoteReply;
     /// Asks the peer to start an election now, in order to take over leadership.
-    TRANSFER_LEADER = 4: TransferLeaderRequest<TypeConfig> => TransferLeaderResponse<TypeConfig>;
+    TRANSFER_LEADER = 4: TransferRequest => ();
     /// Starts a snapshot transfer.
     SNAPSHOT_BEGIN = 5: BeginSnapshot => ();
     /// Sends one chunk of a snapshot file.
     SNAPSHOT_CHUNK = 6: Chunk => ();
-    /// Completes a snapshot transfer, and installs the snapshot.
-    SNAPSHOT_END = 7: EndSnapshot => SnapshotResponse<TypeConfig>;
+    /// Completes a snapshot transfer, installs the snapshot, and returns the peer's vote.
+    SNAPSHOT_END = 7: EndSnapshot => Vote;
     /// Returns the peer's status. The request contains the caller's addresses.
     STATUS = 8: NodeAddress => Json<Status>, periodic();
     /// Returns the log index that must be applied before a linearizable read. Sent to the leader.
@@ -66,17 +63,18 @@ pub fn add_routes(
     router.register(APPEND, inner, async |inner, _, request| inner.handle_append(request).await);
     router.register(VOTE, inner, async |inner, _, request| {
         inner.gate.check_may_vote()?;
-        inner.raft.vote(request).await.map_err(io::Error::other)
+        inner.raft.vote(request.into()).await.map(Into::into).map_err(io::Error::other)
     });
     router.register(PRE_VOTE, inner, async |inner, from, request| {
         inner.gate.check_may_vote()?;
-        let voted = inner.raft.pre_vote(request).await.map_err(io::Error::other)?;
-        inner.tie_breaker.record_reply(from, &voted);
-        Ok(voted)
+        let reply = inner.raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into();
+        inner.tie_breaker.record_reply(from, &reply);
+        Ok(reply)
     });
     router.register(TRANSFER_LEADER, inner, async |inner, _, request| {
         inner.gate.check_may_vote()?;
-        inner.raft.handle_transfer_leader(request).await.map_err(io::Error::other)
+        let accepted = inner.raft.handle_transfer_leader(request.into()).await;
+        accepted.map_err(io::Error::other)?.map_err(io::Error::other)
     });
     router.register(SNAPSHOT_BEGIN, inner, async |inner, from, begin| {
         inner.begin_snapshot(from, begin).await

@@ -1,10 +1,10 @@
-//! The leader's heartbeats, and the lease that it gains from their replies.
+//! The lease that a leader gains from its followers' replies.
 
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::node::{Inner, Leadership, Node};
 
@@ -32,20 +32,6 @@ impl Node {
 }
 
 impl Inner {
-    /// Sends heartbeats whenever this node is the leader. Runs until dropped.
-    pub(super) async fn send_heartbeats(&self) {
-        loop {
-            match self.leadership() {
-                Leadership::Local { .. } => {
-                    // If Raft has stopped, the node stops too.
-                    let _ = self.raft.trigger().heartbeat().await;
-                    sleep(Duration::from_millis(self.settings.heartbeat_ms)).await;
-                }
-                was => self.wait_for_leader_change(was).await,
-            }
-        }
-    }
-
     /// Checks that the leader is not stalled.
     ///
     /// # Errors

@@ -5,9 +5,10 @@
 //! | file | required | added |
 //! |---|---|---|
 //! | `types.rs` | the type config | batches that stay encoded until apply |
+//! | `wire.rs` | | messages and stored values whose layout does not depend on openraft |
 //! | `node.rs` | | the handle: propose, read, call peers |
 //! | `calls.rs` | their handlers | the calls of the protocol around Raft |
-//! | `leading.rs` | | heartbeats, and the leader's lease |
+//! | `leading.rs` | | the leader's lease |
 //! | `clock.rs` | | the cluster's clock |
 //! | `status.rs` | | readiness, and the report for operators |
 //! | `observe.rs` | | metrics |
@@ -60,6 +61,7 @@ mod recovery;
 mod status;
 mod supervisor;
 mod types;
+pub mod wire;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -82,7 +84,7 @@ pub use recovery::corruption::quarantine_when_safe;
 pub use recovery::restore::{Stores, initialize_restored};
 pub use recovery::salvage::{Salvage, SalvagedLog};
 pub use recovery::survivor::{LastEntry, Survivor};
-pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};
+pub use types::{NodeAddress, TypeConfig};
 
 use consensus::compact;
 use consensus::snapshot;
@@ -115,20 +117,10 @@ pub struct RaftSettings {
     pub version_max: u8,
 }
 
-impl RaftSettings {
-    /// Returns the timeout for the reply to a heartbeat, in ms. openraft requires it to be below the election timeout.
-    fn heartbeat_timeout_ms(&self) -> u64 {
-        self.election_min_ms * 4 / 5
-    }
-}
-
 fn openraft_config(settings: &RaftSettings) -> io::Result<Config> {
     let config = Config {
         cluster_name: settings.cluster.clone(),
-        // openraft also takes its interval as the timeout of a heartbeat, which has to be longer than a round trip.
-        // So `leading.rs` sends the heartbeats.
-        heartbeat_interval: settings.heartbeat_timeout_ms(),
-        enable_heartbeat: false,
+        heartbeat_interval: settings.heartbeat_ms,
         election_timeout_min: settings.election_min_ms,
         election_timeout_max: settings.election_max_ms,
         enable_pre_vote: Some(true),
@@ -139,11 +131,10 @@ fn openraft_config(settings: &RaftSettings) -> io::Result<Config> {
         enable_leader_restore: Some(false),
         broadcast_submitted_on_append: Some(true),
         install_snapshot_timeout: snapshot::INSTALL_TIMEOUT.as_millis() as u64,
-        // Only a follower whose entries are purged gets a snapshot; see `consensus/compact.rs`.
-        replication_lag_threshold: u64::MAX / 2,
+        // `consensus/compact.rs` decides when to take a snapshot.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: compact::KEEP_ENTRIES,
-        backoff: "20ms 40ms 80ms ...200ms".to_owned(),
+        backoff: Some("20ms 40ms 80ms ...200ms".to_owned()),
         ..Config::default()
     };
     config.validate().map_err(io::Error::other)

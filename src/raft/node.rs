@@ -229,7 +229,7 @@ impl Node {
         Box::pin(join::join_cluster(&self.inner, &self.reads))
     }
 
-    /// Runs the node's background work, such as the supervisor, heartbeats and log compaction, until the future is
+    /// Runs the node's background work, such as the supervisor and log compaction, until the future is
     /// dropped.
     pub fn run_background(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
@@ -242,7 +242,6 @@ impl Node {
                 self.inner.synchronize_time(),
                 self.inner.synced.persist_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
-                self.inner.send_heartbeats(),
                 self.inner.replace_dead_leaders(),
                 self.inner.scrub(),
                 self.inner.transfers.remove_idle(),
@@ -554,7 +553,7 @@ async fn startup_watermark(
     let last = log.last()?.map(|(index, _)| index);
     Ok(DurableWatermark {
         starts: metadata.join.starts,
-        term: vote.map_or(0, |vote| vote.leader_id.term),
+        term: vote.map_or(0, |vote| vote.term),
         committed: last.max(state.position().index).max(log.last_purged_index()).unwrap_or(0),
     })
 }

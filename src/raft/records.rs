@@ -1,5 +1,4 @@
-//! The formats of the values that this crate stores. Most are openraft types, so a new openraft release may change the
-//! format of the data directory.
+//! The formats of the values that this crate stores.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +7,7 @@ use tallykeep_primitives::codec::Format;
 use super::membership::join::DurableWatermark;
 use super::membership::metadata::Metadata;
 use super::recovery::history::Epoch;
-use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
+use super::wire::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 
 /// The format of a log entry. The batch inside an entry is versioned separately.
 pub(super) const ENTRY: Format<Entry> = Format::new("a log entry");

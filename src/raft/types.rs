@@ -16,12 +16,12 @@ openraft::declare_raft_types!(
 );
 
 /// A [`tallykeep_machine::Batch`] as the leader encoded it. It stays encoded until it is applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("batch of {} bytes", _0.len())]
 pub struct EncodedBatch(pub Bytes);
 
 /// The result of applying an entry: an outcome per group of its batch.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied(pub Vec<GroupOutcome>);
 
 /// The addresses on which a node listens.
@@ -38,6 +38,7 @@ pub(super) type Raft = openraft::Raft<TypeConfig, super::consensus::apply::State
 pub(super) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(super) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(super) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
+pub(super) type Membership = openraft::Membership<u64, NodeAddress>;
 pub(super) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(super) type Snapshot =

@@ -1,18 +1,12 @@
 //! The first inputs of the corpus, as values. After a change of the encoding or of a message, write them again: `cargo
 //! nextest run --release write_seeds --run-ignored all`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
-};
-use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
-use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 
 use tallykeep_api_types::cluster::backup;
@@ -41,9 +35,8 @@ use tallykeep_primitives::limit::Limit;
 use tallykeep_propose::SubmitError;
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{self, Json};
-use tallykeep_raft::{
-    DurableWatermark, EncodedBatch, JoinReport, JoinState, NodeAddress, Status, TypeConfig,
-};
+use tallykeep_raft::wire::{self, AppendReply, Payload};
+use tallykeep_raft::{DurableWatermark, JoinReport, JoinState, NodeAddress, Status};
 use tallykeep_storage::{FileEntry, Manifest};
 use tallykeep_tlog::Frontier;
 
@@ -180,28 +173,36 @@ fn cursors() -> Vec<Seed> {
 
 // --- messages ---------------------------------------------------------------------------------
 
-fn log_id(index: u64) -> LogIdOf<TypeConfig> {
-    LogIdOf::<TypeConfig>::new_term_index(3, index)
+fn log_id(index: u64) -> wire::LogId {
+    wire::LogId { term: 3, index }
 }
 
-fn vote() -> VoteOf<TypeConfig> {
-    VoteOf::<TypeConfig>::new_committed(3, 1)
+fn vote() -> wire::Vote {
+    wire::Vote { term: 3, candidate: 1, is_elected: true }
 }
 
-fn membership() -> Membership<u64, NodeAddress> {
-    let voters = BTreeSet::from([1, 2, 3]);
+fn members() -> BTreeMap<u64, NodeAddress> {
     let address =
         |id| NodeAddress { http: format!("127.0.0.1:700{id}"), peer: format!("127.0.0.1:710{id}") };
-    let nodes: BTreeMap<u64, NodeAddress> = voters.iter().map(|id| (*id, address(*id))).collect();
-    Membership::new(vec![voters], nodes).expect("every voter has an address")
+    (1..=3).map(|id| (id, address(id))).collect()
 }
 
-fn entries() -> Vec<EntryOf<TypeConfig>> {
-    let batch = EncodedBatch(encoded(&plain_batch()).into());
-    [EntryPayload::Blank, EntryPayload::Normal(batch), EntryPayload::Membership(membership())]
+fn membership() -> wire::Membership {
+    let mut voters = members();
+    let learners = voters.split_off(&3);
+    wire::Membership { voters: vec![voters], learners }
+}
+
+fn stored_membership() -> wire::StoredMembership {
+    wire::StoredMembership { id: Some(log_id(0)), membership: membership() }
+}
+
+fn entries() -> Vec<wire::Entry> {
+    let batch = encoded(&plain_batch()).into();
+    [Payload::Blank, Payload::Batch(batch), Payload::Membership(membership())]
         .into_iter()
         .zip(7..)
-        .map(|(payload, index)| EntryOf::<TypeConfig> { log_id: log_id(index), payload })
+        .map(|(payload, index)| wire::Entry { id: log_id(index), payload })
         .collect()
 }
 
@@ -238,33 +239,30 @@ fn messages() -> Vec<Seed> {
     add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::HelloRejection>(None)));
     let refusal = tallykeep_peer::HelloRejection::from("this is node 1".to_owned());
     add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(refusal)));
-    let append = AppendEntriesRequest::<TypeConfig> {
+    let append = wire::AppendRequest {
         vote: vote(),
-        prev_log_id: Some(log_id(6)),
+        previous: Some(log_id(6)),
         entries: entries(),
-        leader_commit: Some(log_id(5)),
+        committed: Some(log_id(5)),
     };
     add("append", calls::APPEND.kind(), encoded(&append));
-    let heartbeat = AppendEntriesRequest::<TypeConfig> {
-        vote: vote(),
-        prev_log_id: None,
-        entries: Vec::new(),
-        leader_commit: None,
-    };
+    let heartbeat =
+        wire::AppendRequest { vote: vote(), previous: None, entries: Vec::new(), committed: None };
     add("heartbeat", calls::APPEND.kind(), encoded(&heartbeat));
-    let vote_request =
-        VoteRequest::<TypeConfig>::new(VoteOf::<TypeConfig>::new(4, 2), Some(log_id(9)));
+    let vote_request = wire::VoteRequest {
+        vote: wire::Vote { term: 4, candidate: 2, is_elected: false },
+        last: Some(log_id(9)),
+        predecessor: Some(vote()),
+    };
     add("vote", calls::VOTE.kind(), encoded(&vote_request));
-    let transfer = TransferLeaderRequest::<TypeConfig>::new(vote(), 2, Some(log_id(9)));
+    let transfer = wire::TransferRequest { vote: vote(), successor: 2, last: Some(log_id(9)) };
     add("transfer", calls::TRANSFER_LEADER.kind(), encoded(&transfer));
     add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), encoded(&(vote(), files())));
     let chunk = ("000012.sst", 1_048_576u64, Bytes::from_static(b"a piece of a table"));
     add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), encoded(&chunk));
     add("snapshot-end", calls::SNAPSHOT_END.kind(), encoded(&vote()));
     add("forward", FORWARD.kind(), encoded(&forwarded));
-    let members: BTreeMap<u64, NodeAddress> =
-        membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
-    add("asks", calls::STATUS.kind(), encoded(&members[&2]));
+    add("asks", calls::STATUS.kind(), encoded(&members()[&2]));
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
     add("change", calls::CHANGE.kind(), encoded(&change));
     add("unknown-kind", 99, Vec::new());
@@ -275,16 +273,18 @@ fn messages() -> Vec<Seed> {
 
     let reply = |kind: u8| kind | REPLY;
     for (name, response) in [
-        ("append-done", AppendEntriesResponse::<TypeConfig>::Success),
-        ("append-part", AppendEntriesResponse::PartialSuccess(Some(log_id(7)))),
-        ("append-late", AppendEntriesResponse::HigherVote(vote())),
+        ("append-done", AppendReply::Accepted(Some(log_id(9)))),
+        (
+            "append-conflict",
+            AppendReply::Conflict { previous: log_id(7), hint: Some(vec![log_id(5)]) },
+        ),
+        ("append-late", AppendReply::HigherVote(vote())),
     ] {
         add(name, reply(calls::APPEND.kind()), encoded(&response));
     }
-    let voted = VoteResponse::<TypeConfig>::new(vote(), Some(log_id(9)), true);
+    let voted = wire::VoteReply { vote: vote(), last: Some(log_id(9)), is_granted: true };
     add("voted", reply(calls::VOTE.kind()), encoded(&voted));
-    let installed = SnapshotResponse::<TypeConfig>::new(vote());
-    add("installed", reply(calls::SNAPSHOT_END.kind()), encoded(&installed));
+    add("installed", reply(calls::SNAPSHOT_END.kind()), encoded(&vote()));
     let member = Member {
         id: 4,
         voter: true,
@@ -307,8 +307,8 @@ fn messages() -> Vec<Seed> {
         disk_hangs: false,
         is_stalled: false,
         reaches: [1, 3].into(),
-        members: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
-        reported_addresses: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
+        members: members(),
+        reported_addresses: members(),
         version_max: 3,
         join: JoinReport {
             folder: 0xa5,
@@ -337,8 +337,6 @@ fn messages() -> Vec<Seed> {
     add("refused", reply(FORWARD.kind()), encoded(&refused));
     add("pre-vote", calls::PRE_VOTE.kind(), encoded(&vote_request));
     add("pre-voted", reply(calls::PRE_VOTE.kind()), encoded(&voted));
-    let transferred: TransferLeaderResponse<TypeConfig> = Ok(());
-    add("transferred", reply(calls::TRANSFER_LEADER.kind()), encoded(&transferred));
     add("leader-gone", reply(calls::LEADER_GONE.kind()), status);
 
     let head_request = (Namespace::new("n").object("log"), 7u64, 300u64, true, Some(9u64));
@@ -356,10 +354,7 @@ fn messages() -> Vec<Seed> {
 
 fn files() -> Manifest {
     let file = |name: &str, bytes| FileEntry { name: name.to_owned(), bytes, crc32c: 42 };
-    let meta = SnapshotMetaOf::<TypeConfig> {
-        last_log_id: Some(log_id(9)),
-        last_membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership()),
-    };
+    let meta = wire::SnapshotMeta { last: Some(log_id(9)), membership: Some(stored_membership()) };
     let files = vec![file("000012.sst", 300_000), file("CURRENT", 16), file("MANIFEST-000005", 99)];
     Manifest { meta: encoded(&meta), files }
 }
@@ -537,8 +532,7 @@ fn values() -> Vec<Seed> {
     add("settings", 18, encoded(&record));
     add("vote", 7, encoded(&vote()));
     add("applied", 8, encoded(&log_id(9)));
-    let membership = StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership());
-    add("stored-membership", 9, encoded(&membership));
+    add("stored-membership", 9, encoded(&stored_membership()));
     add("snapshot-meta", 10, files().meta);
     let kept = KeyRecord {
         fingerprint: [2; 16],

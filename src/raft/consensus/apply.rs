@@ -155,7 +155,7 @@ impl StateMachine {
             }
             EntryPayload::Membership(membership) => {
                 let membership = StoredMembership::new(Some(log_id), membership);
-                let membership = MEMBERSHIP.encode(&membership);
+                let membership = MEMBERSHIP.encode(&membership.into());
                 self.commit(log_id, None, Some(membership))?;
                 Vec::new()
             }
@@ -190,7 +190,7 @@ impl StateMachine {
         let epoch = self.history.record_entry(id, effects.is_some(), self.machine.hash());
         let mut effects = effects.unwrap_or_default();
         effects.writes.extend(epoch);
-        self.store.commit(effects, id.index, LOG_ID.encode(&id), membership)
+        self.store.commit(effects, id.index, LOG_ID.encode(&id.into()), membership)
     }
 }
 
@@ -201,7 +201,7 @@ fn load_machine(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine
 
 /// Returns the id of the last entry that was applied to `store`.
 pub(crate) fn read_last_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
-    store.position().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
+    store.position().applied.map(|bytes| LOG_ID.decode(&bytes).map(Into::into)).transpose()
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -211,7 +211,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let membership = self.store.position().membership;
         let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
-        Ok((read_last_applied(&*self.store)?, membership.unwrap_or_default()))
+        Ok((read_last_applied(&*self.store)?, membership.map(Into::into).unwrap_or_default()))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>

@@ -3,8 +3,6 @@
 
 use std::io;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
-
 use tallykeep_api_types::Disk;
 use tallykeep_primitives::integrity::IntegrityFault;
 
@@ -12,24 +10,21 @@ use super::apply::Progress;
 use super::snapshot::{BeginSnapshot, EndSnapshot};
 use crate::consensus::snapshot;
 use crate::node::Inner;
-use crate::types::TypeConfig;
+use crate::wire::{AppendReply, AppendRequest, Vote};
 
 impl Inner {
-    pub(crate) async fn handle_append(
-        &self,
-        request: AppendEntriesRequest<TypeConfig>,
-    ) -> io::Result<AppendEntriesResponse<TypeConfig>> {
-        self.gate.check_may_follow(request.vote.leader_id.term)?;
+    pub(crate) async fn handle_append(&self, request: AppendRequest) -> io::Result<AppendReply> {
+        self.gate.check_may_follow(request.vote.term)?;
         self.check_not_diverged()?;
         check_no_overwrite(&request, &self.progress.borrow())?;
         if !request.entries.is_empty() {
             self.check_disk_not_full()?;
         }
-        self.raft.append_entries(request).await.map_err(io::Error::other)
+        self.raft.append_entries(request.into()).await.map(Into::into).map_err(io::Error::other)
     }
 
     pub(crate) async fn begin_snapshot(&self, from: u64, begin: BeginSnapshot) -> io::Result<()> {
-        self.gate.check_may_follow(begin.vote.leader_id.term)?;
+        self.gate.check_may_follow(begin.vote.term)?;
         self.check_disk_not_full()?;
         tracing::info!(from, files = begin.manifest.files.len(), "receiving a snapshot");
         self.transfers.begin(from, begin.manifest).await
@@ -40,8 +35,8 @@ impl Inner {
         from: u64,
         end: EndSnapshot,
         before_install: impl Future<Output = io::Result<()>>,
-    ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        self.gate.check_may_follow(end.vote.leader_id.term)?;
+    ) -> io::Result<Vote> {
+        self.gate.check_may_follow(end.vote.term)?;
         // Checked before storing the snapshot, because the next start would install it, and again afterwards, because
         // storing takes time.
         self.check_not_diverged()?;
@@ -49,12 +44,12 @@ impl Inner {
         self.check_not_diverged()?;
         let snapshot = snapshot::to_raft_snapshot(handle)?;
         let state = self.state.generation();
-        let response = self.raft.install_full_snapshot(end.vote, snapshot).await;
+        let response = self.raft.install_full_snapshot(end.vote.into(), snapshot).await;
         if self.state.generation() == state {
             // Raft rejected the snapshot. It must not remain the newest snapshot, or the next start may install it.
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        response.map_err(io::Error::other)
+        Ok(response.map_err(io::Error::other)?.vote.into())
     }
 
     /// Fails if this node's applied entries have diverged from the cluster's. Accepting entries or a snapshot would
@@ -79,36 +74,30 @@ impl Inner {
 
 /// Fails if a request assigns a later term to an entry that this node has already applied, because openraft would then
 /// overwrite committed entries. Only a faulty peer, or a leader whose log has diverged, sends such a request.
-fn check_no_overwrite(
-    request: &AppendEntriesRequest<TypeConfig>,
-    applied: &Progress,
-) -> io::Result<()> {
-    let entries = request.entries.iter().map(|entry| &entry.log_id);
-    let mut ids = entries.chain(&request.prev_log_id).chain(&request.leader_commit);
-    match ids.find(|id| Some(id.index) <= applied.applied && id.leader_id.term > applied.term) {
-        Some(id) => Err(io::Error::other(format!("entry {id} conflicts with an applied entry"))),
+fn check_no_overwrite(request: &AppendRequest, applied: &Progress) -> io::Result<()> {
+    let entries = request.entries.iter().map(|entry| &entry.id);
+    let mut ids = entries.chain(&request.previous).chain(&request.committed);
+    match ids.find(|id| Some(id.index) <= applied.applied && id.term > applied.term) {
+        Some(id) => Err(io::Error::other(format!("{id:?} conflicts with an applied entry"))),
         None => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::EntryPayload;
-    use openraft::vote::RaftLeaderId;
-
     use super::*;
-    use crate::types::{Entry, LogId, Vote};
+    use crate::wire::{Entry, LogId, Payload};
 
     #[test]
     fn no_request_replaces_an_applied_entry() {
         let applied = Progress { applied: Some(10), term: 3, ..Progress::default() };
-        let id = |(term, index)| LogId::new(Vote::new(term, 1).leader_id.to_committed(), index);
+        let id = |(term, index)| LogId { term, index };
         let is_taken = |previous, next, commit| {
-            let request = AppendEntriesRequest {
-                vote: Vote::new_committed(4, 1),
-                prev_log_id: Some(id(previous)),
-                entries: vec![Entry { log_id: id(next), payload: EntryPayload::Blank }],
-                leader_commit: Some(id(commit)),
+            let request = AppendRequest {
+                vote: Vote { term: 4, candidate: 1, is_elected: true },
+                previous: Some(id(previous)),
+                entries: vec![Entry { id: id(next), payload: Payload::Blank }],
+                committed: Some(id(commit)),
             };
             check_no_overwrite(&request, &applied).is_ok()
         };

@@ -125,7 +125,7 @@ impl SyncTracker {
             }
             if let Some(committed) = self.take_unsaved_commit() {
                 // If the log cannot be written, the node stops by itself.
-                let _ = write_meta(log, Meta::Committed, LOG_ID, &committed).await;
+                let _ = write_meta(log, Meta::Committed, LOG_ID, &committed.into()).await;
             }
         }
     }
@@ -247,7 +247,7 @@ impl Log {
             return Ok(entries);
         }
         let rows = self.store.read(from..to, max_bytes)?;
-        rows.into_iter().map(|(_, bytes)| ENTRY.decode(&bytes)).collect()
+        rows.into_iter().map(|(_, bytes)| ENTRY.decode(&bytes).map(Into::into)).collect()
     }
 }
 
@@ -305,14 +305,11 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.read(start, end, APPEND_BYTES_MAX)?;
-        // The first entry may have been purged since openraft chose the range. openraft sends no entries then.
-        let whole = entries.first().is_some_and(|first| first.index() == start);
-        Ok(if whole { entries } else { Vec::new() })
+        self.read(start, end, APPEND_BYTES_MAX)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        read_meta(&*self.store, Meta::Vote, VOTE)
+        Ok(read_meta(&*self.store, Meta::Vote, VOTE)?.map(Into::into))
     }
 }
 
@@ -320,9 +317,9 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let last_purged_log_id: Option<LogId> = read_meta(&*self.store, Meta::Purged, LOG_ID)?;
+        let last_purged_log_id = read_meta(&*self.store, Meta::Purged, LOG_ID)?.map(Into::into);
         let last = self.store.last()?.map(|(_, bytes)| ENTRY.decode(&bytes));
-        let last_log_id = last.transpose()?.map(|entry| entry.log_id()).or(last_purged_log_id);
+        let last_log_id = last.transpose()?.map(|entry| entry.id.into()).or(last_purged_log_id);
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
@@ -331,7 +328,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        write_meta(&*self.store, Meta::Vote, VOTE, vote).await?;
+        write_meta(&*self.store, Meta::Vote, VOTE, &(*vote).into()).await?;
         self.synced.marks.lock().term = vote.leader_id.term;
         Ok(())
     }
@@ -345,7 +342,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let newest = self.synced.marks.lock().committed;
-        let stored = || read_meta(&*self.store, Meta::Committed, LOG_ID);
+        let stored = || Ok(read_meta(&*self.store, Meta::Committed, LOG_ID)?.map(Into::into));
         newest.map_or_else(stored, |newest| Ok(Some(newest)))
     }
 
@@ -356,7 +353,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let rows: Vec<(u64, Vec<u8>)> =
-            entries.iter().map(|entry| (entry.index(), ENTRY.encode(entry))).collect();
+            entries.iter().map(|entry| (entry.index(), ENTRY.encode(&entry.into()))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
         let (synced, truncations) = (self.synced.clone(), self.synced.marks.lock().truncations);
         let last = entries.last().map_or(0, |last| last.index());
@@ -371,7 +368,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             callback.io_completed(result);
         };
         if let Some(committed) = self.synced.take_unsaved_commit() {
-            self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
+            self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed.into()))?;
         }
         self.synced.marks.lock().unsynced.push_back(Instant::now());
         self.store.append(rows, Box::new(done))?;
@@ -398,6 +395,6 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.recent.lock().clear();
-        self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id))
+        self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id.into()))
     }
 }

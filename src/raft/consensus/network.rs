@@ -7,7 +7,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -19,7 +19,7 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::watch;
@@ -37,7 +37,8 @@ use crate::calls::{APPEND, PRE_VOTE, TRANSFER_LEADER, VOTE};
 use crate::consensus::snapshot;
 use crate::membership::peers::Peers;
 use crate::supervisor::Verdict;
-use crate::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
+use crate::types::{NodeAddress, Snapshot, TypeConfig, Vote};
+use crate::wire;
 
 /// A connection is closed if a reply is pending and the peer has been silent for this long. Snapshot connections use
 /// [`snapshot::INSTALL_TIMEOUT`] instead.
@@ -103,8 +104,8 @@ impl PreVoteTieBreaker {
     }
 
     /// Records this node's reply to a pre-vote request from node `from`.
-    pub(crate) fn record_reply(&self, from: u64, reply: &VoteResponse<TypeConfig>) {
-        self.granted.fetch_add(u64::from(reply.vote_granted && from < self.id), Ordering::Relaxed);
+    pub(crate) fn record_reply(&self, from: u64, reply: &wire::VoteReply) {
+        self.granted.fetch_add(u64::from(reply.is_granted && from < self.id), Ordering::Relaxed);
     }
 
     fn granted_count(&self) -> u64 {
@@ -138,7 +139,7 @@ pub struct PeerClient {
 }
 
 type RpcError = RPCError<TypeConfig>;
-type AppendReply = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type AppendReply = Result<AppendResult<TypeConfig>, RpcError>;
 
 fn unreachable_error(error: io::Error) -> RpcError {
     RPCError::Unreachable(Unreachable::new(&error))
@@ -177,8 +178,7 @@ impl PeerClient {
             self.network.check_same_history(self.id, &link).await?;
             io::Result::Ok(link.call(call, request).await?)
         };
-        // Slightly less than the election timeout, after which openraft drops this future.
-        let limit = option.hard_ttl() * 19 / 20;
+        let limit = option.hard_ttl();
         let reply = timeout(limit, reply).await.unwrap_or_else(|elapsed| {
             self.log_vote_timeout(limit);
             Err(elapsed.into())
@@ -207,92 +207,41 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
         let (id, network) = (self.id, &self.network);
         let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
-        let mut stall = StallDetector::default();
-        let input = input.take_while(move |request| std::future::ready(!stall.is_stalled(request)));
-        let replies = coalesce_commit_updates(flag_if_next_is_empty(input))
-            // Compared per request instead of before the stream, because openraft backs off only while the stream polls
-            // it for a request.
+        let replies = coalesce_commit_updates(input)
+            // Compared per request, because the link may reconnect to another process during a stream.
             .then({
                 let link = link.clone();
-                move |sent| {
+                move |request| {
                     let link = link.clone();
-                    async move { (sent, network.check_same_history(id, &link).await) }
+                    async move { (request, network.check_same_history(id, &link).await) }
                 }
             })
-            .map(move |(StreamRequest { request, is_repeated }, compared)| {
-                let previous = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-                let is_silent =
-                    network.verdict.borrow().silent_term == Some(request.vote.leader_id.term);
+            .map(move |(request, compared)| {
+                let request = wire::AppendRequest::from(request);
+                let is_silent = network.verdict.borrow().silent_term == Some(request.vote.term);
                 // Called outside of the future, so that requests are sent in order.
                 let call = (compared.is_ok() && !is_silent).then(|| link.call(APPEND, &request));
                 async move {
-                    let call =
-                        async { io::Result::Ok(call.ok_or(io::ErrorKind::NotConnected)?.await?) };
-                    let reply = timeout(reply_timeout, call)
-                        .await
-                        .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                        .map_err(unreachable_error);
-                    (reply.map(|reply| reply.into_stream_result(previous, last)), is_repeated)
+                    let call = call.ok_or(io::ErrorKind::NotConnected)?;
+                    io::Result::Ok(timeout(reply_timeout, call).await??)
                 }
             })
-            .buffered(APPENDS_IN_FLIGHT_MAX);
-        Box::pin(async move {
-            let replies: BoxStream<'s, _> =
-                Box::pin(until_first_failure(drop_redundant_acks(replies)));
-            Ok(replies)
-        })
+            .buffered(APPENDS_IN_FLIGHT_MAX)
+            .map(|reply| reply.map(Into::into).map_err(unreachable_error));
+        Box::pin(async move { Ok(until_first_failure(replies).boxed()) })
     }
-}
-
-/// A request of a replication stream.
-struct StreamRequest {
-    request: AppendEntriesRequest<TypeConfig>,
-    /// Whether the next request in the stream contains no entries, and therefore ends at the same log id as this
-    /// request.
-    is_repeated: Arc<AtomicBool>,
-}
-
-/// Flags each request that is followed by a request without entries, so that [`drop_redundant_acks`] can drop its
-/// reply.
-fn flag_if_next_is_empty(
-    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-) -> impl Stream<Item = StreamRequest> + Unpin {
-    let mut last = Arc::new(AtomicBool::new(false));
-    requests.map(move |request| {
-        if request.entries.is_empty() {
-            last.store(true, Ordering::Relaxed);
-        }
-        last = Arc::new(AtomicBool::new(false));
-        StreamRequest { request, is_repeated: last.clone() }
-    })
-}
-
-/// Drops the reply to each request that was followed by an empty request. The reply to the empty request acknowledges
-/// the same entries.
-///
-/// openraft matches replies by log id only, so it would count such a reply for the empty request too. It would then
-/// assume that the follower still accepted this leader when the empty request was created. If this node was partitioned
-/// and deposed in the meantime, it could serve stale reads.
-fn drop_redundant_acks<E>(
-    replies: impl Stream<Item = (Result<StreamAppendResult<TypeConfig>, E>, Arc<AtomicBool>)>,
-) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> {
-    replies.filter_map(|(reply, is_repeated)| {
-        let is_dropped = matches!(reply, Ok(Ok(_))) && is_repeated.load(Ordering::Relaxed);
-        std::future::ready((!is_dropped).then_some(reply))
-    })
 }
 
 /// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`], and drops it if a request
 /// with entries follows. Under load, each entry would otherwise cost two requests per follower. Reads are not delayed,
 /// because the heartbeats that they trigger also carry the commit index.
 fn coalesce_commit_updates(
-    input: impl Stream<Item = StreamRequest> + Unpin,
-) -> impl Stream<Item = StreamRequest> {
+    input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
     stream::unfold(input.fuse(), async |mut input| {
         let mut next = input.next().await?;
         let deadline = Instant::now() + COMMIT_UPDATE_DELAY;
-        while next.request.entries.is_empty() {
+        while next.entries.is_empty() {
             match timeout_at(deadline, input.next()).await {
                 // A later request of a stream has at least the commit index of an earlier one.
                 Ok(Some(later)) => next = later,
@@ -302,25 +251,6 @@ fn coalesce_commit_updates(
         }
         Some((next, input))
     })
-}
-
-/// Detects a replication stream that makes no progress.
-///
-/// If the follower's log was allowed to revert, and the entries that it needs have been purged, openraft keeps sending
-/// the same empty request instead of a snapshot. Ending the stream makes openraft decide again what to send.
-#[derive(Default)]
-struct StallDetector {
-    /// The `prev_log_id` of the last request, if that request was empty although further committed entries exist.
-    idle_at: Option<Option<LogId>>,
-}
-
-impl StallDetector {
-    fn is_stalled(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        let is_idle = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
-        let before = std::mem::replace(&mut self.idle_at, is_idle.then_some(request.prev_log_id));
-        // A single idle request may be a race with the commit. The next request then carries the entries.
-        is_idle && before == Some(request.prev_log_id)
-    }
 }
 
 /// Ends a stream after its first failure, because later requests build on the failed one.
@@ -339,7 +269,7 @@ impl NetVote<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call_peer(VOTE, &request, &option).await
+        self.call_peer(VOTE, &request.into(), &option).await.map(Into::into)
     }
 
     async fn pre_vote(
@@ -348,11 +278,11 @@ impl NetVote<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let tie_breaker = self.network.tie_breaker.granted_count();
-        let reply = self.call_peer(PRE_VOTE, &request, &option).await?;
-        if reply.vote_granted && self.network.tie_breaker.granted_count() != tie_breaker {
+        let reply = self.call_peer(PRE_VOTE, &request.into(), &option).await?;
+        if reply.is_granted && self.network.tie_breaker.granted_count() != tie_breaker {
             return Err(unreachable_error(io::Error::other("yielding to another candidate")));
         }
-        Ok(reply)
+        Ok(reply.into())
     }
 }
 
@@ -370,7 +300,8 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let send = async {
             // A snapshot would replace entries that only this peer has.
             self.network.check_same_history(self.id, &self.link).await?;
-            snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, corruption).await
+            let (vote, handle) = (vote.into(), &snapshot.snapshot);
+            snapshot::send(&self.link, vote, handle, &mut progress, corruption).await
         };
         let reply = tokio::select! {
             biased;
@@ -378,7 +309,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             finding = corruption.wait_for_fault() => Err(io::Error::other(finding.describe())),
             sent = send => sent,
         };
-        reply.map_err(|error| {
+        reply.map(|vote| SnapshotResponse::new(vote.into())).map_err(|error| {
             if let Some(left_out) = self.network.snapshot_failures.try_acquire() {
                 tracing::warn!(peer = self.id, %error, left_out, "cannot send a snapshot to a follower");
             }
@@ -393,7 +324,8 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        self.call_peer(TRANSFER_LEADER, &request, &option).await
+        // openraft only logs the result, so a rejection needs no type of its own.
+        self.call_peer(TRANSFER_LEADER, &request.into(), &option).await.map(Ok)
     }
 }
 
@@ -402,7 +334,7 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use crate::types::Entry;
+    use crate::types::{Entry, LogId};
 
     fn log_id(index: u64) -> LogId {
         LogId::new_term_index(1, index)
@@ -427,8 +359,8 @@ mod tests {
     async fn a_commit_update_waits_for_entries_but_not_for_long() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
-        let mut coalesced = pin!(coalesce_commit_updates(flag_if_next_is_empty(Box::pin(input))));
-        let mut next = async || coalesced.next().await.map(|sent| sent.request.to_string());
+        let mut coalesced = pin!(coalesce_commit_updates(Box::pin(input)));
+        let mut next = async || coalesced.next().await.map(|sent| sent.to_string());
         let some = |request: AppendEntriesRequest<TypeConfig>| Some(request.to_string());
         requests.send(request(5, &[], 4)).unwrap();
         requests.send(request(5, &[], 5)).unwrap();
@@ -441,45 +373,5 @@ mod tests {
         drop(requests);
         assert_eq!(next().await, some(request(6, &[], 7)));
         assert_eq!(next().await, None);
-    }
-
-    #[tokio::test]
-    async fn a_reply_does_not_count_for_an_empty_request_that_followed() {
-        let (requests, input) = tokio::sync::mpsc::unbounded_channel();
-        let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
-        let mut sent = flag_if_next_is_empty(Box::pin(input));
-        let mut next = async |follows: AppendEntriesRequest<TypeConfig>| {
-            requests.send(follows).unwrap();
-            sent.next().await.unwrap().is_repeated
-        };
-        let replies = [
-            (5, next(request(4, &[5], 4)).await),
-            (5, next(request(5, &[], 5)).await),
-            (5, next(request(5, &[], 5)).await),
-            (6, next(request(5, &[6], 5)).await),
-            (7, next(request(6, &[7], 5)).await),
-        ];
-        let replies = replies.map(|(last, is_repeated)| {
-            (Ok::<_, ()>(StreamAppendResult::<TypeConfig>::Ok(Some(log_id(last)))), is_repeated)
-        });
-        let counted: Vec<_> = drop_redundant_acks(stream::iter(replies)).collect().await;
-        let counted = counted.into_iter().map(|reply| reply.unwrap().unwrap().unwrap().index);
-        assert_eq!(counted.collect::<Vec<_>>(), [5, 6, 7]);
-    }
-
-    #[test]
-    fn only_a_stream_without_progress_is_stalled() {
-        let mut stall = StallDetector::default();
-        for fine in [
-            request(5, &[], 5),
-            request(5, &[], 5),
-            request(5, &[], 6),
-            request(5, &[6], 6),
-            request(6, &[], 7),
-            request(7, &[], 8),
-        ] {
-            assert!(!stall.is_stalled(&fine), "{fine}");
-        }
-        assert!(stall.is_stalled(&request(7, &[], 9)));
     }
 }

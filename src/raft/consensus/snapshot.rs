@@ -8,7 +8,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::SnapshotResponse;
 use openraft::storage::RaftSnapshotBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -24,7 +23,8 @@ use super::apply::Progress;
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
 use crate::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END};
 use crate::records::{LOG_ID, MEMBERSHIP, SNAPSHOT};
-use crate::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{Snapshot, TypeConfig};
+use crate::wire::{SnapshotMeta, Vote};
 
 /// Timeout for the reply to a [`BeginSnapshot`] or a [`Chunk`].
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,9 +59,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 // Uses the positions in the checkpoint, because entries continue to be applied to the live state.
                 let marks = store.checkpoint(path)?;
                 let membership = marks.membership.map(|bytes| MEMBERSHIP.decode(&bytes));
-                let last_membership = membership.transpose()?.unwrap_or_default();
-                let last_log_id = marks.applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()?;
-                Ok(SNAPSHOT.encode(&SnapshotMeta { last_log_id, last_membership }))
+                let last = marks.applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()?;
+                Ok(SNAPSHOT.encode(&SnapshotMeta { last, membership: membership.transpose()? }))
             })
         });
         let monitor = self.store.corruption_monitor();
@@ -83,7 +82,7 @@ pub(crate) fn newest_snapshot(snapshots: &Snapshots) -> io::Result<Option<Snapsh
 }
 
 pub(crate) fn to_raft_snapshot(handle: Handle) -> io::Result<Snapshot> {
-    let meta = SNAPSHOT.decode(handle.meta())?;
+    let meta = SNAPSHOT.decode(handle.meta())?.into();
     Ok(Snapshot { meta, snapshot: handle })
 }
 
@@ -115,7 +114,7 @@ pub struct EndSnapshot {
     pub vote: Vote,
 }
 
-/// Sends a snapshot over `link`, and returns the reply to [`EndSnapshot`]. The transfer is throttled while this node
+/// Sends a snapshot over `link`, and returns the receiver's vote. The transfer is throttled while this node
 /// applies entries, because requests need the same CPUs and disks. The log keeps the entries that follow the snapshot:
 /// see `compact.rs`.
 pub(crate) async fn send(
@@ -124,7 +123,7 @@ pub(crate) async fn send(
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
     corruption: &CorruptionMonitor,
-) -> io::Result<SnapshotResponse<TypeConfig>> {
+) -> io::Result<Vote> {
     let manifest = snapshot.manifest().clone();
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
     timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;

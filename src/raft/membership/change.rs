@@ -1,9 +1,9 @@
 //! Membership changes, one step at a time. Each step is a log entry.
 //!
 //! A new node is first added without a vote (as a learner), catches up, and then gets a vote. So a majority never needs
-//! a node that has no data yet. Voters change by joint consensus (Ongaro's dissertation, section 4.3): openraft first
-//! writes a membership with both sets of voters, and then one with the new set alone. If the leader fails between the
-//! two, its successor writes the second.
+//! a node that has no data yet. Adding or removing one voter takes one entry (Ongaro's dissertation, section 4.1).
+//! Replacing a voter uses joint consensus (section 4.3): openraft first writes a membership with both sets of voters,
+//! and then one with the new set alone. If the leader fails between the two, its successor writes the second.
 //!
 //! A step that would leave no reachable majority is rejected, unless it is forced.
 

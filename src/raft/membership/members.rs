@@ -1,8 +1,8 @@
 //! The members of the cluster, according to the newest membership in this node's log, or to the settings if there is
 //! none.
 //!
-//! During a change there are two sets of voters, and a decision needs a majority of each (joint consensus, Ongaro's
-//! dissertation, section 4.3).
+//! While a voter is replaced, there are two sets of voters, and a decision needs a majority of each (joint consensus,
+//! Ongaro's dissertation, section 4.3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -48,7 +48,7 @@ impl Node {
                 tallykeep: env!("CARGO_PKG_VERSION").to_owned(),
                 cluster: inner.settings.cluster.clone(),
                 node: inner.settings.id,
-                term: applied.leader_id.term,
+                term: applied.term,
                 applied: applied.index,
                 clock_ms: machine.now_ms(),
                 state_hash: hex::encode(machine.hash()),

@@ -56,8 +56,8 @@ pub async fn initialize_restored(
     let start = LogId::new_term_index(term, contents.applied);
     let voters = vec![members.keys().copied().collect()];
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;
-    let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership));
-    let mark = LOG_ID.encode(&start);
+    let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership).into());
+    let mark = LOG_ID.encode(&start.into());
     state.commit(Effects::default(), start.index, mark, Some(membership))?;
     state.flush()?;
     let mut raft_log = Log::new(Arc::new(log.clone()));

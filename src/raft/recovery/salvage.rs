@@ -8,8 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
-use openraft::EntryPayload;
-
 use tallykeep_machine::audit::{EntryReader, ledger, redaction};
 use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::keys;
@@ -20,6 +18,7 @@ use tallykeep_machine::{
 use tallykeep_storage::{SalvageReader, SalvagedState};
 
 use crate::records::ENTRY;
+use crate::wire::Payload;
 
 /// Number of rows per scan.
 const SCAN_ROWS: usize = 1024;
@@ -134,8 +133,8 @@ impl<'a> Salvage<'a> {
     fn replay(&mut self, entries: &BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
         let mut machine = Machine::load(self)?;
         while let Some(entry) = entries.get(&self.next) {
-            if let EntryPayload::Normal(batch) = ENTRY.decode(entry)?.payload {
-                self.apply(&mut machine, &Batch::decode(&batch.0, VERSION_MAX)?)?;
+            if let Payload::Batch(batch) = ENTRY.decode(entry)?.payload {
+                self.apply(&mut machine, &Batch::decode(&batch, VERSION_MAX)?)?;
             }
             self.next += 1;
         }
