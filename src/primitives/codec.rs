@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
 
-/// The format version of data directories and backups as a whole. tallykeep 0.1.0 used format 1.
-pub const DATA_FORMAT: u32 = 5;
+/// The format version of data directories and backups as a whole.
+pub const DATA_FORMAT: u32 = 6;
 /// The version byte of every [`Format`].
 const VERSION: u8 = 1;
 
@@ -196,8 +196,8 @@ pub fn check_data_format(label: &str, found: u32) -> io::Result<()> {
         Ordering::Equal => return Ok(()),
         Ordering::Greater => "upgrade this node",
         Ordering::Less => {
-            "it was written by tallykeep 0.1.0 or another earlier build, and was left unchanged. To keep its audit \
-             log, run `tallykeep export` with the old program, then `tallykeep import` into a new cluster (see \
+            "it was written by an earlier build, and was left unchanged. To keep its audit log, run \
+             `tallykeep export` with the old program, then `tallykeep import` into a new cluster (see \
              docs/operations/upgrade.md)"
         }
     };

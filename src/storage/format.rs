@@ -15,7 +15,7 @@ use super::quarantine::PARTS;
 use super::restoring::LOST_AND_FOUND;
 
 const FILE: &str = "FORMAT";
-/// The format of a data directory without a `FORMAT` file. tallykeep 0.1.0 did not write that file.
+/// The format of a data directory without a `FORMAT` file. The earliest builds did not write that file.
 const UNMARKED_FORMAT: u32 = 1;
 /// RocksDB's `format_version`. It is pinned because new RocksDB releases raise the default, and an earlier build could
 /// not read such tables.

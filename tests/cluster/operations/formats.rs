@@ -24,26 +24,34 @@ struct Responses {
     exchanges: Vec<Exchange>,
 }
 
-/// Returns the directories of the releases that have the sample `file`. There must be at least one.
+/// Returns the directories of the releases that have the sample `file`.
 pub(super) fn find_releases(file: &str) -> Vec<PathBuf> {
     let dirs = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
     let dirs: Vec<_> = dirs.filter(|dir| dir.join(file).exists()).collect();
-    assert!(!dirs.is_empty(), "no release has {file}");
+    assert!(
+        !dirs.is_empty() || env!("CARGO_PKG_VERSION") == "0.2.0",
+        "releases since 0.3.0 have samples"
+    );
     dirs
 }
 
-/// Returns the path for a new sample of this version.
-pub(super) fn new_sample_path(file: &str) -> PathBuf {
-    let path = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION")).join(file);
+/// Returns the directory for the samples of this version.
+pub(super) fn current_release() -> PathBuf {
+    Path::new(RELEASES).join(env!("CARGO_PKG_VERSION"))
+}
+
+/// Returns the path for a new sample of `release`.
+fn new_sample_path(release: &Path, file: &str) -> PathBuf {
+    let path = release.join(file);
     assert!(!path.exists(), "samples are never replaced");
     path
 }
 
-/// Writes `dir/NAME` to the sample `NAME.tar.gz`, without RocksDB's logs, which describe this machine.
-pub(super) fn pack(dir: &Path, name: &str) {
+/// Writes `dir/NAME` to the sample `NAME.tar.gz` of `release`, without RocksDB's logs, which describe this machine.
+pub(super) fn pack(release: &Path, dir: &Path, name: &str) {
     let mut tar = Command::new("tar");
     tar.current_dir(dir).args(["--sparse", "--owner=0", "--group=0", "--exclude=LOG*", "-czf"]);
-    tar.arg(new_sample_path(&format!("{name}.tar.gz"))).arg(name);
+    tar.arg(new_sample_path(release, &format!("{name}.tar.gz"))).arg(name);
     assert!(tar.status().unwrap().success());
 }
 
@@ -75,30 +83,37 @@ async fn assert_rejected(dir: &Path, arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_0_1_0_is_rejected_untouched() {
-    let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
-    unpack(&Path::new(RELEASES).join("0.1.0/data.tar.gz"), cluster.dir());
-    let (data, config) = (cluster.data(1), cluster.config(1).display().to_string());
-    let serve = ["serve", "--config", &config];
-    assert_rejected(&data, &serve).await;
-    assert_rejected(&data, &["recover", "--config", &config, "--unsafe-forget-others"]).await;
-    let url = cluster.api().url(1);
-    assert_rejected(&data, &["salvage", data.to_str().unwrap(), "out", "--endpoint", url]).await;
-    // A directory that 0.1.0 has marked as corrupt is not quarantined either.
-    fs::write(data.join("DAMAGED"), "").unwrap();
-    assert_rejected(&data, &serve).await;
+async fn a_data_directory_of_an_earlier_build_is_rejected_untouched() {
+    for build in ["0.1.0", "0.2.0"] {
+        let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
+        unpack(&Path::new(RELEASES).join(build).join("rejected/data.tar.gz"), cluster.dir());
+        let (data, config) = (cluster.data(1), cluster.config(1).display().to_string());
+        let serve = ["serve", "--config", &config];
+        assert_rejected(&data, &serve).await;
+        assert_rejected(&data, &["recover", "--config", &config, "--unsafe-forget-others"]).await;
+        let url = cluster.api().url(1);
+        assert_rejected(&data, &["salvage", data.to_str().unwrap(), "out", "--endpoint", url])
+            .await;
+        // A directory that is marked as corrupt is not quarantined either.
+        fs::write(data.join("CORRUPT"), "").unwrap();
+        assert_rejected(&data, &serve).await;
+    }
 }
 
 #[tokio::test]
-async fn a_backup_of_0_1_0_is_rejected_untouched() {
+async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let (dir, config) = (cluster.dir().to_owned(), cluster.config(1).display().to_string());
     let path = |name: &str| dir.join(name).display().to_string();
     // A backup is named directly, or found in a directory of scheduled backups.
-    let folder = path("backups");
+    let folder = path("earliest");
     let file = format!("{folder}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
     fs::create_dir(&folder).unwrap();
-    fs::copy(format!("{RELEASES}/0.1.0/backup.tar"), &file).unwrap();
+    fs::copy(format!("{RELEASES}/0.1.0/rejected/backup.tar"), &file).unwrap();
+    for sample in ["backups.tar.gz", "recovery.tar.gz"] {
+        unpack(&Path::new(RELEASES).join("0.2.0/rejected").join(sample), &dir);
+    }
+    let (complete, recovery_file) = (path("recovery/backup.tar"), path("recovery/recovery.toml"));
     let ports = Ports::reserve(2);
     let init = [
         "init".to_owned(),
@@ -109,11 +124,13 @@ async fn a_backup_of_0_1_0_is_rejected_untouched() {
         format!("--data={}", path("lib/data")),
     ];
     let init = init.each_ref().map(String::as_str);
-    for backup in [file.as_str(), &folder] {
+    for backup in [file.as_str(), &folder, &path("backups"), &complete] {
         assert_rejected(&dir, &["restore", backup, "--check"]).await;
         assert_rejected(&dir, &["restore", backup, "--config", &config]).await;
         assert_rejected(&dir, &[&init[..], &["--restore", backup, "--new-keys"]].concat()).await;
     }
+    let restore = ["--restore", &complete, "--recovery-file", &recovery_file];
+    assert_rejected(&dir, &[&init[..], &restore].concat()).await;
 }
 
 /// Verifies `files` with a release's trust policy.
@@ -158,8 +175,10 @@ async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
 }
 
 #[tokio::test]
-async fn a_node_starts_on_the_data_directory_of_a_release() {
-    for release in find_releases("responses.json") {
+async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
+    let this_build = tempfile::tempdir().unwrap();
+    write_samples_to(this_build.path()).await;
+    for release in find_releases("responses.json").into_iter().chain([this_build.path().into()]) {
         let mut cluster = TestCluster::prepare(single_node());
         unpack(&release.join("data1.tar.gz"), cluster.dir());
         assert_same_responses(&mut cluster, &release).await;
@@ -168,12 +187,7 @@ async fn a_node_starts_on_the_data_directory_of_a_release() {
         let bundle = cluster.dir().join("ledger.bundle");
         fs::write(&bundle, cluster.api().get(1, "/ledger/tlog/bundle").await.body).unwrap();
         verify(&release, &[release.join("ledger.bundle"), bundle]).await.unwrap();
-    }
-}
 
-#[tokio::test]
-async fn a_scheduled_backup_of_a_release_is_restored() {
-    for release in find_releases("responses.json") {
         let mut cluster = TestCluster::prepare(single_node());
         unpack(&release.join("backups.tar.gz"), cluster.dir());
         let backups = cluster.dir().join("backups");
@@ -185,7 +199,11 @@ async fn a_scheduled_backup_of_a_release_is_restored() {
 #[tokio::test]
 #[ignore = "writes tests/formats"]
 async fn write_samples() {
-    let responses_path = new_sample_path("responses.json");
+    write_samples_to(&current_release()).await;
+}
+
+async fn write_samples_to(release: &Path) {
+    let responses_path = new_sample_path(release, "responses.json");
     let mut cluster = TestCluster::start_as(single_node()).await;
     let (api, dir) = (cluster.api().clone(), cluster.dir().to_owned());
     // The first samples end up in table files, and most of the second only in the Raft log.
@@ -202,10 +220,10 @@ async fn write_samples() {
         ("ledger.bundle", "/ledger/tlog/bundle".to_owned()),
         ("policy", "/ledger/tlog/policy".to_owned()),
     ] {
-        fs::write(new_sample_path(file), api.get(1, &path).await.body).unwrap();
+        fs::write(new_sample_path(release, file), api.get(1, &path).await.body).unwrap();
     }
     cluster.kill(1);
-    pack(&dir, "data1");
+    pack(release, &dir, "data1");
 
     let backups = format!("backups.url = \"file://{}/backups\"\n[[nodes]]", dir.display());
     cluster.reconfigure(1, "[[nodes]]", &backups);
@@ -215,7 +233,7 @@ async fn write_samples() {
         if entries.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
     })
     .await;
-    pack(&dir, "backups");
+    pack(release, &dir, "backups");
     let responses = Responses { at_ms: now_ms(), exchanges };
     fs::write(&responses_path, serde_json::to_string_pretty(&responses).unwrap() + "\n").unwrap();
 
@@ -226,8 +244,8 @@ async fn write_samples() {
         .command_ok(&format!("settings set --archive file://{} {options}", archive.display()))
         .await;
     wait_having(&archive, "user-199", 2).await;
-    let (release, files) = (responses_path.parent().unwrap(), [archive]);
+    let files = [archive];
     wait_until("the archive is complete", async || verify(release, &files).await).await;
     cluster.terminate(1).await;
-    pack(&dir, "archive");
+    pack(release, &dir, "archive");
 }

@@ -17,7 +17,7 @@ use tallykeep_cli::{Endpoints, LocalNode};
 use tallykeep_tlog::{KeyKind, SecretKey};
 use tallykeep_tls::Trust;
 
-use super::formats::{find_releases, pack, unpack};
+use super::formats::{current_release, find_releases, pack, unpack};
 use crate::support::{Api, Ports, Process, Response, check_body, is_free, run, wait_until};
 
 /// A machine. Dropping it kills its node.
@@ -482,7 +482,9 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
 
 #[tokio::test]
 async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
-    for release in find_releases("recovery.tar.gz") {
+    let this_build = tempfile::tempdir().unwrap();
+    write_samples_to(this_build.path()).await;
+    for release in find_releases("recovery.tar.gz").into_iter().chain([this_build.path().into()]) {
         let host = Host::new();
         unpack(&release.join("recovery.tar.gz"), host.root.path());
         let dir = host.path("recovery").display().to_string();
@@ -499,6 +501,10 @@ async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
 #[tokio::test]
 #[ignore = "writes tests/formats"]
 async fn write_samples() {
+    write_samples_to(&current_release()).await;
+}
+
+async fn write_samples_to(release: &Path) {
     let (host, _) = Host::first().await;
     let (api, dir) = (host.api(), host.path("recovery"));
     fs::create_dir(&dir).unwrap();
@@ -511,7 +517,7 @@ async fn write_samples() {
     // A restored node would otherwise write its backups outside its own test's directory.
     file["settings"].as_table_mut().unwrap().remove("backups");
     fs::write(dir.join("recovery.toml"), file.to_string()).unwrap();
-    pack(host.root.path(), "recovery");
+    pack(release, host.root.path(), "recovery");
 }
 
 #[tokio::test]
