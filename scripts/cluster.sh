@@ -60,7 +60,7 @@ within() {
 secured() { [ -e "$certs/ca.crt" ]; }
 # The first value of the key $2 in the configuration of node $1.
 setting() { sed -n "/^$2 *=/{s/^[^\"]*\"\([^\"]*\)\".*/\1/p;q;}" "cluster/node$1.toml"; }
-url() { echo "http$(! secured || echo s)://$(setting "$1" http)"; }
+url() { echo "http$(! secured || echo s)://$(setting "$1" http_listen)"; }
 urls() { for node; do url "$node"; done | paste -sd,; }
 
 # Runs `tallykeep status` for the nodes with the URLs $1.
@@ -93,7 +93,7 @@ need_stopped() {
 make_credentials() {
   local options=()
   need_stopped
-  for node in "${nodes[@]}"; do options+=(--node "$node=$(setting "$node" http | sed 's/:[0-9]*$//'),localhost"); done
+  for node in "${nodes[@]}"; do options+=(--node "$node=$(setting "$node" http_listen | sed 's/:[0-9]*$//'),localhost"); done
   "$TALLYKEEP_BIN" certs init "$certs" --cluster "$(setting "${nodes[0]}" cluster)" "${options[@]}" >/dev/null
   "$TALLYKEEP_BIN" tokens operator "$token" >"$certs/auth.toml"
   say "Made certificates and an operator's token in $certs"
@@ -122,7 +122,7 @@ spawn_wanted() {
   flock 9
   # All ports first, so that a taken one leaves nothing half started.
   for node in "${wanted[@]}"; do
-    for address in "$(setting "$node" http)" "$(setting "$node" peer)"; do
+    for address in "$(setting "$node" http_listen)" "$(setting "$node" peer_listen)"; do
       runs "$node" || ! listens "$address" ||
         fail "port ${address##*:} of node $node is taken by another process. To see which: ss -ltnp 'sport = :${address##*:}'"
     done
@@ -135,7 +135,7 @@ are_up() {
   local code=0
   [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1s >/dev/null 2>&1 || code=1
   for node in "${wanted[@]}"; do
-    listens "$(setting "$node" http)" || code=1
+    listens "$(setting "$node" http_listen)" || code=1
     runs "$node" || fail "node $node ended while starting. The end of $data/node$node.log:" "$(tail -n 20 "$data/node$node.log")"
   done
   return "$code"

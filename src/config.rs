@@ -82,10 +82,10 @@ pub struct Settings {
     pub data: PathBuf,
     /// The `host:port` to listen on for clients (HTTP/1.1 and HTTP/2). By default, it is this node's `http` in `nodes`.
     /// Set it if clients reach the node at another address, for example to `0.0.0.0:7001`.
-    http: Option<String>,
-    /// The `host:port` to listen on for other nodes. It must differ from `http`. By default, it is this node's `peer`
-    /// in `nodes`.
-    peer: Option<String>,
+    http_listen: Option<String>,
+    /// The `host:port` to listen on for other nodes. It must differ from `http_listen`. By default, it is this node's
+    /// `peer` in `nodes`.
+    peer_listen: Option<String>,
     /// The path of a `wrangler.toml`, `wrangler.json` or `wrangler.jsonc`. The node serves its bindings of the classes
     /// `RateLimiter` and `AuditLogger`. Without it, the bindings are `RATE_LIMITER` and `AUDIT_LOGGER`.
     pub wrangler: Option<PathBuf>,
@@ -307,9 +307,9 @@ impl Settings {
     /// # Errors
     /// If a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
-        let (http, peer) =
+        let (http_listen, peer_listen) =
             (Some(self.http_address().to_owned()), Some(self.peer_address().to_owned()));
-        toml::to_string(&Self { http, peer, ..self.clone() })
+        toml::to_string(&Self { http_listen, peer_listen, ..self.clone() })
     }
 
     /// Allows other machines to connect without TLS or tokens, if `insecure`.
@@ -366,7 +366,7 @@ impl Settings {
         check_address(self.http_address())?;
         check_address(self.peer_address())?;
         ensure(self.http_address() != self.peer_address(), || {
-            format!("http and peer must be different addresses, not both {}", self.http_address())
+            format!("http_listen and peer_listen must differ, but both are {}", self.http_address())
         })
     }
 
@@ -377,12 +377,12 @@ impl Settings {
 
     /// Returns the `host:port` at which this node listens for clients.
     pub fn http_address(&self) -> &str {
-        self.http.as_deref().unwrap_or_else(|| &self.own_node().http)
+        self.http_listen.as_deref().unwrap_or_else(|| &self.own_node().http)
     }
 
     /// Returns the `host:port` at which this node listens for its peers.
     pub fn peer_address(&self) -> &str {
-        self.peer.as_deref().unwrap_or_else(|| &self.own_node().peer)
+        self.peer_listen.as_deref().unwrap_or_else(|| &self.own_node().peer)
     }
 
     /// Returns the host names, without ports, at which clients reach the nodes.
@@ -507,8 +507,8 @@ mod tests {
     #[test]
     fn a_full_file_is_read_whole() {
         let head = r#"
-            http = "0.0.0.0:80"
-            peer = "0.0.0.0:81"
+            http_listen = "0.0.0.0:80"
+            peer_listen = "0.0.0.0:81"
             wrangler = "../wrangler.toml"
             environment = "production"
             retention = "1h 30m 5ms"
@@ -596,10 +596,10 @@ mod tests {
             ("quotas = [{ binding = \"A\", objects_max = 0 }]", "objects_max"),
             ("quotas = [{ binding = \"A\" }, { binding = \"A\" }]", "twice"),
             ("quotas = [{ binding = \"A\", bytes = 1 }]", "bytes"),
-            ("http = \"127.0.0.1\"", "host:port"),
-            ("http = \"127.0.0.1:0\"", "host:port"),
-            ("http = \":80\"", "host:port"),
-            ("http = \"[::1]:7102\"", "[::1]:7102"),
+            ("http_listen = \"127.0.0.1\"", "host:port"),
+            ("http_listen = \"127.0.0.1:0\"", "host:port"),
+            ("http_listen = \":80\"", "host:port"),
+            ("http_listen = \"[::1]:7102\"", "[::1]:7102"),
             ("raft = { heartbeat_ms = 0 }", "heartbeat_ms"),
             ("raft = { heartbeat_ms = 101 }", "election_min_ms"),
             ("raft = { election_min_ms = 600 }", "election_min_ms"),

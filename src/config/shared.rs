@@ -11,7 +11,7 @@ use super::{Settings, TlsSettings};
 
 /// The settings that are specific to one machine, and are never shared.
 const LOCAL_SETTINGS: [&str; 8] =
-    ["id", "data", "http", "peer", "nodes", "storage", "insecure", "version_max"];
+    ["id", "data", "http_listen", "peer_listen", "nodes", "storage", "insecure", "version_max"];
 
 impl Settings {
     /// Returns the settings and files that joining nodes receive from this node. Settings at their default value are
@@ -85,7 +85,7 @@ mod tests {
             id = 1
             data = "/data"
             version_max = 1
-            http = "0.0.0.0:1"
+            http_listen = "0.0.0.0:1"
             nodes = [{ id = 1, http = "a:1", peer = "a:2" }]
             wrangler = "../app/bindings.jsonc"
             storage.block_cache_bytes = 2000000

@@ -180,11 +180,14 @@ mod tests {
         };
         let none: [&str; 0] = [];
         assert_eq!(exposed(""), none);
-        assert_eq!(exposed("http = \"localhost:80\""), none);
+        assert_eq!(exposed("http_listen = \"localhost:80\""), none);
         let everything = "TLS and tokens";
-        assert_eq!(exposed("http = \"0.0.0.0:80\""), [format!("clients 0.0.0.0:80 {everything}")]);
-        assert_eq!(exposed("peer = \"[::]:80\""), ["peers [::]:80 TLS"]);
-        let open = "http = \"10.0.0.1:80\"\npeer = \"one.example:81\"\n";
+        assert_eq!(
+            exposed("http_listen = \"0.0.0.0:80\""),
+            [format!("clients 0.0.0.0:80 {everything}")]
+        );
+        assert_eq!(exposed("peer_listen = \"[::]:80\""), ["peers [::]:80 TLS"]);
+        let open = "http_listen = \"10.0.0.1:80\"\npeer_listen = \"one.example:81\"\n";
         let peer = "peers one.example:81 TLS";
         let clients = "[tls.clients]\ncertificate = \"a\"\nkey = \"b\"\n";
         let peers = "[tls.peers]\nca = \"c\"\ncertificate = \"a\"\nkey = \"/b\"\n";

@@ -59,17 +59,20 @@ struct ListenAddresses {
     /// Where the node listens for clients.
     ///
     /// By default, it listens at `--address`, or at all addresses if that is not an address of this machine.
-    #[arg(long = "http-listen", value_name = "IP:PORT")]
-    http: Option<SocketAddr>,
+    #[arg(long, value_name = "IP:PORT")]
+    http_listen: Option<SocketAddr>,
     /// Where the node listens for other nodes. The default is as for `--http-listen`.
-    #[arg(long = "peer-listen", value_name = "IP:PORT")]
-    peer: Option<SocketAddr>,
+    #[arg(long, value_name = "IP:PORT")]
+    peer_listen: Option<SocketAddr>,
 }
 
 impl ListenAddresses {
     /// Returns true if a node with these settings listens at each address that is given.
     fn agrees_with(self, settings: &Settings) -> bool {
-        let pairs = [(self.http, settings.http_address()), (self.peer, settings.peer_address())];
+        let pairs = [
+            (self.http_listen, settings.http_address()),
+            (self.peer_listen, settings.peer_address()),
+        ];
         pairs.iter().all(|(given, set)| given.is_none_or(|given| given.to_string() == *set))
     }
 }
@@ -94,7 +97,7 @@ impl Options {
 
     /// Chooses the addresses at which `node` listens, and checks that they are free.
     fn choose_listen_addresses(&self, node: &Node) -> Result<ListenAddresses, Error> {
-        let ListenAddresses { mut http, mut peer } = self.listen;
+        let ListenAddresses { http_listen: mut http, peer_listen: mut peer } = self.listen;
         if let Some(host) = &self.address
             && (http.is_none() || peer.is_none())
             && let Some(wildcard) = wildcard_for(host)?
@@ -106,7 +109,7 @@ impl Options {
             &http.map_or(node.http.clone(), |address| address.to_string()),
             &peer.map_or(node.peer.clone(), |address| address.to_string()),
         )?;
-        Ok(ListenAddresses { http, peer })
+        Ok(ListenAddresses { http_listen: http, peer_listen: peer })
     }
 }
 

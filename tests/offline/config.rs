@@ -79,13 +79,13 @@ fn invalid_settings_are_reported_with_their_location() {
         (FILE.replace("data =", "dat ="), "line 3"),
         (format!("retention = \"1ms\"\n{FILE}"), "retention must be from"),
         (format!("wrangler = \"none.toml\"\n{FILE}"), "none.toml"),
-        (format!("http = \"0.0.0.0:7001\"\n{FILE}"), "0.0.0.0:7001"),
+        (format!("http_listen = \"0.0.0.0:7001\"\n{FILE}"), "0.0.0.0:7001"),
         (format!("{FILE}\n[tls.clients]\ncertificate = \"none.crt\"\nkey = \"none.key\""), "none."),
     ] {
         let said = config_error(&path, &text);
         assert!(said.contains(told) && said.contains("node.toml"), "{text}\n{said}");
     }
-    fs::write(&path, format!("http = \"0.0.0.0:7001\"\n{FILE}")).unwrap();
+    fs::write(&path, format!("http_listen = \"0.0.0.0:7001\"\n{FILE}")).unwrap();
     assert_eq!(check(&path, &["--insecure"]).status.code(), Some(0));
     fs::remove_file(&path).unwrap();
     assert_eq!(check(&path, &[]).status.code(), Some(1));
@@ -107,7 +107,7 @@ fn the_environment_overrides_the_file_and_options_override_both() {
         ("TALLYKEEP__LEDGER__INTERVAL", "1m 30s"),
     ];
     let (json, log) = in_force(&path, &[], &variables);
-    assert_eq!(json["http"], "[::1]:1");
+    assert_eq!(json["http_listen"], "[::1]:1");
     assert_eq!(json["cluster"], "007");
     assert_eq!(json["data"], folder.path().join("there").to_str().unwrap());
     assert_eq!(json["raft"]["heartbeat_ms"], 20);
@@ -116,7 +116,7 @@ fn the_environment_overrides_the_file_and_options_override_both() {
     assert!(log.contains("data is set by TALLYKEEP__DATA") && !log.contains("there"), "{log}");
 
     let (json, _) = in_force(&path, &["--id", "3", "--data", "here"], &variables);
-    assert_eq!(json["http"], "[::1]:3");
+    assert_eq!(json["http_listen"], "[::1]:3");
     assert_eq!(json["data"], "here");
 }
 

@@ -63,7 +63,7 @@ labels:
 
   {{- /* The data has its own folder, because a restore needs an empty one, and a volume may have lost+found. */ -}}
   {{- $own := dict "cluster" .Values.cluster "nodes" $nodes "data" "/var/lib/tallykeep/data" -}}
-  {{- $own = merge $own (dict "http" "0.0.0.0:7001" "peer" "0.0.0.0:7101") -}}
+  {{- $own = merge $own (dict "http_listen" "0.0.0.0:7001" "peer_listen" "0.0.0.0:7101") -}}
   {{- if .Values.tls.caSecret -}}
     {{- $ca := dict "certificate" "/etc/tallykeep-tls/ca.crt" "key" "/etc/tallykeep-tls/ca.key" -}}
     {{- $_ := set $own "tls" (dict "ca" $ca) -}}

@@ -14,8 +14,8 @@ const FULL: &str = r#"
     cluster = "full"
     id = 1
     data = "/data"
-    http = "0.0.0.0:7001"
-    peer = "0.0.0.0:7101"
+    http_listen = "0.0.0.0:7001"
+    peer_listen = "0.0.0.0:7101"
     wrangler = "/etc/wrangler.toml"
     environment = "production"
     retention = "36h"
@@ -108,7 +108,11 @@ fn what_is_in_force_is_a_file_that_means_the_same() {
         let again = parse(&file).unwrap_or_else(|said| panic!("{said}\n{file}"));
         assert_eq!(again.to_toml().unwrap(), file);
         // The file has the listen addresses even if they came from `nodes`.
-        let as_told = Settings { http: again.http.clone(), peer: again.peer.clone(), ..settings };
+        let as_told = Settings {
+            http_listen: again.http_listen.clone(),
+            peer_listen: again.peer_listen.clone(),
+            ..settings
+        };
         assert_eq!(again, as_told);
     }
 }

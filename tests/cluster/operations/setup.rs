@@ -265,7 +265,7 @@ async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
     assert!(code == Some(0) && errors.contains("not an address of this machine"), "{errors}");
     let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
     assert!(printed.contains(&format!("tallykeep join 203.0.113.7:{} ", ports[0])), "{printed}");
-    assert_eq!(file["peer"].as_str().unwrap(), format!("0.0.0.0:{}", ports[1]));
+    assert_eq!(file["peer_listen"].as_str().unwrap(), format!("0.0.0.0:{}", ports[1]));
     let LocalNode { url, .. } = local_node(&host.path("etc/node.toml")).unwrap().unwrap();
     assert_eq!(url, format!("https://localhost:{}", ports[0]));
 }

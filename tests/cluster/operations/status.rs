@@ -73,7 +73,7 @@ async fn a_peer_that_is_reached_in_one_direction_only() {
     // Node 3 calls the others, but does not listen where they call it.
     let elsewhere = Ports::reserve(1);
     cluster.kill(3);
-    let listens = format!("peer = \"127.0.0.1:{}\"\nstorage =", elsewhere.numbers()[0]);
+    let listens = format!("peer_listen = \"127.0.0.1:{}\"\nstorage =", elsewhere.numbers()[0]);
     cluster.reconfigure(3, "storage =", &listens);
     cluster.restart(3);
     let peer = cluster.peer_address(3);

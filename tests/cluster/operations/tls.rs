@@ -344,8 +344,8 @@ async fn a_node_is_not_open_to_other_machines_unless_configured() {
     };
     let path = file.to_str().expect("UTF-8");
     for (top, whom) in [
-        (format!("http = \"0.0.0.0:{http}\""), "clients"),
-        (format!("peer = \"0.0.0.0:{peer}\""), "peers"),
+        (format!("http_listen = \"0.0.0.0:{http}\""), "clients"),
+        (format!("peer_listen = \"0.0.0.0:{peer}\""), "peers"),
     ] {
         config(&top, "");
         let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
@@ -354,7 +354,7 @@ async fn a_node_is_not_open_to_other_machines_unless_configured() {
         assert!(stderr.contains(&told) && stderr.contains("--insecure"), "{stderr}");
         assert!(!dir.path().join("data").exists(), "nothing was opened");
     }
-    let open = format!("http = \"0.0.0.0:{http}\"");
+    let open = format!("http_listen = \"0.0.0.0:{http}\"");
     for (top, arguments) in [
         (open.clone(), &["serve", "--insecure", "--config", path][..]),
         (format!("{open}\ninsecure = true"), &["serve", "--config", path][..]),

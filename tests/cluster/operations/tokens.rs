@@ -636,7 +636,7 @@ async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
     make_certificates(&dir.path().join("certs"), 1);
     let file = dir.path().join("node.toml");
     let text = format!(
-        "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\nhttp = \"0.0.0.0:{http}\"\n\
+        "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\nhttp_listen = \"0.0.0.0:{http}\"\n\
          [[nodes]]\nid = 1\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n\
          [tls.clients]\ncertificate = \"certs/node1.crt\"\nkey = \"certs/node1.key\"\n"
     );

@@ -27,8 +27,8 @@ cluster = "chaos"
 insecure = true
 id = {id}
 data = "{data}"
-http = "{http}"
-peer = "{peer}"
+http_listen = "{http}"
+peer_listen = "{peer}"
 snapshot_log_bytes = 1048576
 {settings}
 [storage]
