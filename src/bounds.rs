@@ -19,9 +19,9 @@ use tallykeep_raft::bounds::APPEND_BYTES_MAX;
 pub const LISTEN_BACKLOG: u32 = 4096;
 /// Number of file descriptors that are reserved for database files and peers, and unavailable to client connections.
 pub const DESCRIPTORS_RESERVED: usize = 1024;
-/// The default storage quota of a limiter (`quotas.object_bytes_max`), from "Storage Limits" in the Durable Objects
+/// The default storage quota of a limiter (`quotas.object_max_bytes`), from "Storage Limits" in the Durable Objects
 /// guide. Shards of the audit log have no default quota, and may grow until the disk is nearly full.
-pub const OBJECT_BYTES_MAX_DEFAULT: u64 = 128 * 1024 * 1024;
+pub const OBJECT_MAX_BYTES_DEFAULT: u64 = 128 * 1024 * 1024;
 /// Maximum number of outside witnesses in a node's configuration.
 pub const WITNESSES_MAX: usize = 8;
 /// How long a stopping node waits until its last spans are exported.

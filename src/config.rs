@@ -217,7 +217,7 @@ pub struct IdempotencySettings {
     /// several limits. One client can use half of the capacity that other clients leave free; its checks and its audit
     /// entries are counted separately. Beyond that, its requests with new keys are rejected with status 507.
     #[schemars(extend("default" = KEY_OUTCOMES_MAX_DEFAULT))]
-    pub answers_max: Option<u64>,
+    pub responses_max: Option<u64>,
 }
 
 /// The `[raft]` table of the configuration file.
@@ -419,7 +419,7 @@ impl Settings {
             retention_locked: self.retention_locked,
             archive: self.archive.as_ref().map(|archive| archive.url.clone()),
             key_retention_ms: self.idempotency.retention.map(|Millis(ms)| ms),
-            answers_max: self.idempotency.answers_max,
+            responses_max: self.idempotency.responses_max,
             quotas: quotas::resolve(&self.quotas, bindings).map_err(error)?,
         };
         let policies = policies::resolve(&self.policies, bindings).map_err(error)?;
@@ -515,7 +515,7 @@ mod tests {
             snapshot_log_bytes = 1000000
             raft = { heartbeat_ms = 100, election_min_ms = 300, election_max_ms = 301 }
             storage = { block_cache_bytes = 2000000 }
-            idempotency = { retention = "48h", answers_max = 7 }
+            idempotency = { retention = "48h", responses_max = 7 }
             policies = [
                 { type = "wix", limits = ["100/60s", "day=1000/24h"] },
                 { type = "wix", limits = ["5/1h 5ms"], binding = "OTHER" },
@@ -535,8 +535,8 @@ mod tests {
         assert_eq!(settings.retention, Some(Millis(5_400_005)));
         assert_eq!(settings.snapshot_log_bytes, Some(1_000_000));
         assert_eq!(settings.raft.heartbeat_ms, 100);
-        let IdempotencySettings { retention, answers_max } = settings.idempotency;
-        assert_eq!((retention, answers_max), (Some(Millis(172_800_000)), Some(7)));
+        let IdempotencySettings { retention, responses_max } = settings.idempotency;
+        assert_eq!((retention, responses_max), (Some(Millis(172_800_000)), Some(7)));
         assert_eq!(settings.storage.block_cache_bytes, Some(2_000_000));
         assert_eq!(settings.policies[0].limits.to_string(), "100/1m day=1000/1day");
         let PolicySettings { binding, r#type, limits } = &settings.policies[1];
@@ -591,8 +591,8 @@ mod tests {
             ("policies = [{ type = \"a\", limits = [] }]", "1 to 8 limits"),
             ("policies = [{ type = \"a\", limits = [\"1/1s,burst=2\"] }]", "burst"),
             ("policies = [{ type = \"a\" }]", "limits"),
-            ("quotas = [{ object_bytes_max = 65536 }]", "binding"),
-            ("quotas = [{ binding = \"A\", object_bytes_max = 65535 }]", "object_bytes_max"),
+            ("quotas = [{ object_max_bytes = 65536 }]", "binding"),
+            ("quotas = [{ binding = \"A\", object_max_bytes = 65535 }]", "object_max_bytes"),
             ("quotas = [{ binding = \"A\", objects_max = 0 }]", "objects_max"),
             ("quotas = [{ binding = \"A\" }, { binding = \"A\" }]", "twice"),
             ("quotas = [{ binding = \"A\", bytes = 1 }]", "bytes"),

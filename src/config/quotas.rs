@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_machine::{ExplicitQuota, NamespaceId, Quota, Quotas};
-use tallykeep_primitives::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
+use tallykeep_primitives::bounds::{NAME_BYTES_MAX, OBJECT_MAX_BYTES_MIN};
 
 use super::ensure;
-use crate::bounds::OBJECT_BYTES_MAX_DEFAULT;
+use crate::bounds::OBJECT_MAX_BYTES_DEFAULT;
 
 /// One `[[quotas]]` table of the configuration file. A binding without a quota uses the default of its class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -22,8 +22,8 @@ pub struct QuotaSettings {
     /// Maximum size of an object. The default applies only to limiters; audit logs have no limit by default. Each key
     /// counts as 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are
     /// rejected with status 507.
-    #[schemars(extend("default" = OBJECT_BYTES_MAX_DEFAULT), range(min = OBJECT_BYTES_MAX_MIN))]
-    pub object_bytes_max: Option<u64>,
+    #[schemars(extend("default" = OBJECT_MAX_BYTES_DEFAULT), range(min = OBJECT_MAX_BYTES_MIN))]
+    pub object_max_bytes: Option<u64>,
     /// Maximum number of objects. By default, there is no limit. Writes that would create more are rejected with status
     /// 507.
     #[schemars(range(min = 1))]
@@ -31,9 +31,9 @@ pub struct QuotaSettings {
 }
 
 /// Returns the default size quota for objects of a class. Audit logs have none, because they must accept all entries.
-fn object_bytes_max_default(class: Class) -> Option<u64> {
+fn object_max_bytes_default(class: Class) -> Option<u64> {
     match class {
-        Class::RateLimiter => Some(OBJECT_BYTES_MAX_DEFAULT),
+        Class::RateLimiter => Some(OBJECT_MAX_BYTES_DEFAULT),
         Class::AuditLogger => None,
     }
 }
@@ -54,8 +54,8 @@ pub(super) fn default_quotas(bindings: &Bindings) -> Quotas {
         let namespace = binding.namespace.id();
         let exempt = record.as_ref().filter(|record| record.namespace == namespace);
         let exempt = exempt.map(|record| record.id);
-        let object_bytes_max = object_bytes_max_default(binding.class);
-        (namespace, Quota { object_bytes_max, objects_max: None, exempt })
+        let object_max_bytes = object_max_bytes_default(binding.class);
+        (namespace, Quota { object_max_bytes, objects_max: None, exempt })
     };
     bindings.iter().map(quota).collect()
 }
@@ -66,12 +66,12 @@ pub(super) fn resolve(
     bindings: &Bindings,
 ) -> Result<BTreeMap<NamespaceId, ExplicitQuota>, String> {
     let mut resolved = BTreeMap::new();
-    for QuotaSettings { binding, object_bytes_max, objects_max } in quotas {
+    for QuotaSettings { binding, object_max_bytes, objects_max } in quotas {
         let found = bindings
             .get(binding)
             .ok_or_else(|| format!("[[quotas]] {binding}: there is no such binding"))?;
         let quota =
-            ExplicitQuota { object_bytes_max: *object_bytes_max, objects_max: *objects_max };
+            ExplicitQuota { object_max_bytes: *object_max_bytes, objects_max: *objects_max };
         // Two bindings may have the same class of the same script, and so the same objects.
         ensure(resolved.insert(found.namespace.id(), quota).is_none(), || {
             format!("[[quotas]] {binding}: its objects already have the quota of another binding")
@@ -84,9 +84,9 @@ pub(super) fn resolve(
 mod tests {
     use super::*;
 
-    fn settings(binding: &str, object_bytes_max: u64, objects_max: Option<u64>) -> QuotaSettings {
-        let object_bytes_max = Some(object_bytes_max);
-        QuotaSettings { binding: binding.to_owned(), object_bytes_max, objects_max }
+    fn settings(binding: &str, object_max_bytes: u64, objects_max: Option<u64>) -> QuotaSettings {
+        let object_max_bytes = Some(object_max_bytes);
+        QuotaSettings { binding: binding.to_owned(), object_max_bytes, objects_max }
     }
 
     #[test]
@@ -95,14 +95,14 @@ mod tests {
         let [limiter, audit] = [bindings.default_limiter(), bindings.default_audit()]
             .map(|one| one.unwrap().namespace.id());
         let exempt = Some(bindings.admin_log().unwrap().id);
-        let unbounded = Quota { object_bytes_max: None, objects_max: None, exempt };
-        let bounded = Quota { object_bytes_max: Some(128 << 20), objects_max: None, exempt: None };
+        let unbounded = Quota { object_max_bytes: None, objects_max: None, exempt };
+        let bounded = Quota { object_max_bytes: Some(128 << 20), objects_max: None, exempt: None };
         assert_eq!(
             default_quotas(&bindings),
             Quotas::from([(limiter, bounded), (audit, unbounded)])
         );
         let quotas = resolve(&[settings("RATE_LIMITER", 70_000, Some(9))], &bindings).unwrap();
-        let own = ExplicitQuota { object_bytes_max: Some(70_000), objects_max: Some(9) };
+        let own = ExplicitQuota { object_max_bytes: Some(70_000), objects_max: Some(9) };
         assert_eq!(quotas, BTreeMap::from([(limiter, own)]));
         let none = resolve(&[settings("OTHER", 70_000, None)], &bindings).unwrap_err();
         assert!(none.contains("OTHER: there is no such binding"), "{none}");

@@ -109,8 +109,8 @@ pub const RETENTION_MS_MAX: u64 = 3_652 * 24 * 60 * 60 * 1000 + 12 * 60 * 60 * 1
 pub const KEY_RETENTION_MS_MIN: u64 = 1_000;
 /// The maximum of `idempotency.retention`: 30 days, because stored keys take disk space.
 pub const KEY_RETENTION_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
-/// Minimum value of the setting `quotas.object_bytes_max`.
-pub const OBJECT_BYTES_MAX_MIN: u64 = 64 * 1024;
+/// Minimum value of the setting `quotas.object_max_bytes`.
+pub const OBJECT_MAX_BYTES_MIN: u64 = 64 * 1024;
 
 // --- the machine ------------------------------------------------------------------------------
 

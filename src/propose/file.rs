@@ -115,9 +115,9 @@ impl NodeFile {
             describe_mismatch("archive.url", stated.archive.as_ref(), archive.as_ref()),
             span("idempotency.retention", stated.key_retention_ms, idempotency.retention_ms),
             describe_mismatch(
-                "idempotency.answers_max",
-                stated.answers_max,
-                Some(idempotency.answers_max),
+                "idempotency.responses_max",
+                stated.responses_max,
+                Some(idempotency.responses_max),
             ),
         ];
         for (namespace, binding) in &self.bindings {
@@ -128,9 +128,9 @@ impl NodeFile {
             let name = |setting| format!("{setting} of {binding}");
             all.extend([
                 describe_mismatch(
-                    &name("object_bytes_max"),
-                    stated.object_bytes_max,
-                    quota.object_bytes_max,
+                    &name("object_max_bytes"),
+                    stated.object_max_bytes,
+                    quota.object_max_bytes,
                 ),
                 describe_mismatch(&name("objects_max"), stated.objects_max, quota.objects_max),
             ]);

@@ -270,8 +270,8 @@ fn command() -> BoxedStrategy<Command> {
     let several = (prop::option::weighted(0.8, key()), operations)
         .prop_map(|(key, operations)| Command::Several { key, operations });
     let settings = (number(), number(), number(), quotas()).prop_map(
-        |(retention_ms, key_retention_ms, answers_max, quotas)| {
-            let idempotency = KeySettings { retention_ms: key_retention_ms, answers_max };
+        |(retention_ms, key_retention_ms, responses_max, quotas)| {
+            let idempotency = KeySettings { retention_ms: key_retention_ms, responses_max };
             Settings {
                 retention_ms,
                 usage_retention_ms: retention_ms,
@@ -311,8 +311,8 @@ fn quotas() -> impl Strategy<Value = Quotas> {
     let exempt = prop::option::of(object().prop_map(|object| object.id));
     let quota = (object(), bytes, prop::option::of(number()), exempt);
     let quota = quota.prop_map(|(object, bytes_max, objects_max, exempt)| {
-        let object_bytes_max = Some(bytes_max);
-        (object.namespace, Quota { object_bytes_max, objects_max, exempt })
+        let object_max_bytes = Some(bytes_max);
+        (object.namespace, Quota { object_max_bytes, objects_max, exempt })
     });
     prop::collection::vec(quota, 0..3).prop_map(|quotas| quotas.into_iter().collect())
 }

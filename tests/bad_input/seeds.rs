@@ -520,9 +520,9 @@ fn values() -> Vec<Seed> {
     let namespace = Namespace::new("n").id();
     let usage = BTreeMap::from([(namespace, NamespaceSize { objects: 2, bytes: 300 })]);
     add("usage", 17, encoded(&usage));
-    let quota = Quota { object_bytes_max: Some(70_000), objects_max: Some(9), exempt: None };
+    let quota = Quota { object_max_bytes: Some(70_000), objects_max: Some(9), exempt: None };
     let quotas = Quotas::from([(namespace, quota)]);
-    let idempotency = KeySettings { retention_ms: 100, answers_max: 9 };
+    let idempotency = KeySettings { retention_ms: 100, responses_max: 9 };
     let settings = Settings {
         usage_retention_ms: 5_000,
         retention_ms: 1_000,
@@ -656,8 +656,8 @@ fn idempotent_group(sequence: u64, keys: &[(u8, u8)]) -> Group {
     Group { session: 1, sequence, acked_below: 0, commands: Arc::new(commands.collect()) }
 }
 
-fn configure(retention_ms: u64, answers_max: u64) -> Command {
-    let idempotency = KeySettings { retention_ms: 100, answers_max };
+fn configure(retention_ms: u64, responses_max: u64) -> Command {
+    let idempotency = KeySettings { retention_ms: 100, responses_max };
     let settings = Settings {
         usage_retention_ms: 5_000,
         retention_ms,

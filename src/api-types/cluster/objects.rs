@@ -19,7 +19,7 @@ pub struct Bindings {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"name": "AUDIT_LOGGER", "class": "AuditLogger", "objects": 30, "bytes": 52_000,
-    "objectsMax": null, "objectBytesMax": null}))]
+    "objectsMax": null, "objectMaxBytes": null}))]
 pub struct Binding {
     /// The binding's name.
     pub name: String,
@@ -32,7 +32,7 @@ pub struct Binding {
     /// The maximum number of objects; null without a quota.
     pub objects_max: Option<u64>,
     /// The maximum size of one object, in bytes; null without a quota.
-    pub object_bytes_max: Option<u64>,
+    pub object_max_bytes: Option<u64>,
 }
 
 /// A page of a binding's objects, ordered by id.
@@ -50,7 +50,7 @@ pub struct Objects {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "class": "RateLimiter", "name": "wix:192.168.1.1",
-    "id": EXAMPLE_ID, "keys": 1, "bytes": 75, "alarmTime": 1_795_442_144_218_u64, "bytesMax": 134_217_728}))]
+    "id": EXAMPLE_ID, "keys": 1, "bytes": 75, "alarmTime": 1_795_442_144_218_u64, "maxBytes": 134_217_728}))]
 #[schemars(rename = "ObjectSummary")]
 pub struct Object {
     /// The object's binding.
@@ -69,7 +69,7 @@ pub struct Object {
     /// if unknown.
     pub alarm_time: Option<u64>,
     /// The maximum size of the object, in bytes; null without a quota.
-    pub bytes_max: Option<u64>,
+    pub max_bytes: Option<u64>,
 }
 
 /// An object, with a page of its storage.

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::bounds::{
-    KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_BYTES_MAX_MIN, RETENTION_MS_MAX,
+    KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_MAX_BYTES_MIN, RETENTION_MS_MAX,
     RETENTION_MS_MIN,
 };
 
@@ -24,7 +24,7 @@ pub type KeyRetentionMs = Integer<KEY_RETENTION_MS_MIN, KEY_RETENTION_MS_MAX>;
 /// The maximum number of responses that are stored for idempotency keys.
 pub type ResponsesMax = Integer<0, COUNT_MAX>;
 /// The maximum size of an object, in bytes.
-pub type ObjectBytesMax = Integer<OBJECT_BYTES_MAX_MIN, COUNT_MAX>;
+pub type ObjectMaxBytes = Integer<OBJECT_MAX_BYTES_MIN, COUNT_MAX>;
 /// The maximum number of a binding's objects.
 pub type ObjectsMax = Integer<1, COUNT_MAX>;
 
@@ -37,8 +37,8 @@ pub const HOW_TO_CONFIRM: &str = " To confirm, ";
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"revision": 3, "retentionMs": 2_592_000_000_u64, "retentionLocked": false,
     "usageRetentionMs": 34_560_000_000_u64,
-    "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 20_000_000,
-    "quotas": {"RATE_LIMITER": {"objectBytesMax": 134_217_728, "objectsMax": null}}}))]
+    "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyResponsesMax": 20_000_000,
+    "quotas": {"RATE_LIMITER": {"objectMaxBytes": 134_217_728, "objectsMax": null}}}))]
 pub struct Settings {
     /// The revision of the settings, for `If-Match`. It increases with each change.
     pub revision: u64,
@@ -53,7 +53,7 @@ pub struct Settings {
     /// How long responses are stored for idempotency keys, in ms.
     pub idempotency_retention_ms: u64,
     /// The maximum number of responses that are stored for idempotency keys.
-    pub idempotency_answers_max: u64,
+    pub idempotency_responses_max: u64,
     /// The quota of each binding that the responding node serves.
     pub quotas: BTreeMap<String, Quota>,
 }
@@ -63,7 +63,7 @@ pub struct Settings {
 #[serde(rename_all = "camelCase")]
 pub struct Quota {
     /// The maximum size of an object, in bytes; null for no limit.
-    pub object_bytes_max: Option<u64>,
+    pub object_max_bytes: Option<u64>,
     /// The maximum number of objects; null for no limit.
     pub objects_max: Option<u64>,
 }
@@ -92,7 +92,7 @@ pub struct SettingsChange {
     pub idempotency_retention_ms: Option<KeyRetentionMs>,
     /// The maximum number of responses that are stored for idempotency keys.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub idempotency_answers_max: Option<ResponsesMax>,
+    pub idempotency_responses_max: Option<ResponsesMax>,
     /// Changes of quotas, by binding.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub quotas: BTreeMap<String, QuotaChange>,
@@ -107,7 +107,7 @@ pub struct SettingsChange {
 pub struct QuotaChange {
     /// The maximum size of an object, in bytes; null for no limit.
     #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
-    pub object_bytes_max: Option<Option<ObjectBytesMax>>,
+    pub object_max_bytes: Option<Option<ObjectMaxBytes>>,
     /// The maximum number of objects; null for no limit.
     #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub objects_max: Option<Option<ObjectsMax>>,

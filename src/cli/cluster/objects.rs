@@ -275,7 +275,7 @@ fn format_bindings(bindings: &[Binding]) -> String {
             binding.objects.to_string(),
             binding.bytes.to_string(),
             format_count(binding.objects_max),
-            format_count(binding.object_bytes_max),
+            format_count(binding.object_max_bytes),
         ]
     }));
     format_table(&rows)
@@ -296,7 +296,7 @@ fn format_object_row(object: &api::Object) -> [String; 6] {
 /// Formats the percentage of its storage quota that an object uses. Rounds down, so that only a full quota shows 100 %.
 fn format_quota_use(object: &api::Object) -> String {
     let bytes = u128::from(object.bytes).saturating_mul(100);
-    let percent = object.bytes_max.and_then(|max| bytes.checked_div(max.into()));
+    let percent = object.max_bytes.and_then(|max| bytes.checked_div(max.into()));
     percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))
 }
 
@@ -398,7 +398,7 @@ mod tests {
     #[test]
     fn an_object_is_shown_with_its_contents() {
         let shown = r#"{"binding":"B","class":"RateLimiter","name":"w\u001b","id":"ab","keys":1,
-            "bytes":65,"alarmTime":null,"bytesMax":100,"storage":[{"key":"ratelimit:w","value":{"count":1}}],
+            "bytes":65,"alarmTime":null,"maxBytes":100,"storage":[{"key":"ratelimit:w","value":{"count":1}}],
             "cursor":null}"#;
         let ObjectDetails { object, storage, cursor } = serde_json::from_str(shown).unwrap();
         assert_eq!(cursor, None);

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use tallykeep_api_types::{
-    HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange, ResponsesMax,
+    HOW_TO_CONFIRM, KeyRetentionMs, ObjectMaxBytes, ObjectsMax, QuotaChange, ResponsesMax,
     RetentionMs, Settings, SettingsChange,
 };
 use tallykeep_client::{Client, Request, Response};
@@ -65,13 +65,13 @@ struct Set {
     idempotency_retention: Option<DurationMs<KeyRetentionMs>>,
     /// The maximum number of responses stored for idempotency keys.
     #[arg(long, value_name = "N", group = "change")]
-    idempotency_answers_max: Option<ResponsesMax>,
+    idempotency_responses_max: Option<ResponsesMax>,
     /// The binding whose quota is changed.
     #[arg(long, value_name = "BINDING", requires = "quota")]
     binding: Option<String>,
     /// The maximum size of one of the binding's objects, or `none`.
     #[arg(long, value_name = "BYTES", groups = ["change", "quota"])]
-    object_bytes_max: Option<OrNone<ObjectBytesMax>>,
+    object_max_bytes: Option<OrNone<ObjectMaxBytes>>,
     /// The maximum number of the binding's objects, or `none`.
     #[arg(long, value_name = "N", groups = ["change", "quota"])]
     objects_max: Option<OrNone<ObjectsMax>>,
@@ -116,7 +116,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// would delete.
 async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Response, Error> {
     let quota = QuotaChange {
-        object_bytes_max: set.object_bytes_max.map(|max| max.0),
+        object_max_bytes: set.object_max_bytes.map(|max| max.0),
         objects_max: set.objects_max.map(|max| max.0),
     };
     let change = SettingsChange {
@@ -125,7 +125,7 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
         retention_locked: set.lock_retention.then_some(true),
         archive_url: set.archive.map(|url| url.0),
         idempotency_retention_ms: set.idempotency_retention.map(|span| span.0),
-        idempotency_answers_max: set.idempotency_answers_max,
+        idempotency_responses_max: set.idempotency_responses_max,
         quotas: set.binding.into_iter().map(|binding| (binding, quota)).collect(),
         confirm: false,
     };
@@ -159,11 +159,11 @@ fn format_settings(settings: &Settings) -> String {
         row("retention_locked", settings.retention_locked.to_string()),
         row("archive.url", settings.archive_url.as_deref().unwrap_or("none").to_owned()),
         row("idempotency.retention", format_ms(settings.idempotency_retention_ms)),
-        row("idempotency.answers_max", settings.idempotency_answers_max.to_string()),
+        row("idempotency.responses_max", settings.idempotency_responses_max.to_string()),
         row("usage_retention", format_ms(settings.usage_retention_ms)),
     ];
     for (binding, quota) in &settings.quotas {
-        rows.push(row(&format!("object_bytes_max of {binding}"), limit(quota.object_bytes_max)));
+        rows.push(row(&format!("object_max_bytes of {binding}"), limit(quota.object_max_bytes)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));
     }
     format_table(&rows)

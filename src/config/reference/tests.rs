@@ -28,13 +28,13 @@ const FULL: &str = r#"
     insecure = true
     bootstrap = false
     policies = [{ binding = "LIMITS", type = "wix", limits = ["1/1500ms"] }]
-    quotas = [{ binding = "LIMITS", object_bytes_max = 70000, objects_max = 8 }]
+    quotas = [{ binding = "LIMITS", object_max_bytes = 70000, objects_max = 8 }]
     nodes = [
         { id = 1, http = "one.example:7001", peer = "one.example:7101" },
         { id = 2, http = "two.example:7001", peer = "two.example:7101" },
     ]
     raft = { heartbeat_ms = 80, election_min_ms = 400, election_max_ms = 900 }
-    idempotency = { retention = "7d", answers_max = 5 }
+    idempotency = { retention = "7d", responses_max = 5 }
     storage = { block_cache_bytes = 2000000, write_buffer_bytes = 3000000, limiter_cache_bytes = 2500000, disk_reserve_bytes = 4 }
     tls.ca = { certificate = "/c", key = "/k", lifetime = "1h" }
     tls.peers = { ca = "/c", certificate = "/p", key = "/k" }

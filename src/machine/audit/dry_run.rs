@@ -141,12 +141,12 @@ mod tests {
             kept in 0..6usize,
             file in entries(Namespace::new("n")),
             request_entries in 1..5usize,
-            object_bytes_max in prop::option::of(100..400u64),
+            object_max_bytes in prop::option::of(100..400u64),
             objects_max in prop::option::of(1..5u64),
             keep_expired: bool,
         ) {
             let (namespace, mut rows) = (Namespace::new("n"), Memory::default());
-            let quotas = [(namespace.id(), Quota { object_bytes_max, objects_max, exempt: None })];
+            let quotas = [(namespace.id(), Quota { object_max_bytes, objects_max, exempt: None })];
             let settings =
                 Settings { retention_ms: 4 * DAY_MS, quotas: quotas.into(), ..Settings::default() };
             let configure = Command::Configure { settings, revision: None };

@@ -201,7 +201,7 @@ impl KeyStore {
         let own = used.count_at(now_ms);
         let others = self.totals.used.count_at(now_ms).saturating_sub(own);
         if remaining > 0
-            && own.saturating_add(remaining) > bounds::share(settings.answers_max, others)
+            && own.saturating_add(remaining) > bounds::share(settings.responses_max, others)
         {
             return Ok(Outcome::Rejected(Rejection::KeysFull));
         }

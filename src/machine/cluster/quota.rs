@@ -35,7 +35,7 @@ pub const NEAR_PERCENT: u64 = 80;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// The maximum size of one object in bytes; `None` for no limit.
-    pub object_bytes_max: Option<u64>,
+    pub object_max_bytes: Option<u64>,
     /// The maximum number of objects; `None` for no limit.
     pub objects_max: Option<u64>,
     /// The audit log of administrators' actions, which is exempt from the quota. Its size counts, but its entries are
@@ -101,7 +101,7 @@ impl StorageUse {
             self.record_warning(object, None, objects, max, true);
             return Some(Rejection::ObjectsFull);
         }
-        if let Some(max) = quota.object_bytes_max.filter(|max| new_bytes > *max) {
+        if let Some(max) = quota.object_max_bytes.filter(|max| new_bytes > *max) {
             self.record_warning(object, Some(object.id), old_bytes.unwrap_or(0), max, true);
             return Some(Rejection::ObjectFull);
         }
@@ -135,11 +135,11 @@ impl StorageUse {
         old_bytes: Option<u64>,
         new_bytes: u64,
     ) {
-        let Some(Quota { object_bytes_max, objects_max, exempt }) = quotas.get(&object.namespace)
+        let Some(Quota { object_max_bytes, objects_max, exempt }) = quotas.get(&object.namespace)
         else {
             return;
         };
-        if let Some(max) = object_bytes_max.filter(|max| is_near_quota(new_bytes, *max))
+        if let Some(max) = object_max_bytes.filter(|max| is_near_quota(new_bytes, *max))
             && *exempt != Some(object.id)
         {
             self.record_warning(object, Some(object.id), new_bytes, max, false);
@@ -197,7 +197,7 @@ mod tests {
         (StorageUse::default(), Quotas::from([(object.namespace, quota)]), object)
     }
 
-    const QUOTA: Quota = Quota { object_bytes_max: Some(1000), objects_max: Some(5), exempt: None };
+    const QUOTA: Quota = Quota { object_max_bytes: Some(1000), objects_max: Some(5), exempt: None };
 
     #[test]
     fn a_quota_is_reported_once_a_batch_from_four_fifths_on() {

@@ -55,12 +55,12 @@ pub struct KeySettings {
     /// How long outcomes are kept after the first request, in ms.
     pub retention_ms: u64,
     /// Maximum number of stored outcomes for all keys together. A client that has used up its share is rejected.
-    pub answers_max: u64,
+    pub responses_max: u64,
 }
 
 impl Default for KeySettings {
     fn default() -> Self {
-        Self { retention_ms: KEY_RETENTION_MS_DEFAULT, answers_max: KEY_OUTCOMES_MAX_DEFAULT }
+        Self { retention_ms: KEY_RETENTION_MS_DEFAULT, responses_max: KEY_OUTCOMES_MAX_DEFAULT }
     }
 }
 
@@ -156,8 +156,8 @@ pub struct ExplicitSettings {
     pub archive: Option<String>,
     /// See [`KeySettings::retention_ms`].
     pub key_retention_ms: Option<u64>,
-    /// See [`KeySettings::answers_max`].
-    pub answers_max: Option<u64>,
+    /// See [`KeySettings::responses_max`].
+    pub responses_max: Option<u64>,
     /// The explicit quotas, by namespace.
     pub quotas: BTreeMap<NamespaceId, ExplicitQuota>,
 }
@@ -165,8 +165,8 @@ pub struct ExplicitSettings {
 /// The quota that a node's configuration file sets explicitly for a namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplicitQuota {
-    /// See [`Quota::object_bytes_max`].
-    pub object_bytes_max: Option<u64>,
+    /// See [`Quota::object_max_bytes`].
+    pub object_max_bytes: Option<u64>,
     /// See [`Quota::objects_max`].
     pub objects_max: Option<u64>,
 }
@@ -184,7 +184,7 @@ impl ExplicitSettings {
     fn override_quota(&self, namespace: NamespaceId, quota: Quota) -> Quota {
         let stated = self.quotas.get(&namespace).copied().unwrap_or_default();
         Quota {
-            object_bytes_max: stated.object_bytes_max.or(quota.object_bytes_max),
+            object_max_bytes: stated.object_max_bytes.or(quota.object_max_bytes),
             objects_max: stated.objects_max.or(quota.objects_max),
             ..quota
         }
@@ -324,7 +324,7 @@ fn merge_file_settings(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut S
     for file in files.values().rev() {
         let keys = &mut settings.idempotency;
         keys.retention_ms = file.key_retention_ms.unwrap_or(keys.retention_ms);
-        keys.answers_max = file.answers_max.unwrap_or(keys.answers_max);
+        keys.responses_max = file.responses_max.unwrap_or(keys.responses_max);
         for (namespace, quota) in &mut settings.quotas {
             *quota = file.override_quota(*namespace, *quota);
         }

@@ -29,7 +29,7 @@
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
 //! | `policy TYPE [LIMIT…] [space=NAME] [shadow=true] [revision=n]` | stores the policy; removes it if no limit is given |
 //! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms] [anchor=ms] [zone=NAME]` | the same, for one identifier |
-//! | `configure [retention=ms] [usage=ms] [keep=ms] [answers=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
+//! | `configure [retention=ms] [usage=ms] [keep=ms] [responses=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
 //! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
 //! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME; with the scope 128, a join token |
 //! | `claim ID by=n known=n [node=n]` | a machine uses a join token |
@@ -540,10 +540,10 @@ impl Runner {
             retention_locked: args.take_key("locked").map(str::parse).transpose()?,
             archive: args.take_key("archive").map(str::to_owned),
             key_retention_ms: number(args, "keep")?,
-            answers_max: number(args, "answers")?,
-            quotas: [(namespace, ExplicitQuota { object_bytes_max: None, objects_max })].into(),
+            responses_max: number(args, "responses")?,
+            quotas: [(namespace, ExplicitQuota { object_max_bytes: None, objects_max })].into(),
         };
-        let default = Quota { object_bytes_max: Some(1000), ..Quota::default() };
+        let default = Quota { object_max_bytes: Some(1000), ..Quota::default() };
         Ok(vec![Command::Seed(Box::new(Seed {
             node: number(args, "node")?.ok_or("whose file?")?,
             incarnation: number(args, "cluster")?.unwrap_or(1).into(),
@@ -563,7 +563,7 @@ impl Runner {
             ("retention", &mut settings.retention_ms),
             ("usage", &mut settings.usage_retention_ms),
             ("keep", &mut settings.idempotency.retention_ms),
-            ("answers", &mut settings.idempotency.answers_max),
+            ("responses", &mut settings.idempotency.responses_max),
         ] {
             *setting = number(args, key)?.unwrap_or(*setting);
         }
@@ -578,9 +578,9 @@ impl Runner {
 
     fn quotas(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let exempt = args.take_key("exempt").map(|name| self.object(name).id);
-        let (object_bytes_max, objects_max) = (number(args, "bytes")?, number(args, "objects")?);
-        let quota = Quota { object_bytes_max, objects_max, exempt };
-        let is_given = object_bytes_max.is_some() || objects_max.is_some();
+        let (object_max_bytes, objects_max) = (number(args, "bytes")?, number(args, "objects")?);
+        let quota = Quota { object_max_bytes, objects_max, exempt };
+        let is_given = object_max_bytes.is_some() || objects_max.is_some();
         let quotas = is_given.then_some((self.namespace.id(), quota)).into_iter().collect();
         let settings = Settings { quotas, ..Settings::load(&self.rows)? };
         Ok(vec![Command::Configure { settings, revision: None }])
@@ -1122,18 +1122,18 @@ fn show_settings(record: &SettingsRecord) -> String {
     let Settings { retention_ms, retention_locked, archive, idempotency, quotas, .. } = settings;
     let show = |max: Option<u64>| max.map_or("any".to_owned(), |max| max.to_string());
     let quotas = quotas.values().map(|quota| {
-        let (bytes, objects) = (show(quota.object_bytes_max), show(quota.objects_max));
+        let (bytes, objects) = (show(quota.object_max_bytes), show(quota.objects_max));
         let exempt = if quota.exempt.is_some() { " but one" } else { "" };
         format!(" quota={bytes}/{objects}{exempt}")
     });
-    let KeySettings { retention_ms: keep_ms, answers_max } = idempotency;
+    let KeySettings { retention_ms: keep_ms, responses_max } = idempotency;
     let retention = show(Some(*retention_ms).filter(|ms| *ms < u64::MAX));
     let locked = if *retention_locked { " locked" } else { "" };
     let archive = archive.as_ref().map_or_else(String::new, |url| format!(" archive={url}"));
     let awaited = if awaited.is_empty() { String::new() } else { format!(" awaited={awaited:?}") };
     let quotas: String = quotas.collect();
     format!(
-        "retention={retention}{locked}{archive} keep={keep_ms} answers={answers_max}{quotas}{awaited}"
+        "retention={retention}{locked}{archive} keep={keep_ms} responses={responses_max}{quotas}{awaited}"
     )
 }
 

@@ -371,7 +371,7 @@ impl Model {
         let before = record.outcomes.len();
         let needed = taken(true) + operations.len() - before;
         // A client may use half of the space that the others leave, rounded up.
-        let left = settings.answers_max.saturating_sub(taken(false) as u64);
+        let left = settings.responses_max.saturating_sub(taken(false) as u64);
         if before < operations.len() && needed as u64 > left - left / 2 {
             return Outcome::Rejected(Rejection::KeysFull);
         }
@@ -673,7 +673,7 @@ impl Model {
             None
         } else if before.is_none() && quota.objects_max.is_some_and(|max| objects >= max) {
             Some(Rejection::ObjectsFull)
-        } else if quota.object_bytes_max.is_some_and(|max| after > max) {
+        } else if quota.object_max_bytes.is_some_and(|max| after > max) {
             Some(Rejection::ObjectFull)
         } else {
             None

@@ -173,13 +173,13 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
 fn settings() -> impl Strategy<Value = Settings> {
     let keys = prop::sample::select(vec![1, 20, 100, 5000]);
     // A capacity small enough that some keys are rejected.
-    let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, answers_max: 8 });
+    let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, responses_max: 8 });
     // Small quotas in bytes and objects, so that they are reached, and whether a shard is exempt.
     let bytes = prop::sample::select(vec![69, 140, 260, 500, 5000]);
     let objects_max = prop::sample::select(vec![None, Some(1), Some(4), Some(7)]);
     let quota = (bytes, objects_max, any::<bool>()).prop_map(|(bytes, objects_max, is_exempt)| {
         let exempt = is_exempt.then(|| namespace().object("shard-1").id);
-        Quota { object_bytes_max: Some(bytes), objects_max, exempt }
+        Quota { object_max_bytes: Some(bytes), objects_max, exempt }
     });
     let retention_ms = prop::sample::select(vec![0, 20, 100, 1000, u64::MAX]);
     let locked = prop::bool::weighted(0.1);

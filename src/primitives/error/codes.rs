@@ -135,10 +135,10 @@ codes! {
     Overloaded = 503, "overloaded", "the node is overloaded";
     UnknownOutcome = 503, "unknown_outcome", "the request timed out, and may have been applied";
     IdempotencyKeysFull = 507, "idempotency_keys_full", "the client has too many stored idempotency keys",
-        "this client has too many stored idempotency keys (idempotency.answers_max); nothing was changed";
+        "this client has too many stored idempotency keys (idempotency.responses_max); nothing was changed";
     InsufficientStorage = 507, "insufficient_storage", "too many nodes are low on disk space";
     ObjectFull = 507, "object_full", "the object would exceed its quota",
-        "the object would exceed its quota (quotas.object_bytes_max); nothing was changed, and its data remains usable";
+        "the object would exceed its quota (quotas.object_max_bytes); nothing was changed, and its data remains usable";
     ObjectsFull = 507, "objects_full", "the binding has reached its quota of objects",
         "the binding has reached its quota of objects (quotas.objects_max), and this object is new; nothing was \
          changed, and existing objects remain usable";

@@ -189,7 +189,7 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
 /// The retention and the capacity of `[idempotency]` reach the state machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_kept_until_it_expires_and_rejected_at_capacity() {
-    let setup = Setup::with("idempotency = { retention = \"1s\", answers_max = 3 }");
+    let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();
     let body = check_body("kept", 1_000_000, HOUR_MS);
@@ -205,5 +205,5 @@ async fn a_key_is_kept_until_it_expires_and_rejected_at_capacity() {
         .post_with_key(1, "/log/batch", "four", four)
         .await
         .problem(507, "idempotency_keys_full");
-    assert!(detail.contains("answers_max"), "{detail}");
+    assert!(detail.contains("responses_max"), "{detail}");
 }

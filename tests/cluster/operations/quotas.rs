@@ -20,7 +20,7 @@ fn quotas(limiters: &str, audit: &str) -> String {
 }
 
 fn both() -> String {
-    let bytes = format!("object_bytes_max = {BYTES_MAX}");
+    let bytes = format!("object_max_bytes = {BYTES_MAX}");
     quotas(&format!("{bytes}, objects_max = 20"), &bytes)
 }
 
@@ -60,18 +60,18 @@ async fn a_limiter_that_has_reached_its_quota_is_reported() {
         check(number).await.assert_allowed(2, 1);
     }
     let detail = check(room).await.problem(507, "object_full");
-    assert!(detail.contains("object_bytes_max"), "{detail}");
+    assert!(detail.contains("object_max_bytes"), "{detail}");
     let shown = api.get_json(1, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
     let bytes = room * (KEY_BYTES + 500);
     assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
-    assert_eq!(shown["bytesMax"], BYTES_MAX);
+    assert_eq!(shown["maxBytes"], BYTES_MAX);
     let list = api.get_json(1, "/admin/objects?binding=RATE_LIMITER").await;
     assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
     let bindings = api.get_json(1, "/admin/bindings").await;
     let limiters = &bindings["bindings"][0];
     assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
     assert_eq!(limiters["objectsMax"], 20);
-    assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
+    assert_eq!(limiters["objectMaxBytes"], BYTES_MAX);
     wait_until("the node reports it", async || {
         api.has_finding(1, "quota_reached").await.then_some(()).ok_or_else(String::new)
     })
@@ -147,7 +147,7 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
 /// No quota blocks operators, because their actions must be recorded.
 #[tokio::test]
 async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
-    let bytes = format!("object_bytes_max = {BYTES_MAX}");
+    let bytes = format!("object_max_bytes = {BYTES_MAX}");
     let settings = quotas(&bytes, &format!("{bytes}, objects_max = 1"));
     let setup = Setup { nodes: 1, tokens: true, settings, ..Setup::default() };
     let cluster = TestCluster::start_as(setup).await;
@@ -195,11 +195,11 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
     assert_eq!((code, &told["isWhole"]), (Some(1), &json!(false)), "{told}{complaints}");
     let (imported, full) = (told["imported"].as_u64().unwrap(), told["full"].as_u64().unwrap());
     assert_eq!((imported + full, imported % 2), (60, 0), "none behind the first: {told}");
-    assert!(full > 1 && complaints.contains("object_bytes_max"), "{complaints}");
+    assert!(full > 1 && complaints.contains("object_max_bytes"), "{complaints}");
     let log = api.post(1, "/query", "{}").await.json();
     assert_eq!(log["count"], imported);
 
-    set_quota(&api, "AUDIT_LOGGER", json!({"objectBytesMax": BYTES_MAX * 10})).await;
+    set_quota(&api, "AUDIT_LOGGER", json!({"objectMaxBytes": BYTES_MAX * 10})).await;
     let (code, told, complaints) = import().await;
     assert_eq!((code, &told["isWhole"]), (Some(0), &json!(true)), "{told}{complaints}");
     assert_eq!((&told["alreadyThere"], &told["imported"]), (&json!(imported), &json!(full)));
@@ -220,5 +220,5 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
     });
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
     let file = file.to_str().expect("a path of text");
-    run(&["import", file, "--endpoint", cluster.api().url(1)]).fails(1, "object_bytes_max").await;
+    run(&["import", file, "--endpoint", cluster.api().url(1)]).fails(1, "object_max_bytes").await;
 }

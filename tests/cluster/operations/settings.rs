@@ -158,9 +158,9 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
         change(api, 2, &revision, refused).await.problem(409, "retention_locked");
     }
     change(api, 2, &revision, longer(31)).await.problem(409, "confirmation_required");
-    let line = "settings set --binding RATE_LIMITER --object-bytes-max none --objects-max 5 --json";
+    let line = "settings set --binding RATE_LIMITER --object-max-bytes none --objects-max 5 --json";
     let shown: Value = serde_json::from_str(&cluster.command(line).await.1).unwrap();
-    assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectBytesMax": null, "objectsMax": 5}));
+    assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectMaxBytes": null, "objectsMax": 5}));
 }
 
 #[tokio::test]

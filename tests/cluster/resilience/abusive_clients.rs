@@ -261,7 +261,7 @@ async fn events_that_become_long_entries_are_bounded() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_client_cannot_use_up_the_idempotency_keys() {
     const RESPONSES_MAX: u64 = 4_000;
-    let settings = format!("idempotency = {{ answers_max = {RESPONSES_MAX} }}");
+    let settings = format!("idempotency = {{ responses_max = {RESPONSES_MAX} }}");
     let setup = Setup { nodes: 1, settings, ..Setup::default() };
     let cluster = TestCluster::start_as(setup).await;
     let (api, greedy) = (cluster.api(), cluster.api().with_source(GREEDY));

@@ -64,7 +64,7 @@ pub fn node_file(world: &World, id: u64) -> NodeFile {
         _ => ExplicitSettings {
             retention_ms: rng.random_bool(0.6).then_some(1_000),
             retention_locked: rng.random_bool(0.3).then_some(true),
-            answers_max: (is_seeded && rng.random()).then_some(0),
+            responses_max: (is_seeded && rng.random()).then_some(0),
             archive: (rng.random_bool(0.3) && is_seeded).then(|| format!("s3://of-node-{id}")),
             ..ExplicitSettings::default()
         },

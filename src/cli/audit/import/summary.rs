@@ -72,7 +72,7 @@ impl Summary {
         }
         if loaded.over_quota > 0 {
             advice.push(
-                "the import stopped at a quota: raise object_bytes_max or objects_max in every \
+                "the import stopped at a quota: raise object_max_bytes or objects_max in every \
                  node's configuration, and run it again",
             );
         }

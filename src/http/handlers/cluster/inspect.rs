@@ -38,7 +38,7 @@ pub(crate) async fn list_bindings(State(api): ApiState, uri: Uri) -> HttpResult 
             objects: usage.objects,
             bytes: usage.bytes,
             objects_max: quota.and_then(|quota| quota.objects_max),
-            object_bytes_max: quota.and_then(|quota| quota.object_bytes_max),
+            object_max_bytes: quota.and_then(|quota| quota.object_max_bytes),
         }
     });
     Ok(json_response(&Bindings { bindings: views.collect() }))
@@ -140,6 +140,6 @@ fn object_summary(
         keys,
         bytes,
         alarm_time: alarm_ms,
-        bytes_max: quota.and_then(|quota| quota.object_bytes_max),
+        max_bytes: quota.and_then(|quota| quota.object_max_bytes),
     }
 }

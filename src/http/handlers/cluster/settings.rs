@@ -106,15 +106,15 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
     }
     let keys = &mut settings.idempotency;
     keys.retention_ms = change.idempotency_retention_ms.map_or(keys.retention_ms, Integer::get);
-    keys.answers_max = change.idempotency_answers_max.map_or(keys.answers_max, Integer::get);
+    keys.responses_max = change.idempotency_responses_max.map_or(keys.responses_max, Integer::get);
     for (binding, change) in &change.quotas {
         if binding == usage_log::NAME {
             let why = format!("quotas: {binding} has none, because no statement may be rejected");
             return Err(Error::invalid_field(why));
         }
         let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
-        if let Some(max) = change.object_bytes_max {
-            quota.object_bytes_max = max.map(Integer::get);
+        if let Some(max) = change.object_max_bytes {
+            quota.object_max_bytes = max.map(Integer::get);
         }
         if let Some(max) = change.objects_max {
             quota.objects_max = max.map(Integer::get);
@@ -172,9 +172,9 @@ async fn describe_irreversible_effects(
 
 fn settings_response(api: &Api, settings: &Settings, revision: u64) -> Response {
     let quotas = api.bindings.iter().map(|binding| {
-        let tallykeep_machine::Quota { object_bytes_max, objects_max, .. } =
+        let tallykeep_machine::Quota { object_max_bytes, objects_max, .. } =
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
-        (binding.name.clone(), api::Quota { object_bytes_max, objects_max })
+        (binding.name.clone(), api::Quota { object_max_bytes, objects_max })
     });
     let response = json_response(&api::Settings {
         revision,
@@ -183,7 +183,7 @@ fn settings_response(api: &Api, settings: &Settings, revision: u64) -> Response 
         retention_locked: settings.retention_locked,
         archive_url: settings.archive.clone(),
         idempotency_retention_ms: settings.idempotency.retention_ms,
-        idempotency_answers_max: settings.idempotency.answers_max,
+        idempotency_responses_max: settings.idempotency.responses_max,
         quotas: quotas.collect(),
     });
     with_revision(revision, response)
