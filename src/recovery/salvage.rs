@@ -21,7 +21,7 @@ const NAME_CHARS_MAX: usize = 100;
 /// Arguments of `tallykeep salvage`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// A quarantined copy, such as DATA/set-aside/1, or the data directory of a stopped node.
+    /// A quarantined copy, such as DATA/quarantine/1, or the data directory of a stopped node.
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// The directory to create. It receives one file for each log with missing entries.
@@ -96,7 +96,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     }
     if Quarantine::new(&args.folder).list_faults().map_or(true, |copies| !copies.is_empty()) {
         is_whole = false;
-        eprintln!("tallykeep: this directory has copies in set-aside/: salvage each of them too");
+        eprintln!("tallykeep: this directory has copies in quarantine/: salvage each of them too");
     }
     if !is_whole {
         eprintln!("tallykeep: keep {}: it may have more entries", args.folder.display());

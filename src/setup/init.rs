@@ -46,7 +46,7 @@ pub struct Init {
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=NODES_MAX as u64))]
     nodes: u64,
-    /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.
+    /// Where all nodes keep their scheduled backups: `file:///directory` or `s3://bucket/prefix`.
     ///
     /// By default, it is the directory `backups` beside this node's data, and the same path on each other machine.
     #[arg(long, value_name = "URL", value_parser = |url: &str| Location::parse(url).map(|_| url.to_owned()))]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::files;
 
-const NAME: &str = "FOLDER_ID";
+const NAME: &str = "DIRECTORY_ID";
 
 /// Reads the data directory id from `dir`. Returns `None` if no id has been written.
 ///

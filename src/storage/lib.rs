@@ -8,11 +8,11 @@
 //! state/<n>/            the machine's tables; no write-ahead log
 //! snapshots/<n>/        complete checkpoints of the state, each with its manifest              (Snapshots)
 //! incoming/             checkpoints being built or received; emptied at every start
-//! …/FOLDER_ID           the data directory's id, in state/ and snapshots/; also stored in the log
+//! …/DIRECTORY_ID        the data directory's id, in state/ and snapshots/; also stored in the log
 //! FORMAT                the format version of the directory; written first
 //! RESTORING             exists while a backup is being restored: all other files are invalid   (Restoring)
-//! DAMAGED, DIVERGED     the data cannot be trusted                                             (Quarantine)
-//! set-aside/<n>/        quarantined copies of untrusted data                                   (Quarantine)
+//! CORRUPT, DIVERGED     the data cannot be trusted                                             (Quarantine)
+//! quarantine/<n>/       quarantined copies of untrusted data                                   (Quarantine)
 //! ```
 //!
 //! This crate stores Raft's data as opaque bytes. It uses log indexes, but does not depend on Raft. Raft accesses the

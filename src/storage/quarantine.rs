@@ -1,8 +1,8 @@
 //! Quarantine of corrupt or diverged data: the marker file, and the quarantined copies.
 //!
 //! ```text
-//! DAMAGED or DIVERGED    the data beside it cannot be trusted; contains the finding
-//! set-aside/<n>/         quarantined data, with its marker; the node never deletes it
+//! CORRUPT or DIVERGED    the data beside it cannot be trusted; contains the finding
+//! quarantine/<n>/        quarantined data, with its marker; the node never deletes it
 //! ```
 //!
 //! Everything stays inside the data directory, which may be a mount point. The marker is moved last. So after a crash
@@ -21,8 +21,8 @@ use super::format::write_format;
 use super::space::disk_space;
 use crate::bounds::QUARANTINE_COPIES_MAX;
 
-const COPIES: &str = "set-aside";
-const DAMAGED: &str = "DAMAGED";
+const COPIES: &str = "quarantine";
+const CORRUPT: &str = "CORRUPT";
 const DIVERGED: &str = "DIVERGED";
 /// The subdirectories of the data directory that a quarantine moves away. Anything else there either does not belong to
 /// the node, or is emptied at every start.
@@ -64,7 +64,7 @@ impl Quarantine {
         };
         what(DIVERGED)
             .map(IntegrityFault::Diverged)
-            .or_else(|| what(DAMAGED).map(IntegrityFault::Corrupt))
+            .or_else(|| what(CORRUPT).map(IntegrityFault::Corrupt))
     }
 
     /// Removes the corruption marker file if it records an I/O error and all files are readable again. Returns true if
@@ -82,7 +82,7 @@ impl Quarantine {
             return Ok(false);
         }
         PARTS.iter().try_for_each(|part| check_readable(&self.data.join(part)))?;
-        fs::remove_file(self.data.join(DAMAGED))?;
+        fs::remove_file(self.data.join(CORRUPT))?;
         files::sync_dir(&self.data).map(|()| true)
     }
 
@@ -168,7 +168,7 @@ impl Quarantine {
 
 fn marker_name(fault: &IntegrityFault) -> &'static str {
     match fault {
-        IntegrityFault::Corrupt(_) => DAMAGED,
+        IntegrityFault::Corrupt(_) => CORRUPT,
         IntegrityFault::Diverged(_) => DIVERGED,
     }
 }

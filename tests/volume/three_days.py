@@ -125,7 +125,7 @@ class Scenario:
                 file.seek(path.stat().st_size // 3)
                 file.write(b"corruption")
         self.cluster.launch(BACKUP_NODE)
-        self.wait_until("the corrupt files are quarantined", (data / "set-aside/1").exists)
+        self.wait_until("the corrupt files are quarantined", (data / "quarantine/1").exists)
 
     def finish_day(self, day):
         """Moves the clock to the next day, and waits for a backup that contains all entries."""
@@ -225,7 +225,7 @@ class Scenario:
             lambda: self.cluster.call(1, "/count", {"endTime": until_ms})["total"] == 0,
         )
         # Erasure does not reach quarantined data, so the manual tells the operator to delete it.
-        shutil.rmtree(self.cluster.data(BACKUP_NODE) / "set-aside")
+        shutil.rmtree(self.cluster.data(BACKUP_NODE) / "quarantine")
         report(self.cluster.command("redact", "--user", ERASED_USER, "--reason", "test", "--yes"))
         return expired + self.count()
 

@@ -138,7 +138,7 @@ class Operator:
         if salvaged.returncode == 0:
             self.follow("alerts.md#data_quarantined", "rm -r", machine=machine)
         else:
-            machine.run(f"mv {HOME}/data/set-aside/1 quarantined")
+            machine.run(f"mv {HOME}/data/quarantine/1 quarantined")
 
     def introduce_ledger_to_witness(self):
         self.wait_for_finding("witness_rejects")

@@ -57,7 +57,7 @@ struct Set {
     /// cannot be undone.
     #[arg(long, group = "change")]
     lock_retention: bool,
-    /// Where finished days of the audit log are written: `file:///folder`, `s3://bucket/prefix`, or `none`.
+    /// Where finished days of the audit log are written: `file:///directory`, `s3://bucket/prefix`, or `none`.
     #[arg(long, value_name = "URL", group = "change")]
     archive: Option<OrNone<Name>>,
     /// How long responses are stored for new idempotency keys.

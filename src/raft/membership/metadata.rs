@@ -97,7 +97,7 @@ impl Metadata {
                 state.set_data_dir_id(self.join.folder)?
             }
             None if applied.is_some() => {
-                return Err(Corruption::error("state/FOLDER_ID is missing"));
+                return Err(Corruption::error("state/DIRECTORY_ID is missing"));
             }
             None => return Err(missing_store_error("state/ is")),
         }

@@ -396,7 +396,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     // A node stops for either kind, so each has a round of its own.
     let (by_histories, by_itself): (Vec<_>, Vec<_>) =
         ALTERATIONS.iter().partition(|one| matches!(one.by, By::Histories));
-    for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "DAMAGED")] {
+    for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "CORRUPT")] {
         for Alteration { name, .. } in &alterations {
             log_and_sign(name).await;
         }
@@ -427,9 +427,9 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             })
             .await;
         }
-        let copy = cluster.data(altered).join("set-aside/1");
+        let copy = cluster.data(altered).join("quarantine/1");
         wait_until(&format!("node {altered} has set its data aside"), async || {
-            let is_there = [reason, "DAMAGED"].iter().any(|file| copy.join(file).exists());
+            let is_there = [reason, "CORRUPT"].iter().any(|file| copy.join(file).exists());
             if is_there { Ok(()) } else { Err(cluster.log(altered)) }
         })
         .await;
@@ -504,7 +504,7 @@ async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
     .await;
     api.log_at(1, &path, entry).await;
     cluster.terminate(1).await;
-    assert!(!cluster.log(1).contains("was altered") && !cluster.data(1).join("DAMAGED").exists());
+    assert!(!cluster.log(1).contains("was altered") && !cluster.data(1).join("CORRUPT").exists());
 }
 
 /// Waits until a node has verified so many entries since its start.

@@ -95,7 +95,7 @@ async fn says(cluster: &TestCluster, node: u64, path: &str, status: u16, texts: 
 /// Waits until a node has quarantined corrupt data, and all nodes are ready.
 pub async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
     says(cluster, node, "/metrics", 200, &[QUARANTINED, "tallykeep_ready 1"]).await;
-    assert!(cluster.data(node).join("set-aside/1/DAMAGED").exists());
+    assert!(cluster.data(node).join("quarantine/1/CORRUPT").exists());
     cluster.wait_ready().await;
 }
 
@@ -127,7 +127,7 @@ async fn a_leader_with_a_corrupt_snapshot_lets_another_node_send_one() {
     is_rebuilt(&mut cluster, leader).await;
     for node in cluster.ids() {
         assert_eq!(export(&cluster, node).await, kept);
-        assert_eq!(cluster.data(node).join("set-aside").exists(), node == leader);
+        assert_eq!(cluster.data(node).join("quarantine").exists(), node == leader);
     }
     cluster.assert_equal_state().await;
 }
@@ -141,7 +141,7 @@ async fn a_node_rebuilds_itself_after_corruption_to_each_kind_of_file() {
         ("state", ".sst", remove),
         ("state", "MANIFEST", flip),
         ("state", "CURRENT_STATE", |path| flip_at(path, 0)),
-        ("state", "FOLDER_ID", flip),
+        ("state", "DIRECTORY_ID", flip),
         ("log", "MANIFEST", flip),
         ("log", "MANIFEST", remove),
         ("log", "CURRENT", remove),
@@ -155,7 +155,7 @@ async fn a_node_rebuilds_itself_after_corruption_to_each_kind_of_file() {
         // Now the node has the entry.
         export(&cluster, node).await;
         cluster.terminate(node).await;
-        let _ = fs::remove_dir_all(cluster.data(node).join("set-aside"));
+        let _ = fs::remove_dir_all(cluster.data(node).join("quarantine"));
         harm(&largest(&cluster.data(node).join(part), name));
         cluster.restart(node);
         is_rebuilt(&mut cluster, node).await;
@@ -181,7 +181,7 @@ async fn a_corrupt_majority_keeps_its_data_until_an_operator_decides() {
         let untrusted = r#"finding="data_untrusted",severity="critical"} 1"#;
         says(&cluster, node, "/metrics", 200, &[untrusted, "tallykeep_ready 0"]).await;
         cluster.api().check(node, "alice", 1, 1000).await.problem(503, "no_leader");
-        assert!(!cluster.data(node).join("set-aside").exists());
+        assert!(!cluster.data(node).join("quarantine").exists());
     }
     let recover = async |cluster: &mut TestCluster, node| {
         assert!(cluster.terminate(node).await.0.success());
@@ -221,7 +221,7 @@ async fn all_nodes_go_on_after_an_io_error_of_storage_that_they_share() {
     for node in cluster.ids() {
         cluster.kill(node);
         let what = format!("000012.sst: {}", std::io::Error::from(rustix::io::Errno::IO));
-        fs::write(cluster.data(node).join("DAMAGED"), what).unwrap();
+        fs::write(cluster.data(node).join("CORRUPT"), what).unwrap();
     }
     cluster.ids().into_iter().for_each(|node| cluster.restart(node));
     cluster.wait_ready().await;
@@ -252,7 +252,7 @@ async fn a_node_whose_file_lists_no_peers_rebuilds_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_with_data_that_was_quarantined_starts_no_empty_cluster() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
-    fs::create_dir_all(cluster.data(1).join("set-aside/1")).unwrap();
+    fs::create_dir_all(cluster.data(1).join("quarantine/1")).unwrap();
     cluster.restart(1);
     wait_until("the node waits for its cluster", async || {
         let log = cluster.log(1);
@@ -271,7 +271,7 @@ async fn a_corrupt_table_does_not_get_into_a_backup() {
     let table = largest(&cluster.data(1).join("state"), ".sst");
     flip(&table);
     // At first the mark cannot be created, as on a disk that has become read-only.
-    let mark = cluster.data(1).join("DAMAGED");
+    let mark = cluster.data(1).join("CORRUPT");
     std::os::unix::fs::symlink("no/such/folder", &mark).unwrap();
     wait_until("the backup is cut off", async || {
         let Ok(backup) = cluster.api().try_get(1, "/admin/backup").await else { return Ok(()) };
@@ -365,8 +365,8 @@ async fn entries_that_an_old_disk_has_lost_are_quarantined_and_can_be_salvaged()
     })
     .await;
     says(&cluster, 1, "/metrics", 200, &[QUARANTINED]).await;
-    assert!(cluster.data(1).join("set-aside/1/DIVERGED").exists());
-    let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("set-aside/1")).await;
+    assert!(cluster.data(1).join("quarantine/1/DIVERGED").exists());
+    let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("quarantine/1")).await;
     let found = kept(files.values());
     assert!(code == 0 && found.len() == 1 && found[0].contains(&lost), "{found:?} {printed}");
     cluster.assert_equal_state().await;
@@ -594,10 +594,10 @@ async fn salvage_exports_the_entries_before_a_corrupt_record_in_the_write_ahead_
     let (code, printed, _) = salvage(&cluster, &damaged).await;
     assert!(code == 1 && printed.contains("SYNCED"), "{printed}");
 
-    fs::create_dir_all(whole.join("set-aside/1")).unwrap();
-    fs::write(whole.join("set-aside/1/DIVERGED"), "").unwrap();
+    fs::create_dir_all(whole.join("quarantine/1")).unwrap();
+    fs::write(whole.join("quarantine/1/DIVERGED"), "").unwrap();
     let (code, printed, _) = salvage(&cluster, &whole).await;
-    assert!(code == 1 && printed.contains("set-aside/"), "{printed}");
+    assert!(code == 1 && printed.contains("quarantine/"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

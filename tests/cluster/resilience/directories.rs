@@ -99,7 +99,7 @@ async fn a_directory_of_a_later_format_is_not_treated_as_corrupt() {
     fs::write(format, format!("{DATA_FORMAT}\n")).unwrap();
     fs::write(current, kept).unwrap();
     cluster.start_node(2).await;
-    assert!(!cluster.data(2).join("set-aside").exists());
+    assert!(!cluster.data(2).join("quarantine").exists());
     holds(&cluster, 2, &ids).await;
 }
 

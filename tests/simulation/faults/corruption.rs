@@ -100,7 +100,7 @@ impl Operator {
         let pause = self.random_pause();
         let returning = async {
             sleep(pause).await;
-            if host.dir().join("set-aside/1").exists() {
+            if host.dir().join("quarantine/1").exists() {
                 let details = format!("node {}, while node {} is down", host.id, late.id);
                 self.world
                     .violate("data is quarantined only while a majority runs without it", details);
@@ -121,7 +121,7 @@ impl Operator {
             self.world.violate("a corrupt node rebuilds itself", format!("node {}", host.id));
         }
         // Delete the quarantined data, as the alert instructs an operator to do.
-        fs::remove_dir_all(host.dir().join("set-aside/1")).is_ok()
+        fs::remove_dir_all(host.dir().join("quarantine/1")).is_ok()
     }
 
     /// Handles corruption as `server.rs` does, until the process exits. Returns false if the corruption is not

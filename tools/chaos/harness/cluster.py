@@ -154,7 +154,7 @@ class Cluster(Servers):
 
     def quarantined(self, node):
         """Returns the directories that a node has quarantined, oldest first."""
-        return sorted(self.data(node).glob("set-aside/*"))
+        return sorted(self.data(node).glob("quarantine/*"))
 
     def remove_quarantined(self, node):
         """Deletes the quarantined directories, since a node keeps few. Returns true if any

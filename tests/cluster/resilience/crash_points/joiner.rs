@@ -16,7 +16,7 @@ const WORKERS: usize = 2;
 const SOME: u64 = 40;
 /// With this step, a node's directory is its own. Every node makes the steps before it at its first start. The steps
 /// after it are those of a node that finds out that it has lost its data.
-const OWN: &str = "rename snapshots/FOLDER_ID";
+const OWN: &str = "rename snapshots/DIRECTORY_ID";
 
 /// Three nodes that serve. Each time a follower loses its data, not always the same one.
 pub struct Joiner {
