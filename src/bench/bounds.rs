@@ -19,7 +19,7 @@ pub const BENCH_GRACE: Duration = Duration::from_millis(100);
 /// How long a connection of `tallykeep bench` tries to reconnect to its node.
 pub const BENCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of distinct identifiers in one run.
-pub const BENCH_KEYS_MAX: u64 = 1_000_000_000;
+pub const BENCH_IDENTIFIERS_MAX: u64 = 1_000_000_000;
 /// Maximum size of a response, in bytes. A page of `/query` may exceed its size limit by one entry.
 pub const BENCH_RESPONSE_BYTES_MAX: usize = QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX;
 

@@ -36,7 +36,8 @@ use tallykeep_primitives::bounds::{DETAILS_BYTES_MAX, NAME_BYTES_MAX};
 use tallykeep_primitives::limit::Limit;
 
 use self::bounds::{
-    BENCH_CONNECTIONS_MAX, BENCH_DURATION_MAX, BENCH_KEYS_MAX, BENCH_RATE_MAX, BENCH_REQUESTS_MAX,
+    BENCH_CONNECTIONS_MAX, BENCH_DURATION_MAX, BENCH_IDENTIFIERS_MAX, BENCH_RATE_MAX,
+    BENCH_REQUESTS_MAX,
 };
 use self::keys::Distribution;
 use self::mix::Mix;
@@ -93,10 +94,10 @@ pub struct Args {
         long,
         value_name = "N",
         default_value_t = 10_000,
-        value_parser = clap::value_parser!(u64).range(1..=BENCH_KEYS_MAX),
+        value_parser = clap::value_parser!(u64).range(1..=BENCH_IDENTIFIERS_MAX),
         help_heading = "Checks"
     )]
-    keys: u64,
+    identifiers: u64,
     /// How often each identifier is used.
     #[arg(long, value_enum, default_value = "uniform", help_heading = "Checks")]
     distribution: Distribution,
@@ -242,7 +243,7 @@ mod tests {
             "--rate 1.5",
             "--rate 99999999",
             "--duration 30days",
-            "--keys 0",
+            "--identifiers 0",
             "--prefix a\"b",
             "--limit 1/0s",
             "--limit 1/day",

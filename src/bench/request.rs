@@ -41,7 +41,7 @@ impl<'a> RequestGenerator<'a> {
         let prefix =
             args.prefix.clone().unwrap_or_else(|| format!("bench-{:08x}-", rng.random::<u32>()));
         let text = Alphanumeric.sample_string(&mut rng, TEXT_BYTES + args.details_bytes);
-        let keys = KeyGenerator::new(args.distribution, args.keys);
+        let keys = KeyGenerator::new(args.distribution, args.identifiers);
         Self { args, keys, prefix, rng, text, body: Vec::new() }
     }
 

@@ -33,26 +33,25 @@ pub(super) struct Summary {
     unsent: u64,
     operations: BTreeMap<Operation, OperationSummary>,
     /// The number of invalid responses, including those of the warm-up.
-    wrong: u64,
+    invalid: u64,
 }
 
-/// The results of one kind of request after the warm-up. `requests` is the sum of `answered` (valid responses) and
-/// `errors`.
+/// The results of one kind of request after the warm-up. `requests` is the sum of `responses` and `errors`.
 #[derive(Debug, Default, Serialize)]
 struct OperationSummary {
     requests: u64,
     /// Number of valid responses, including denied checks. The rate and the latencies cover only these responses.
-    answered: u64,
+    responses: u64,
     /// Number of checks that were denied.
-    refused: u64,
-    /// Number of failed requests: the sum of the fields `unavailable`, `lost` and `wrong`.
+    denied: u64,
+    /// Number of failed requests: the sum of the fields `unavailable`, `lost` and `invalid`.
     errors: u64,
     /// Responses with the status 503.
     unavailable: u64,
     /// Requests whose connection broke, or that timed out.
     lost: u64,
     /// Responses with an unexpected status or shape.
-    wrong: u64,
+    invalid: u64,
     rate_per_s: f64,
     p50_ms: f64,
     p90_ms: f64,
@@ -99,13 +98,13 @@ impl Recorder {
         counts.requests += 1;
         match completion {
             Completion::Succeeded | Completion::Denied => {
-                counts.refused += u64::from(*completion == Completion::Denied);
+                counts.denied += u64::from(*completion == Completion::Denied);
                 let latency = now.saturating_duration_since(turn.due_at).min(LATENCY_MAX);
                 latencies_us.saturating_record(latency.as_micros() as u64);
             }
             Completion::Unavailable => counts.unavailable += 1,
             Completion::Lost => counts.lost += 1,
-            Completion::Invalid(_) => counts.wrong += 1,
+            Completion::Invalid(_) => counts.invalid += 1,
         }
     }
 
@@ -118,11 +117,11 @@ impl Recorder {
         let mut operations = BTreeMap::new();
         for (operation, (counts, latencies_us)) in self.operations {
             let quantile_ms = |quantile| latencies_us.value_at_quantile(quantile) as f64 / 1000.0;
-            let answered = latencies_us.len();
+            let responses = latencies_us.len();
             let summary = OperationSummary {
-                answered,
-                errors: counts.requests - answered,
-                rate_per_s: if seconds > 0.0 { answered as f64 / seconds } else { 0.0 },
+                responses,
+                errors: counts.requests - responses,
+                rate_per_s: if seconds > 0.0 { responses as f64 / seconds } else { 0.0 },
                 p50_ms: quantile_ms(0.5),
                 p90_ms: quantile_ms(0.9),
                 p99_ms: quantile_ms(0.99),
@@ -139,7 +138,7 @@ impl Recorder {
             requests: operations.values().map(|operation| operation.requests).sum(),
             unsent: pace.unsent_count(),
             operations,
-            wrong: self.invalid,
+            invalid: self.invalid,
         }
     }
 }
@@ -147,7 +146,7 @@ impl Recorder {
 impl Summary {
     /// Returns whether at least one response was valid, and none was invalid.
     pub(super) fn is_success(&self) -> bool {
-        self.wrong == 0 && self.operations.values().any(|operation| operation.answered > 0)
+        self.invalid == 0 && self.operations.values().any(|operation| operation.responses > 0)
     }
 }
 
@@ -169,7 +168,7 @@ impl fmt::Display for Summary {
                 f,
                 "{:<6} {:>10} {:>8} {:>10.0} {:>9.2} {:>9.2} {:>9.2} {:>9.2} {:>9.2}",
                 operation.name(),
-                summary.answered,
+                summary.responses,
                 summary.errors,
                 summary.rate_per_s,
                 summary.p50_ms,
@@ -181,21 +180,21 @@ impl fmt::Display for Summary {
         }
         writeln!(f)?;
         for (operation, summary) in &self.operations {
-            let OperationSummary { refused, errors, unavailable, lost, wrong, .. } = *summary;
+            let OperationSummary { denied, errors, unavailable, lost, invalid, .. } = *summary;
             let name = operation.name();
-            if refused > 0 {
-                writeln!(f, "{name}: {refused} denied")?;
+            if denied > 0 {
+                writeln!(f, "{name}: {denied} denied")?;
             }
             if errors > 0 {
                 writeln!(
                     f,
-                    "{name}: {unavailable} unavailable (503), {lost} lost, {wrong} invalid"
+                    "{name}: {unavailable} unavailable (503), {lost} lost, {invalid} invalid"
                 )?;
             }
         }
         if *unsent > 0 {
             writeln!(f, "{unsent} requests were never sent, so the latencies are too optimistic")?;
         }
-        writeln!(f, "invalid responses: {}", self.wrong)
+        writeln!(f, "invalid responses: {}", self.invalid)
     }
 }

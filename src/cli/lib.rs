@@ -89,7 +89,7 @@ pub enum Command {
     /// Show, place or end legal holds.
     ///
     /// A legal hold keeps audit entries beyond their retention.
-    Hold(legal_hold::Args),
+    LegalHold(legal_hold::Args),
     /// Remove the text of audit entries, and keep their proofs valid.
     ///
     /// The command waits until every node has removed the text from its files. See docs/operations/redaction.md.
@@ -143,7 +143,7 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Objects(args) => objects::run(args).await,
         Command::Policy(args) => policy::run(args).await,
         Command::Settings(args) => settings::run(args).await,
-        Command::Hold(args) => legal_hold::run(args).await,
+        Command::LegalHold(args) => legal_hold::run(args).await,
         Command::Redact(args) => redact::run(args).await,
         Command::Tokens(args) => tokens::run(args).await,
         Command::Tail(args) => tail::run(args).await,

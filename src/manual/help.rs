@@ -9,7 +9,7 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Bill usage and sell credits", &["usage", "grants", "charge", "refund"]),
     (
         "Keep an audit log",
-        &["log", "query", "count", "export", "import", "verify", "hold", "redact"],
+        &["log", "query", "count", "export", "import", "verify", "legal-hold", "redact"],
     ),
     (
         "Operate a cluster",

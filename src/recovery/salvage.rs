@@ -23,7 +23,7 @@ const NAME_CHARS_MAX: usize = 100;
 pub struct Args {
     /// A quarantined copy, such as DATA/quarantine/1, or the data directory of a stopped node.
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    dir: PathBuf,
     /// The directory to create. It receives one file for each log with missing entries.
     output: PathBuf,
     /// Also export entries that are older than the cluster's retention.
@@ -51,8 +51,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_whole = false;
         eprintln!("tallykeep: unreadable: {what}");
     };
-    let unreadable = |source| Error::File { path: args.folder.clone(), source };
-    let remains = SalvageReader::open(&args.folder, &mut lost).map_err(unreadable)?;
+    let unreadable = |source| Error::File { path: args.dir.clone(), source };
+    let remains = SalvageReader::open(&args.dir, &mut lost).map_err(unreadable)?;
     let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
     let bindings = copy.bindings();
     let cluster = ClusterLogs::fetch(&args.endpoints).await?;
@@ -94,12 +94,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_whole = false;
         eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
     }
-    if Quarantine::new(&args.folder).list_faults().map_or(true, |copies| !copies.is_empty()) {
+    if Quarantine::new(&args.dir).list_faults().map_or(true, |copies| !copies.is_empty()) {
         is_whole = false;
         eprintln!("tallykeep: this directory has copies in quarantine/: salvage each of them too");
     }
     if !is_whole {
-        eprintln!("tallykeep: keep {}: it may have more entries", args.folder.display());
+        eprintln!("tallykeep: keep {}: it may have more entries", args.dir.display());
     }
     Ok(exit::from_success(is_whole))
 }

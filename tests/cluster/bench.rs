@@ -17,7 +17,7 @@ async fn bench(cluster: &TestCluster, arguments: &[&str]) -> Value {
     let (code, stdout, stderr) = run(&all).output().await;
     assert_eq!(code, Some(0), "{stdout}\n{stderr}");
     let summary: Value = serde_json::from_str(&stdout).expect("a summary in JSON");
-    assert_eq!(summary["wrong"], 0, "{summary}");
+    assert_eq!(summary["invalid"], 0, "{summary}");
     assert_eq!(summary["nodes"], 3);
     summary
 }
@@ -33,13 +33,13 @@ async fn each_mix_is_accounted_for() {
     let cluster = TestCluster::start().await;
 
     // Few identifiers with a low limit, so the number of admitted requests is known.
-    let arguments = ["--requests-total", "2000", "--connections", "32", "--keys", "10"];
+    let arguments = ["--requests-total", "2000", "--connections", "32", "--identifiers", "10"];
     let limit = ["--limit", "50/24h", "--distribution", "sequential"];
     let checks = bench(&cluster, &[&arguments[..], &limit].concat()).await;
     assert_eq!(number(&checks, "/requests"), 2000);
     let check = &checks["operations"]["check"];
-    assert_eq!(check["refused"], 1500);
-    assert_eq!((&check["answered"], &check["errors"]), (&json!(2000), &json!(0)));
+    assert_eq!(check["denied"], 1500);
+    assert_eq!((&check["responses"], &check["errors"]), (&json!(2000), &json!(0)));
     assert!(checks["operations"].get("log").is_none(), "{checks}");
 
     let logs = bench(&cluster, &["--requests-total", "300", "--mix", "log=1"]).await;
@@ -54,12 +54,12 @@ async fn each_mix_is_accounted_for() {
 
     // All operations together, at a fixed rate.
     let arguments = ["--requests-total", "900", "--mix", "check=3,log=2,query=1", "--rate", "600"];
-    let zipf = ["--distribution", "zipf", "--keys", "50"];
+    let zipf = ["--distribution", "zipf", "--identifiers", "50"];
     let mixed = bench(&cluster, &[&arguments[..], &zipf].concat()).await;
     let operations = ["check", "log", "query"].map(|name| &mixed["operations"][name]);
     for operation in operations {
-        assert_eq!(operation["answered"], operation["requests"], "{mixed}");
-        assert!(operation["answered"].as_u64() > Some(0), "{mixed}");
+        assert_eq!(operation["responses"], operation["requests"], "{mixed}");
+        assert!(operation["responses"].as_u64() > Some(0), "{mixed}");
         assert!(operation["p50_ms"].as_f64() <= operation["p99_9_ms"].as_f64(), "{mixed}");
     }
     let sum: u64 = operations.iter().filter_map(|operation| operation["requests"].as_u64()).sum();

@@ -72,6 +72,6 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
         path = tmp_path / "archive" / one.key
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(one.get()["Body"].read())
-    verify = [BINARY, "verify", "--policy", tmp_path / "policy", tmp_path / "archive"]
+    verify = [BINARY, "verify", "--trust-policy", tmp_path / "policy", tmp_path / "archive"]
     verified = subprocess.run(verify, capture_output=True, text=True)
     assert verified.returncode == 0, verified

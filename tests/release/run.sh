@@ -59,7 +59,7 @@ for id in 1 2 3 4; do
   # A majority of the four must compute the same tree, so both architectures.
   ask "$(url $id)/proof?id=$entry" >"$folder/receipt"
   ask "$(url $id)/ledger/tlog/policy" >"$folder/policy"
-  "${emulate[@]}" "$program" verify --policy "$folder/policy" "$folder/receipt" >/dev/null
+  "${emulate[@]}" "$program" verify --trust-policy "$folder/policy" "$folder/receipt" >/dev/null
 done
 
 hashes() { for id in 1 2 3 4; do ask "$(url $id)/admin/hash" && echo; done | grep -o '"hash":"[0-9a-f]*"' | sort | uniq -c; }

@@ -75,7 +75,7 @@ def _assert_reports_loss(year, report):
 
 def assert_statements_equal_what_was_served(year):
     for customer, bought in CREDITS.items():
-        usage = f"tallykeep usage {customer} --status closed --format ndjson"
+        usage = f"tallykeep usage {customer} --period-status closed --format ndjson"
         statements = sorted(year.operator.read_lines(usage), key=lambda one: one["startTime"])
         assert [read_time(one["startTime"]) for one in statements] == [one.start for one in MONTHS]
         visits = [one for one in year.visitors.visits[year.shop] if one.customer == customer]

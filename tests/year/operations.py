@@ -158,11 +158,11 @@ class Operator:
 
     def place_hold(self, month):
         days = {"2026-06-01": month.first_day, "2026-06-30": month.last_day}
-        put, _list, _end = find_command("operations/retention.md", "hold put", days).splitlines()
+        put, _list, _end = find_command("operations/retention.md", "legal-hold put", days).splitlines()
         self.run(put)
 
     def end_hold(self):
-        _put, _list, end = find_command("operations/retention.md", "hold end").splitlines()
+        _put, _list, end = find_command("operations/retention.md", "legal-hold end").splitlines()
         self.run(end)
 
     def erase(self, user):

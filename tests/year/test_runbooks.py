@@ -49,7 +49,7 @@ def test_the_commands_for_inspection_and_backups(year):
     operator.follow("members.md#transfer-leadership", "transfer-leader")
     operator.follow("backup.md#back-up", "restore --check")
     operator.follow("backup.md#restore", "--from-ledger")
-    operator.follow("retention.md#place-a-legal-hold", "hold put")
+    operator.follow("retention.md#place-a-legal-hold", "legal-hold put")
     for words in ("members list", "clock show", "tokens list", "tallykeep settings"):
         operator.follow("alerts.md", words)
 

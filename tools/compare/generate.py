@@ -55,7 +55,7 @@ class Generator:
 
     def _run(self, seconds, arguments, targets):
         command = [self.nodes.binary, "bench", "--json", "--mix", "check=1", *arguments]
-        command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS, "--keys", self.keys]
+        command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS, "--identifiers", self.keys]
         command += ["--prefix", PREFIX, "--limit", f"1000000/{WINDOW_MS}ms"]
         command += [f"--endpoint=http://{NODES[node]}" for node in targets]
         # Only the targets are measured, because another node may be restarting.
@@ -68,13 +68,13 @@ class Generator:
         available_s = os.cpu_count() * (time.monotonic() - began)
         checks = summary["operations"]["check"]
         return Sample(
-            answered=checks["answered"],
+            answered=checks["responses"],
             rate=checks["rate_per_s"],
             p50_ms=checks["p50_ms"],
             p99_ms=checks["p99_ms"],
             max_ms=checks["max_ms"],
             errors=checks["errors"],
             unsent=summary["unsent"],
-            cpu_per_1000_s=servers_s * 1000 / checks["answered"],
+            cpu_per_1000_s=servers_s * 1000 / checks["responses"],
             others_share=max(0.0, machine_s - servers_s - own_s) / available_s,
         )

@@ -58,7 +58,7 @@ pub struct Args {
     ///
     /// Get this file from a trusted source, and protect it: anyone who can replace it can forge a proof.
     #[arg(long, value_name = "FILE")]
-    policy: PathBuf,
+    trust_policy: PathBuf,
     /// Allow entries from before this time to be missing, such as 2026-12-01. Requires the ledger.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), true))]
     since: Option<u64>,
@@ -103,8 +103,8 @@ fn verify_args(args: &Args) -> Result<Vec<String>, Vec<String>> {
     if args.since.zip(args.until).is_some_and(|(since, until)| since > until) {
         return Err(vec!["--since is after --until".to_owned()]);
     }
-    let policy =
-        read_trust_policy(&args.policy).map_err(|why| vec![prefix_with_path(&args.policy, why)])?;
+    let policy = read_trust_policy(&args.trust_policy)
+        .map_err(|why| vec![prefix_with_path(&args.trust_policy, why)])?;
     let period = Period { since_ms: args.since, until_ms: args.until };
     verify(&policy, &args.files, period)
 }

@@ -9,7 +9,7 @@ use clap::Parser;
 /// The exit code is 0 if everything is proven, 1 if not, and 2 if the arguments are invalid. See docs/guide/evidence.md.
 #[derive(Parser)]
 #[command(name = "tallykeep-verify", version)]
-#[command(after_help = "Examples:\n  tallykeep-verify --policy trust-policy ledger.bundle")]
+#[command(after_help = "Examples:\n  tallykeep-verify --trust-policy trust-policy ledger.bundle")]
 struct Arguments {
     #[command(flatten)]
     args: tallykeep_verify::Args,

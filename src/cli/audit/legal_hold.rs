@@ -1,4 +1,4 @@
-//! `tallykeep hold`: legal holds, which keep audit entries beyond their retention.
+//! `tallykeep legal-hold`: legal holds, which keep audit entries beyond their retention.
 
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "holds"];
 
-/// Arguments of `tallykeep hold`.
+/// Arguments of `tallykeep legal-hold`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]

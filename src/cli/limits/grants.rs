@@ -40,7 +40,7 @@ enum Command {
         /// The number of credits.
         amount: u64,
         /// An id for the grant, such as that of the payment.
-        #[arg(long)]
+        #[arg(long = "grant-id", value_name = "ID")]
         id: String,
         /// When unused credits expire: the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
         #[arg(long = "expires-at", value_name = "TIME", value_parser = time::parse_instant)]
@@ -60,7 +60,7 @@ enum Command {
         /// The identifier that has the grant.
         identifier: String,
         /// The grant's id.
-        #[arg(long)]
+        #[arg(long = "grant-id", value_name = "ID")]
         id: String,
     },
 }

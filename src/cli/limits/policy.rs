@@ -63,7 +63,7 @@ enum Command {
         ///
         /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
         /// `,timezone=ZONE` and `,anchor=DAY|TIME`. `,metered` bills a named limit.
-        /// `10,concurrency` admits 10 requests at the same time. A check is counted in all limits, or
+        /// `10,concurrency` allows 10 requests at the same time. A check is counted in all limits, or
         /// in none.
         #[arg(value_name = "LIMIT", required = true, num_args = 1..=CHECK_LIMITS_MAX)]
         limits: Vec<Limit>,

@@ -25,8 +25,8 @@ pub struct Args {
     #[arg(long, value_name = "BINDING")]
     binding: Option<String>,
     /// Show only open periods, which are still being counted, or closed ones, which have a statement.
-    #[arg(long, value_parser = ["open", "closed"])]
-    status: Option<String>,
+    #[arg(long, value_name = "STATUS", value_parser = ["open", "closed"])]
+    period_status: Option<String>,
     /// Show only open periods that have reached this percentage of their limit.
     #[arg(long, value_name = "PERCENT")]
     min_percent: Option<u64>,
@@ -92,7 +92,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         ("binding", args.binding),
         ("type", args.type_),
         ("identifier", args.identifier),
-        ("status", args.status),
+        ("status", args.period_status),
         ("minPercent", args.min_percent.map(|percent| percent.to_string())),
     ]);
     let bounds = args.since.into_iter().chain(args.until);

@@ -29,7 +29,7 @@ pub enum Command {
         ///
         /// Existing files are not overwritten.
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
         /// The cluster's name, as in the nodes' configurations.
         #[arg(long, value_name = "NAME")]
         cluster: String,
@@ -42,7 +42,7 @@ pub enum Command {
     Issue {
         /// The directory that `init` created.
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
         /// The nodes to issue certificates for.
         #[command(flatten)]
         nodes: Nodes,
@@ -51,7 +51,7 @@ pub enum Command {
     Renew {
         /// The directory that `init` created.
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
         /// The id of a node whose certificate is renewed. The default is all nodes in the directory.
         #[arg(long = "id", value_name = "ID")]
         nodes: Vec<u64>,
@@ -142,9 +142,9 @@ pub enum Error {
 pub fn run(command: Command) -> Result<(), Error> {
     let now_ms = SystemClock::new().wall_ms();
     match command {
-        Command::Init { folder, cluster, nodes } => init(&folder, &cluster, &nodes, now_ms),
-        Command::Issue { folder, nodes } => issue(&folder, &nodes, now_ms),
-        Command::Renew { folder, nodes, days } => renew(&folder, nodes, days, now_ms),
+        Command::Init { dir, cluster, nodes } => init(&dir, &cluster, &nodes, now_ms),
+        Command::Issue { dir, nodes } => issue(&dir, &nodes, now_ms),
+        Command::Renew { dir, nodes, days } => renew(&dir, nodes, days, now_ms),
         Command::Show { path } => {
             print!("{}", show::describe_all(&path, now_ms)?);
             Ok(())

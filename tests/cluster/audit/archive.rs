@@ -124,7 +124,7 @@ impl Archive {
         fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
         let [policy, folder] = [&policy, &folder].map(|path| path.to_str().unwrap());
         wait_until("the archive is proven", async || {
-            let (code, _, said) = run(&["verify", "--policy", policy, folder]).output().await;
+            let (code, _, said) = run(&["verify", "--trust-policy", policy, folder]).output().await;
             if code == Some(0) { Ok(()) } else { Err(said) }
         })
         .await;
@@ -157,7 +157,7 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
         let entry = json!({"type": "t", "action": "a", "userId": user});
         api.log_at(1, &format!("{log}/log"), entry.to_string()).await;
     }
-    command(api, "hold put by-an-admin --reason r --since 1 --until 2").await;
+    command(api, "legal-hold put by-an-admin --reason r --since 1 --until 2").await;
 
     for (log, id) in logs.iter().zip(&ids) {
         let until_ms = wait_expired(api, log, "t").await["archivedUntil"].as_u64().expect("a time");
@@ -253,7 +253,8 @@ async fn missing_and_corrupt_files_are_written_again_before_entries_expire() {
     let bytes = fs::read(&cut).unwrap();
     fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
     erase(&cluster, "--type none --dry-run", 1, &[cut.to_str().unwrap()]).await;
-    command(&api, &format!("hold put case --reason r --since {first_ms} --until {first_ms}")).await;
+    command(&api, &format!("legal-hold put case --reason r --since {first_ms} --until {first_ms}"))
+        .await;
     let expected = ["4 entries were redacted. Legal holds keep 1 more", cut.to_str().unwrap()];
     erase(&cluster, "--type old --yes", 1, &expected).await;
     assert_eq!(having(&folder, "secret-"), wait_having(&folder, "secret-lost", 1).await);

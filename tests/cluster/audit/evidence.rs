@@ -209,7 +209,8 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
     let api = cluster.api().clone();
     api.log_at(1, "/do/AUDIT_LOGGER/name/held/log", r#"{"type":"t","action":"a"}"#).await;
     let until = format!("--until {}", now_ms());
-    let out = cluster.command_ok(&format!("hold put case-17 --reason subpoena {until}")).await;
+    let out =
+        cluster.command_ok(&format!("legal-hold put case-17 --reason subpoena {until}")).await;
     assert!(out.contains("case-17  1970-01-01T00:00:00.000Z") && out.contains("subpoena"), "{out}");
 
     // Another log has no entry of that time, and expires.
@@ -217,8 +218,8 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
     api.wait_status(1, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
     assert_eq!(api.get(1, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
 
-    assert_eq!(cluster.command("hold end case-17").await.0, Some(0));
-    assert_eq!(cluster.command("hold end case-17").await.0, Some(4));
+    assert_eq!(cluster.command("legal-hold end case-17").await.0, Some(0));
+    assert_eq!(cluster.command("legal-hold end case-17").await.0, Some(4));
     let actions: Vec<_> = ledger(&api, 1).await.iter().map(|one| one["action"].clone()).collect();
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }
@@ -294,7 +295,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
 
     let unknown = redact("01a295da-17b2-7000-8000-6b0a1ff946ed").await;
     assert_eq!((unknown.status, unknown.json()["code"].as_str()), (404, Some("unknown_entry")));
-    let hold = ["hold", "put", "case", "--reason", "subpoena", "--endpoint", api.url(node)];
+    let hold = ["legal-hold", "put", "case", "--reason", "subpoena", "--endpoint", api.url(node)];
     assert_eq!(run(&hold).output().await.0, Some(0));
     let (code, _, said) = run(&[&hold[..], &["--since", "1h"]].concat()).output().await;
     assert!(code != Some(0) && said.contains("would release"), "{said}");

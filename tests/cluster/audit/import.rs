@@ -36,7 +36,7 @@ fn start(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::support::
 
 /// Asserts a summary's numbers of rows. Those that are not in `counts` must be 0.
 fn assert_counts(summary: &Value, counts: &[(&str, u64)]) {
-    for name in ["imported", "alreadyThere", "bad", "expired", "refused"] {
+    for name in ["imported", "alreadyThere", "invalid", "expired", "rejected"] {
         let expected = counts.iter().find(|(known, _)| *known == name).map_or(0, |count| count.1);
         assert_eq!(summary[name], expected, "{name} in {summary}");
     }
@@ -111,7 +111,7 @@ async fn several_files_are_one_import() {
     let (code, summary, complaints) = import(&cluster, &later, &[earlier, bad]).await;
     assert_eq!(code, Some(1), "{summary} {complaints}");
     assert!(complaints.contains(&format!("{bad}: row 2: id: expected")), "{complaints}");
-    assert_counts(&summary, &[("bad", 1)]);
+    assert_counts(&summary, &[("invalid", 1)]);
     let (code, summary, complaints) = import(&cluster, &later, &[earlier]).await;
     assert_eq!(code, Some(0), "{summary} {complaints}");
     assert_counts(&summary, &[("imported", 3), ("alreadyThere", 1)]);
@@ -208,7 +208,7 @@ async fn bad_rows_are_reported_with_line_numbers(cluster: &TestCluster, dir: &Te
     for flags in [&["--dry-run"][..], &[]] {
         let (code, summary, complaints) = import(cluster, &file, flags).await;
         assert_eq!(code, Some(1), "{summary} {complaints}");
-        assert_counts(&summary, &[("bad", 3)]);
+        assert_counts(&summary, &[("invalid", 3)]);
         assert_eq!(summary["read"], 5);
         for (row, why) in
             [(3, "an id and a timestamp"), (4, "an id and a timestamp"), (5, "id: expected")]
@@ -218,11 +218,12 @@ async fn bad_rows_are_reported_with_line_numbers(cluster: &TestCluster, dir: &Te
         }
         assert_eq!(cluster.api().query(1, &json!({})).await["count"], 0, "nothing was loaded");
     }
-    let (code, summary, complaints) = import(cluster, &file, &["--skip-bad", "--dry-run"]).await;
+    let (code, summary, complaints) =
+        import(cluster, &file, &["--skip-invalid", "--dry-run"]).await;
     assert_eq!((code, &summary["dryRun"]), (Some(0), &json!(true)), "{summary} {complaints}");
-    let (code, summary, complaints) = import(cluster, &file, &["--skip-bad"]).await;
+    let (code, summary, complaints) = import(cluster, &file, &["--skip-invalid"]).await;
     assert_eq!(code, Some(0), "{summary} {complaints}");
-    assert_counts(&summary, &[("imported", 2), ("bad", 3)]);
+    assert_counts(&summary, &[("imported", 2), ("invalid", 3)]);
 
     let csv = format!(
         "id,timestamp,type,action,userId,ip,details\r\n\
@@ -258,7 +259,7 @@ async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempD
     for flags in [&["--dry-run"][..], &[]] {
         let (code, summary, complaints) = import(cluster, &more, flags).await;
         assert_eq!(code, Some(1), "{summary} {complaints}");
-        assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("refused", 3)]);
+        assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("rejected", 3)]);
         for told in
             ["row 3: a different entry", "row 4: the entry's day", "row 6: the imported entry"]
         {
@@ -272,7 +273,7 @@ async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempD
     let long = write(dir, "long", first + &entry(999, "") + &entry(999, r#","z":1"#));
     for flags in [&["--dry-run"][..], &[]] {
         let (_, summary, _) = import(cluster, &long, flags).await;
-        assert_counts(&summary, &[("imported", 1000), ("alreadyThere", 1), ("refused", 1)]);
+        assert_counts(&summary, &[("imported", 1000), ("alreadyThere", 1), ("rejected", 1)]);
     }
 }
 

@@ -149,7 +149,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let reader = operator.with_token(Some(token.trim()));
     fs::write(&policy, reader.get(1, "/ledger/tlog/policy").await.text()).unwrap();
     fs::write(&receipt, acme.get(1, &format!("/proof?id={id}")).await.text()).unwrap();
-    let verify = ["verify", "--policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
+    let verify = ["verify", "--trust-policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
 
     // Under a witness it needs the ledger too, for which `read` is not enough.

@@ -13,7 +13,7 @@ const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
 /// Verifies the responses to these requests, which are sent in this order. Returns what is proven, or why not.
 async fn verify(api: &Api, paths: &[&str]) -> Result<String, String> {
     let folder = tempfile::tempdir().unwrap();
-    let mut arguments = vec!["verify".to_owned(), "--policy".to_owned()];
+    let mut arguments = vec!["verify".to_owned(), "--trust-policy".to_owned()];
     for (number, path) in (0..).zip(["/ledger/tlog/policy"].iter().chain(paths)) {
         let response = api.get(api.ids().cycle().nth(number).expect("a node"), path).await;
         if response.status != 200 {

@@ -254,7 +254,8 @@ async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
     std::fs::write(cluster.dir().join("policy"), api.get(1, "/ledger/tlog/policy").await.text())
         .unwrap();
     assert_eq!(command(&format!("export --bundle {dir}/ledger")).await.0, Some(0));
-    let (code, printed) = command(&format!("verify --policy {dir}/policy {dir}/ledger")).await;
+    let (code, printed) =
+        command(&format!("verify --trust-policy {dir}/policy {dir}/ledger")).await;
     assert!(code == Some(0) && printed.contains("the usage retention was shortened"), "{printed}");
 
     assert_eq!(command("settings set --lock-retention --yes").await.0, Some(0));

@@ -135,7 +135,7 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
 
 /// Verifies `files` with a release's trust policy.
 async fn verify(release: &Path, files: &[PathBuf]) -> Result<(), String> {
-    let arguments = ["verify".into(), "--policy".into(), release.join("policy")];
+    let arguments = ["verify".into(), "--trust-policy".into(), release.join("policy")];
     let (code, output, error) = run(&[&arguments, files].concat()).output().await;
     if code == Some(0) { Ok(()) } else { Err(format!("{files:?}: {output}{error}")) }
 }

@@ -192,8 +192,9 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
         (code, told, complaints)
     };
     let (code, told, complaints) = import().await;
-    assert_eq!((code, &told["isWhole"]), (Some(1), &json!(false)), "{told}{complaints}");
-    let (imported, full) = (told["imported"].as_u64().unwrap(), told["full"].as_u64().unwrap());
+    assert_eq!((code, &told["isComplete"]), (Some(1), &json!(false)), "{told}{complaints}");
+    let (imported, full) =
+        (told["imported"].as_u64().unwrap(), told["overQuota"].as_u64().unwrap());
     assert_eq!((imported + full, imported % 2), (60, 0), "none behind the first: {told}");
     assert!(full > 1 && complaints.contains("object_max_bytes"), "{complaints}");
     let log = api.post(1, "/query", "{}").await.json();
@@ -201,7 +202,7 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
 
     set_quota(&api, "AUDIT_LOGGER", json!({"objectMaxBytes": BYTES_MAX * 10})).await;
     let (code, told, complaints) = import().await;
-    assert_eq!((code, &told["isWhole"]), (Some(0), &json!(true)), "{told}{complaints}");
+    assert_eq!((code, &told["isComplete"]), (Some(0), &json!(true)), "{told}{complaints}");
     assert_eq!((&told["alreadyThere"], &told["imported"]), (&json!(imported), &json!(full)));
 }
 

@@ -107,7 +107,10 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
         import(api, days, count).await;
     }
-    assert_eq!(cluster.command("hold put case --reason subpoena --until 150d").await.0, Some(0));
+    assert_eq!(
+        cluster.command("legal-hold put case --reason subpoena --until 150d").await.0,
+        Some(0)
+    );
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
     // `confirm` alone could confirm a change that no operator has seen.

@@ -112,7 +112,8 @@ impl Host {
         let response = self.api().try_get(1, "/ledger/tlog/bundle").await;
         let ledger = self.path("ledger");
         fs::write(&ledger, response.map_err(|error| error.to_string())?.text()).unwrap();
-        let arguments = ["verify", "--policy", policy.to_str().unwrap(), ledger.to_str().unwrap()];
+        let arguments =
+            ["verify", "--trust-policy", policy.to_str().unwrap(), ledger.to_str().unwrap()];
         let (code, report, errors) = run(&arguments).output().await;
         if code == Some(0) { Ok(report) } else { Err(errors) }
     }

@@ -465,7 +465,7 @@ async fn salvage_exports_what_only_a_copy_has_also_from_corrupt_files() {
     let url = api.url(1);
     let skip = ["salvage", later.to_str().unwrap(), "out", "--skip-expired", "--endpoint", url];
     assert_eq!(run(&skip).output().await.0, Some(0));
-    let hold = ["hold", "put", "case", "--reason", "asked", "--endpoint", url];
+    let hold = ["legal-hold", "put", "case", "--reason", "asked", "--endpoint", url];
     assert_eq!(run(&hold).output().await.0, Some(0));
     let (code, printed, files) = salvage(&cluster, &later).await;
     assert!(code == 0 && files["tenant"].contains(&named), "{printed}");

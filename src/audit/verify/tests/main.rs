@@ -93,11 +93,11 @@ fn the_program_prints_the_verdict_and_sets_the_exit_code() {
         fs::write(dir.path().join(name), text).unwrap();
     }
     for (arguments, code, expected) in [
-        ("--policy policy kept", 0, "Proven: the log c/0a/day/1 had 2 entries"),
-        ("--policy policy kept forged", 1, "NOT PROVEN: forged: fork"),
-        ("--policy kept kept", 1, "line 1 of the trust policy is invalid"),
-        ("--policy policy --since 1h --until 2h kept", 1, "--since is after --until"),
-        ("--policy policy", 2, "Usage: tallykeep-verify"),
+        ("--trust-policy policy kept", 0, "Proven: the log c/0a/day/1 had 2 entries"),
+        ("--trust-policy policy kept forged", 1, "NOT PROVEN: forged: fork"),
+        ("--trust-policy kept kept", 1, "line 1 of the trust policy is invalid"),
+        ("--trust-policy policy --since 1h --until 2h kept", 1, "--since is after --until"),
+        ("--trust-policy policy", 2, "Usage: tallykeep-verify"),
     ] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_tallykeep-verify"));
         let output = program.current_dir(&dir).args(arguments.split(' ')).output().unwrap();

@@ -47,7 +47,7 @@ pub struct Args {
     pub csv_escape: CsvEscape,
     /// Skip invalid rows. By default, one invalid row stops the whole import.
     #[arg(long)]
-    pub skip_bad: bool,
+    pub skip_invalid: bool,
     /// Skip entries that are older than the retention period without failing.
     ///
     /// Without this option, the exit code is 1 if there are any.
@@ -70,7 +70,7 @@ pub struct Args {
 }
 
 /// Imports the files and prints the summary. The exit code is 0 if every row is in the log, or was skipped because of
-/// `--skip-bad` or `--skip-expired`.
+/// `--skip-invalid` or `--skip-expired`.
 ///
 /// # Errors
 /// See [`import`].
@@ -78,7 +78,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let json = args.json;
     let summary = import(args).await?;
     print_summary(&summary, json)?;
-    Ok(exit::from_success(summary.is_whole))
+    Ok(exit::from_success(summary.is_complete))
 }
 
 /// Imports the files and returns the summary. Progress and errors of individual rows go to stderr.
@@ -104,7 +104,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
         inputs.push(Input { file: path.clone(), format });
     }
     let checked = sender.counts;
-    if checked.bad > 0 && !args.skip_bad {
+    if checked.invalid > 0 && !args.skip_invalid {
         return Ok(Summary::new(&args, inputs, checked, ImportCounts::default(), start.elapsed()));
     }
 

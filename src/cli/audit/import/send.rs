@@ -20,7 +20,7 @@ pub(super) struct ImportCounts {
     /// Number of rows that this command could not parse.
     pub(super) malformed: u64,
     /// Number of rows that were malformed, or that the cluster found invalid.
-    pub(super) bad: u64,
+    pub(super) invalid: u64,
     /// Number of entries that were added to the log.
     pub(super) imported: u64,
     /// Number of entries that were already in the log. This includes entries that this import sent twice because a
@@ -157,10 +157,10 @@ impl<'a> Sender<'a> {
     }
 
     fn record_invalid(&mut self, row: (usize, u64), reason: &str) {
-        self.counts.bad += 1;
+        self.counts.invalid += 1;
         // When the entries are loaded, invalid rows have already been reported.
         match self.pass {
-            Pass::Validate => self.print_error(self.counts.bad, row, reason),
+            Pass::Validate => self.print_error(self.counts.invalid, row, reason),
             Pass::Load => self.bar.inc(1),
         }
     }

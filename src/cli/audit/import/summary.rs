@@ -25,18 +25,18 @@ pub struct Summary {
     /// response was lost.
     pub already_there: u64,
     /// Number of invalid rows.
-    pub bad: u64,
+    pub invalid: u64,
     /// Number of entries that were skipped because they are past the retention period.
     pub expired: u64,
     /// Number of entries that were rejected by the shard for their day.
-    pub refused: u64,
+    pub rejected: u64,
     /// Number of entries that exceeded a storage quota. Later entries were not sent.
-    pub full: u64,
+    pub over_quota: u64,
     /// Duration of the import, in ms.
     pub elapsed_ms: u64,
-    /// Whether every row is in the log, or was skipped because of `--skip-bad` or `--skip-expired`.
+    /// Whether every row is in the log, or was skipped because of `--skip-invalid` or `--skip-expired`.
     /// In a dry run: whether it would be.
-    pub is_whole: bool,
+    pub is_complete: bool,
     /// Advice for the operator on rows that were not imported. Empty if the import is complete.
     pub advice: Vec<&'static str>,
 }
@@ -60,8 +60,10 @@ impl Summary {
         elapsed: Duration,
     ) -> Self {
         let mut advice = Vec::new();
-        if checked.bad > 0 && !args.skip_bad {
-            advice.push("nothing was imported: correct the bad rows, or skip them with --skip-bad");
+        if checked.invalid > 0 && !args.skip_invalid {
+            advice.push(
+                "nothing was imported: correct the invalid rows, or skip them with --skip-invalid",
+            );
         }
         if loaded.expired > 0 && !args.skip_expired {
             advice.push(
@@ -87,12 +89,12 @@ impl Summary {
             read: checked.read,
             imported: loaded.imported,
             already_there: loaded.present,
-            bad: checked.bad,
+            invalid: checked.invalid,
             expired: loaded.expired,
-            refused: loaded.rejected,
-            full: loaded.over_quota,
+            rejected: loaded.rejected,
+            over_quota: loaded.over_quota,
             elapsed_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-            is_whole: advice.is_empty(),
+            is_complete: advice.is_empty(),
             advice,
         }
     }
@@ -103,10 +105,10 @@ impl fmt::Display for Summary {
         writeln!(f, "read          {:>10}", self.read)?;
         writeln!(f, "imported      {:>10}", self.imported)?;
         writeln!(f, "already there {:>10}", self.already_there)?;
-        writeln!(f, "bad           {:>10}", self.bad)?;
+        writeln!(f, "invalid       {:>10}", self.invalid)?;
         writeln!(f, "expired       {:>10}", self.expired)?;
-        writeln!(f, "rejected      {:>10}", self.refused)?;
-        writeln!(f, "over quota    {:>10}", self.full)?;
+        writeln!(f, "rejected      {:>10}", self.rejected)?;
+        writeln!(f, "over quota    {:>10}", self.over_quota)?;
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         writeln!(f, "elapsed       {seconds:>10.2} s")?;
         if self.dry_run {
