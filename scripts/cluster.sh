@@ -19,7 +19,7 @@ usage: scripts/cluster.sh COMMAND
   kill N       kill node N: SIGKILL
   pause N      freeze node N: SIGSTOP
   resume N     continue node N: SIGCONT
-  status       the nodes, and what is wrong; fails if there is a problem
+  status       the nodes, and what is wrong; fails if a finding is critical
   logs [N]     the logs of all nodes (or node N); with -f, follow them
   wipe         delete the data, logs and certificates of all nodes; refused while one runs
   help         show this text

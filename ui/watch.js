@@ -75,7 +75,7 @@ function diffReports(before, now) {
   return changes;
 }
 
-/** Renders this node's health findings, problems first, and updates them until `signal` is aborted. */
+/** Renders this node's health findings, critical ones first, and updates them until `signal` is aborted. */
 export function healthFindings(signal) {
   const element = h("div", { class: "list" });
   listen(() => patch(element, watched.report && renderFindings(watched)), signal);

@@ -76,7 +76,7 @@ groups:
           histogram_quantile(0.99, sum by (job, le)
           (rate(tallykeep_http_request_seconds_bucket{job="tallykeep", endpoint="/check"}[5m]))) > 0.25
           or histogram_quantile(0.99, sum by (job, instance, le)
-          (rate(tallykeep_log_sync_seconds_bucket{job="tallykeep"}[5m]))) > 0.1)
+          (rate(tallykeep_raft_log_sync_seconds_bucket{job="tallykeep"}[5m]))) > 0.1)
           unless on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}
         for: 10m
         labels: { severity: warning }
@@ -84,12 +84,12 @@ groups:
           summary: "1% of checks, or of one node's fsyncs, take {{ $value | humanizeDuration }} or more."
           runbook_url: docs/operations/alerts.md#tallykeepslow
 
-      - alert: TallykeepConnectionsRefused
-        expr: sum by (job) (increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m])) > 0
+      - alert: TallykeepConnectionsRejected
+        expr: sum by (job) (increase(tallykeep_http_connections_rejected_total{job="tallykeep"}[5m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "A node has reached its maximum number of client connections."
-          runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
+          runbook_url: docs/operations/alerts.md#tallykeepconnectionsrejected
 
       - alert: TallykeepDiskFillsUp
         # The first forecast detects a sudden rise, and the second steady growth.
@@ -141,7 +141,7 @@ groups:
 
       # The last two rules match all other findings, including those that a later release adds.
 
-      - alert: TallykeepProblem
+      - alert: TallykeepCritical
         # A node that reports no_leader also reports not_ready.
         expr: >-
           max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep", severity="critical",

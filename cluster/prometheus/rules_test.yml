@@ -17,20 +17,20 @@ tests:
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a", status="429", endpoint="/check"}', values: '0+500x40' }
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a", status="503", endpoint="/check"}', values: '0+1x40' }
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a", status="200", endpoint="/admin"}', values: '0+1x40' }
-      - { series: 'tallykeep_http_connections_refused_total{job="tallykeep", instance="a"}', values: '4x40' }
+      - { series: 'tallykeep_http_connections_rejected_total{job="tallykeep", instance="a"}', values: '4x40' }
       - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.25", endpoint="/check"}', values: '0+999x40' }
       - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.5", endpoint="/check"}', values: '0+1000x40' }
       - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="+Inf", endpoint="/check"}', values: '0+1000x40' }
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.1"}', values: '0+999x40' }
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.25"}', values: '0+1000x40' }
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="+Inf"}', values: '0+1000x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.1"}', values: '0+999x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.25"}', values: '0+1000x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="+Inf"}', values: '0+1000x40' }
       - { series: 'tallykeep_disk_free_bytes{job="tallykeep", instance="a"}', values: '90000-1x40' }
       - { series: 'tallykeep_disk_reserve_bytes{job="tallykeep", instance="a"}', values: '1000x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="no_leader", severity="critical"}', values: '0x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="audit_differs", severity="critical"}', values: '0x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="backup_old", severity="critical"}', values: '0x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="not_ready", severity="critical"}', values: '0x40' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="clock_off", severity="warning"}', values: '0x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="clock_skew", severity="warning"}', values: '0x40' }
     promql_expr_test:
       - expr: &firing count by (alertname, finding) (ALERTS{alertstate="firing"})
         eval_time: 40m
@@ -120,7 +120,7 @@ tests:
       - expr: *firing
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertname="TallykeepProblem", finding="not_ready"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="not_ready"}', value: 1 }
 
   - name: one link is broken
     interval: 1m
@@ -137,9 +137,9 @@ tests:
       - expr: *firing
         eval_time: 2m
         exp_samples:
-          - { labels: '{alertname="TallykeepProblem", finding="peer_unreachable"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="peer_unreachable"}', value: 1 }
     alert_rule_test:
-      - alertname: TallykeepProblem
+      - alertname: TallykeepCritical
         eval_time: 2m
         exp_alerts:
           - exp_labels: { job: tallykeep, severity: critical, finding: peer_unreachable }
@@ -160,7 +160,7 @@ tests:
       - expr: *firing
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertname="TallykeepProblem", finding="data_untrusted"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="data_untrusted"}', value: 1 }
 
   - name: backups fail until the newest is too old
     interval: 1m
@@ -186,11 +186,11 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="non_voter", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="follower_behind", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="apply_behind", severity="warning"}', values: '1x40' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="clock_off", severity="warning"}', values: '1x40' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="deletion_waits", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="clock_skew", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="deletion_paused", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="proposal_queue_full", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="alarms_late", severity="warning"}', values: '1x40' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="descriptors_run_out", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="file_descriptors_low", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_filling", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_reserve_reached", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_fails", severity="critical"}', values: '1x40' }
@@ -200,7 +200,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="signing_keys_missing", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="keys_not_endorsed", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="erasure_pending", severity="warning"}', values: '1x40' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="witness_silent", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="witness_unavailable", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="witness_rejects", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="witness_conflict", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="archive_fails", severity="critical"}', values: '1x40' }
@@ -223,11 +223,11 @@ tests:
           - { labels: '{alertname="TallykeepIntegrity", finding="audit_differs"}', value: 1 }
           - { labels: '{alertname="TallykeepIntegrity", finding="data_quarantined"}', value: 1 }
           - { labels: '{alertname="TallykeepIntegrity", finding="witness_conflict"}', value: 1 }
-          - { labels: '{alertname="TallykeepProblem", finding="certificate_expires_soon"}', value: 1 }
-          - { labels: '{alertname="TallykeepProblem", finding="disk_fails"}', value: 1 }
-          - { labels: '{alertname="TallykeepProblem", finding="disk_reserve_reached"}', value: 1 }
-          - { labels: '{alertname="TallykeepProblem", finding="quota_reached"}', value: 1 }
-          - { labels: '{alertname="TallykeepProblem", finding="writes_stopped"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="certificate_expires_soon"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="disk_fails"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="disk_reserve_reached"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="quota_reached"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="writes_stopped"}', value: 1 }
           - { labels: '{alertname="TallykeepStalled", finding="alarms_late"}', value: 1 }
           - { labels: '{alertname="TallykeepStalled", finding="archive_fails"}', value: 1 }
           - { labels: '{alertname="TallykeepStalled", finding="erasure_pending"}', value: 1 }
@@ -236,9 +236,9 @@ tests:
           - { labels: '{alertname="TallykeepStalled", finding="settings_differ"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="apply_behind"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="certificate_expires"}', value: 1 }
-          - { labels: '{alertname="TallykeepWarning", finding="clock_off"}', value: 1 }
-          - { labels: '{alertname="TallykeepWarning", finding="deletion_waits"}', value: 1 }
-          - { labels: '{alertname="TallykeepWarning", finding="descriptors_run_out"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="clock_skew"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="deletion_paused"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="file_descriptors_low"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="disk_filling"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="follower_behind"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="proposal_queue_full"}', value: 1 }
@@ -246,7 +246,7 @@ tests:
           - { labels: '{alertname="TallykeepWarning", finding="signing_keys_missing"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="token_expires"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="witness_rejects"}', value: 1 }
-          - { labels: '{alertname="TallykeepWarning", finding="witness_silent"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="witness_unavailable"}', value: 1 }
 
   - name: the leader changes repeatedly
     interval: 1m
@@ -346,25 +346,25 @@ tests:
   - name: a disk is slow
     interval: 1m
     input_series:
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.1"}', values: '0+900x40' }
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.25"}', values: '0+1000x40' }
-      - { series: 'tallykeep_log_sync_seconds_bucket{job="tallykeep", instance="a", le="+Inf"}', values: '0+1000x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.1"}', values: '0+900x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="0.25"}', values: '0+1000x40' }
+      - { series: 'tallykeep_raft_log_sync_seconds_bucket{job="tallykeep", instance="a", le="+Inf"}', values: '0+1000x40' }
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="TallykeepSlow"}', value: 1 }
 
-  - name: connections are refused
+  - name: connections are rejected
     interval: 1m
     input_series:
-      - { series: 'tallykeep_http_connections_refused_total{job="tallykeep", instance="a"}', values: '0+1x40' }
-      - { series: 'tallykeep_http_connections_refused_total{job="tallykeep", instance="b"}', values: '0+1x40' }
+      - { series: 'tallykeep_http_connections_rejected_total{job="tallykeep", instance="a"}', values: '0+1x40' }
+      - { series: 'tallykeep_http_connections_rejected_total{job="tallykeep", instance="b"}', values: '0+1x40' }
     promql_expr_test:
       - expr: *firing
         eval_time: 5m
         exp_samples:
-          - { labels: '{alertname="TallykeepConnectionsRefused"}', value: 1 }
+          - { labels: '{alertname="TallykeepConnectionsRejected"}', value: 1 }
 
   - name: two disks will be full in six days
     interval: 1m
@@ -389,7 +389,7 @@ tests:
       - expr: *firing
         eval_time: 40m
         exp_samples:
-          - { labels: '{alertname="TallykeepProblem", finding="disk_reserve_reached"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="disk_reserve_reached"}', value: 1 }
 
   - name: command versions differ
     interval: 5m

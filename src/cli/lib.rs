@@ -71,7 +71,7 @@ pub enum Command {
     Export(export::Args),
     /// Show the health of the cluster, and how to fix any problems.
     ///
-    /// One endpoint is enough, because the other members are queried too. The exit code is 1 if there is a problem, and
+    /// One endpoint is enough, because the other members are queried too. The exit code is 1 if a finding is critical, and
     /// 0 if there are only warnings. See docs/operations/inspect.md.
     Status(status::Args),
     /// Show or change the members of the cluster.

@@ -76,7 +76,7 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
 /// Logs that a peer was rejected. The log lines are throttled, because an attacker can trigger them.
 fn log_rejection(throttle: &LogThrottle, from: Option<u64>, rejection: &str) {
     if let Some(left_out) = throttle.try_acquire() {
-        tracing::warn!(from, refusal = rejection, left_out, "rejected a peer");
+        tracing::warn!(from, rejection, left_out, "rejected a peer");
     }
 }
 

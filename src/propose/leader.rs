@@ -235,7 +235,7 @@ fn record_metrics<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeE
             "applied"
         }
         Err(ProposeError::Unknown) => "unknown",
-        Err(ProposeError::NotLeader | ProposeError::Stopped) => "refused",
+        Err(ProposeError::NotLeader | ProposeError::Stopped) => "rejected",
     };
     metrics.batches.with_label_values(&[label]).inc();
 }

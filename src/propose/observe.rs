@@ -10,7 +10,7 @@ use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 
 /// The metric counters for check outcomes. They are cached, because every check increments one of them.
 struct CheckCounters {
-    admitted: IntCounter,
+    allowed: IntCounter,
     admitted_by_shadow: IntCounter,
     denied: IntCounter,
 }
@@ -18,9 +18,9 @@ struct CheckCounters {
 static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
     let of = |outcome| metrics().checks.with_label_values(&[outcome]);
     CheckCounters {
-        admitted: of("admitted"),
+        allowed: of("allowed"),
         admitted_by_shadow: of("admitted_by_shadow"),
-        denied: of("refused"),
+        denied: of("denied"),
     }
 });
 
@@ -43,15 +43,15 @@ pub(super) fn count_checks(outcome: &Outcome) {
 /// Updates the metrics for the decisions of one atomic check. If any check was denied, only the denied checks are
 /// counted.
 fn count_atomic_check(decisions: &[Decision]) {
-    let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
+    let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
     let decided =
-        decisions.iter().filter(|decision| is_admitted || !decision.limit_decision.allowed);
+        decisions.iter().filter(|decision| is_allowed || !decision.limit_decision.allowed);
     decided.for_each(count_check);
 }
 
 fn count_check(decision: &Decision) {
     let counter = match (decision.limit_decision.allowed, decision.would_deny) {
-        (true, false) => &CHECKS.admitted,
+        (true, false) => &CHECKS.allowed,
         (true, true) => &CHECKS.admitted_by_shadow,
         (false, _) => &CHECKS.denied,
     };

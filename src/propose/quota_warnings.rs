@@ -92,7 +92,7 @@ fn log_warning(near: &NearQuota) {
         false => "an object has nearly reached its quota",
     };
     let id = id.as_str();
-    tracing::warn!(namespace, id, name, bytes = used, bytes_max = max, "{what}");
+    tracing::warn!(namespace, id, name, bytes = used, max_bytes = max, "{what}");
 }
 
 #[cfg(test)]

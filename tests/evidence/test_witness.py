@@ -98,7 +98,7 @@ def test_rolling_back_all_three_disks_is_caught(
     start(cluster)
     policy = wait_for("the nodes have keys", lambda: fetch(f"{node}/ledger/tlog/policy"))
     (tmp_path / "policy").write_bytes(policy)
-    wait_outcome(cluster, "refused")
+    wait_outcome(cluster, "rejected")
     key = policy.decode().split()[1]
     witness.run("add-log", "--origin", key.partition("+")[0], "--vkey", key)
     witness.process.send_signal(signal.SIGHUP)

@@ -75,7 +75,7 @@ fn every_finding_is_tested_and_has_a_section() {
     let page = read("docs/operations/alerts.md").to_lowercase();
     for kind in FindingKind::ALL {
         let code = kind.code();
-        let severity = if kind.severity() == Severity::Problem { "critical" } else { "warning" };
+        let severity = if kind.severity() == Severity::Critical { "critical" } else { "warning" };
         let labels = format!("finding=\"{code}\", severity=\"{severity}\"");
         assert!(tests.contains(&labels), "no test has a series with {labels}");
         assert!(page.contains(&format!("### `{code}`\n")), "{code} has no section");

@@ -275,7 +275,7 @@ the_node_has_every_metric_of_the_rules() {
   eventually finds 'time() - process_start_time_seconds{instance="one.example:7001"} < 3600'
   eventually finds 'process_max_fds{instance="one.example:7001"} == 65536'
   # Those about speed may be right on this machine, and the witness does not exist.
-  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Unstable|.*Errors|.*ExportsFail", finding!="witness_silent"})'
+  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Unstable|.*Errors|.*ExportsFail", finding!="witness_unavailable"})'
 }
 
 restarts_raise_their_alert() {
@@ -305,7 +305,7 @@ a_lost_majority_raises_one_alert() {
   eventually finds 'tallykeep_http_requests_total{endpoint="/export", status=~"5.."}'
   eventually finds 'tallykeep_health_finding{finding="not_ready", instance="one.example:7001"} == 1'
   eventually finds 'ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}'
-  eventually finds 'absent(ALERTS{alertname=~".*NodeDown|.*Errors|.*ExportsFail|.*Problem"})'
+  eventually finds 'absent(ALERTS{alertname=~".*NodeDown|.*Errors|.*ExportsFail|.*Critical"})'
 }
 
 purge_keeps_data_and_keys() {

@@ -46,7 +46,7 @@ def test_a_year():
 
         with year.live_through(JULY):
             witness.stop()
-            operator.wait_for_finding("witness_silent")
+            operator.wait_for_finding("witness_unavailable")
             year.skip_to(JULY.at(20))
             year.visitors.wait_for_visits()
             auditor.wait_for_proof(JUNE)
@@ -69,7 +69,7 @@ def test_a_year():
             operator.restore()
             operator.endorse_keys()
             operator.introduce_ledger_to_witness()
-            operator.wait_for_finding("deletion_waits")
+            operator.wait_for_finding("deletion_paused")
             operator.confirm_clock()
 
         with year.live_through(NOVEMBER):

@@ -31,7 +31,7 @@ pub enum Severity {
     /// Needs attention, but nothing is failing yet.
     Warning,
     /// Something is failing, or will fail within days.
-    Problem,
+    Critical,
 }
 
 macro_rules! finding_kinds {
@@ -53,39 +53,39 @@ macro_rules! finding_kinds {
 }
 
 finding_kinds! {
-    NoLeader = "no_leader", Problem, "start or reconnect the other nodes, and do not empty any data directory";
-    NotReady = "not_ready", Problem, "read the node's log";
-    PeerUnreachable = "peer_unreachable", Problem, "check the firewall, the address and the certificates";
+    NoLeader = "no_leader", Critical, "start or reconnect the other nodes, and do not empty any data directory";
+    NotReady = "not_ready", Critical, "read the node's log";
+    PeerUnreachable = "peer_unreachable", Critical, "check the firewall, the address and the certificates";
     NonVoter = "non_voter", Warning, "finish adding it, or remove it";
     FollowerBehind = "follower_behind", Warning, "wait if it has just started, or check its disk and network";
     ApplyBehind = "apply_behind", Warning, "check its CPU and disk";
     UpgradeUnfinished = "upgrade_unfinished", Warning, "finish the upgrade, and remove version_max";
-    ClockOff = "clock_off", Warning, "`tallykeep clock show` compares the clocks";
-    DeletionWaits = "deletion_waits", Warning, "`tallykeep clock show` compares the clocks";
+    ClockSkew = "clock_skew", Warning, "`tallykeep clock show` compares the clocks";
+    DeletionPaused = "deletion_paused", Warning, "`tallykeep clock show` compares the clocks";
     ProposalQueueFull = "proposal_queue_full", Warning, "check the leader's disk, or send batches";
     AlarmsLate = "alarms_late", Warning, "wait after a long stop, or reduce the load";
-    DescriptorsRunOut = "descriptors_run_out", Warning, "raise LimitNOFILE";
+    FileDescriptorsLow = "file_descriptors_low", Warning, "raise LimitNOFILE";
     DiskFilling = "disk_filling", Warning, "enlarge it, or shorten the retention";
-    DiskReserveReached = "disk_reserve_reached", Problem, "enlarge it, or shorten the retention";
-    DiskFails = "disk_fails", Problem, "check the disk, or replace the node";
-    WritesStopped = "writes_stopped", Problem, "check the disk";
-    DataUntrusted = "data_untrusted", Problem, "do not empty the data directory";
+    DiskReserveReached = "disk_reserve_reached", Critical, "enlarge it, or shorten the retention";
+    DiskFails = "disk_fails", Critical, "check the disk, or replace the node";
+    WritesStopped = "writes_stopped", Critical, "check the disk";
+    DataUntrusted = "data_untrusted", Critical, "do not empty the data directory";
     DataQuarantined = "data_quarantined", Warning, "check the disk, then salvage and remove each copy";
-    AuditDiffers = "audit_differs", Problem, "this node's log names the audit log and the node";
+    AuditDiffers = "audit_differs", Critical, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
     KeysNotEndorsed = "keys_not_endorsed", Warning, "once all machines have joined, run `tallykeep members endorse`";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
-    WitnessSilent = "witness_silent", Warning, "check that it runs, and that the nodes reach it";
+    WitnessUnavailable = "witness_unavailable", Warning, "check that it runs, and that the nodes reach it";
     WitnessRejects = "witness_rejects", Warning, "check its key, and that it knows the ledger";
-    WitnessConflict = "witness_conflict", Problem, "keep all data directories";
-    ArchiveFails = "archive_fails", Problem, "check the directory or bucket, and its permissions";
+    WitnessConflict = "witness_conflict", Critical, "keep all data directories";
+    ArchiveFails = "archive_fails", Critical, "check the directory or bucket, and its permissions";
     BackupFails = "backup_fails", Warning, "check the directory or bucket, and its permissions";
-    BackupOld = "backup_old", Problem, "back up by hand until the schedule works";
+    BackupOld = "backup_old", Critical, "back up by hand until the schedule works";
     SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
     QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";
-    QuotaReached = "quota_reached", Problem, "raise the quota";
+    QuotaReached = "quota_reached", Critical, "raise the quota";
     CertificateExpires = "certificate_expires", Warning, "replace it";
-    CertificateExpiresSoon = "certificate_expires_soon", Problem, "replace it";
+    CertificateExpiresSoon = "certificate_expires_soon", Critical, "replace it";
     TokenExpires = "token_expires", Warning, "give its application a new token, then revoke this one";
 }
 

@@ -52,15 +52,15 @@ metrics! {
         http_seconds: HistogramVec = timer_vec("tallykeep_http_request_seconds",
             "Seconds from the headers of a request to the headers of its response.",
             &["binding", "class", "endpoint"]);
-        http_rejected_connections: IntCounter = counter("tallykeep_http_connections_refused_total",
+        http_rejected_connections: IntCounter = counter("tallykeep_http_connections_rejected_total",
             "Client connections rejected because the node had too many.");
-        http_address_rejected_connections: IntCounter = counter("tallykeep_http_address_connections_refused_total",
+        http_address_rejected_connections: IntCounter = counter("tallykeep_http_address_connections_rejected_total",
             "Client connections rejected because their client address had too many.");
         audit_differences: IntCounter = counter("tallykeep_audit_differences_total",
             "Times that a node's audit log differed from the leader's, or from what the node had signed.");
         audit_verified: IntCounter = counter("tallykeep_audit_verified_entries_total",
             "Entries of the audit log that were compared with their Merkle tree.");
-        audit_archived: IntCounter = counter("tallykeep_audit_archived_files_total",
+        audit_archived: IntCounter = counter("tallykeep_audit_archived_segments_total",
             "Segments of audit logs that this node has written to the archive.");
         archive_failures: IntCounter = counter("tallykeep_audit_archive_failures_total",
             "Times that this node could not write, read back or edit the archive.");
@@ -69,8 +69,8 @@ metrics! {
         backup_failures: IntCounter = counter("tallykeep_backup_failures_total",
             "Times that this node could not list, create, verify or remove scheduled backups.");
         witness_requests: IntCounterVec = counter_vec("tallykeep_witness_requests_total",
-            "Times that this node asked an external witness to cosign the ledger, by outcome: cosigned, silent, refused \
-             or conflict.",
+            "Times that this node asked an external witness to cosign the ledger, by outcome: cosigned, unavailable, \
+             rejected or conflict.",
             &["witness", "outcome"]);
         http_token_limited: IntCounter = counter("tallykeep_http_token_limited_total",
             "Requests rejected because their token exceeded its rate limit.");
@@ -85,8 +85,8 @@ metrics! {
              failed.",
             &["outcome"]);
         checks: IntCounterVec = counter_vec("tallykeep_checks_total",
-            "Checks of this node's clients, by outcome: admitted, admitted_by_shadow although the limits deny them, \
-             or refused.",
+            "Checks of this node's clients, by outcome: allowed, admitted_by_shadow although the limits deny them, \
+             or denied.",
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
             "Seconds that a write waited on this node before it was sent to the leader.");
@@ -97,17 +97,17 @@ metrics! {
         batch_bytes: IntCounter = counter("tallykeep_batch_bytes_total",
             "Bytes of the batches that this node proposed as leader.");
         batches: IntCounterVec = counter_vec("tallykeep_batches_total",
-            "Batches that this node proposed as leader, by outcome: applied, refused or unknown.",
+            "Batches that this node proposed as leader, by outcome: applied, rejected or unknown.",
             &["outcome"]);
         batch_seconds: Histogram = timer("tallykeep_batch_seconds",
             "On the leader: seconds to sync, replicate, commit and apply a batch.");
         apply_seconds: Histogram = timer("tallykeep_apply_seconds",
             "Seconds to apply a batch.");
-        sync_seconds: Histogram = timer("tallykeep_log_sync_seconds",
-            "Seconds of an fsync of the log.");
-        log_bytes: IntCounter = counter("tallykeep_log_appended_bytes_total",
-            "Bytes appended to the log.");
-        read_rounds: Histogram = timer("tallykeep_read_round_seconds",
+        sync_seconds: Histogram = timer("tallykeep_raft_log_sync_seconds",
+            "Seconds of an fsync of the Raft log.");
+        log_bytes: IntCounter = counter("tallykeep_raft_log_appended_bytes_total",
+            "Bytes appended to the Raft log.");
+        read_rounds: Histogram = timer("tallykeep_read_index_seconds",
             "Seconds of a read-index request to the leader, which all waiting reads share.");
         ticks: IntCounter = counter("tallykeep_alarm_ticks_total",
             "Ticks that this node applied. A tick is a log entry that removes expired data.");
@@ -129,7 +129,7 @@ metrics! {
             "Seconds to build a snapshot.", LONG_SECONDS);
         snapshots: IntCounterVec = counter_vec("tallykeep_snapshots_total",
             "Snapshots that this node built, or installed from another node.",
-            &["what"]);
+            &["event"]);
     }
 }
 

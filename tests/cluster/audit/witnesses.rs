@@ -153,7 +153,7 @@ async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
     let (api, leader) = (cluster.api().clone(), cluster.leader().await);
     let policy = ledger_policy(&api, leader).await;
     let first = wait_witnessed(&api, cluster.a_follower().await, &policy).await;
-    refusing.wait_outcome(&api, leader, "refused").await;
+    refusing.wait_outcome(&api, leader, "rejected").await;
     let without = |part: &str| {
         let mut note = first.clone();
         note.signatures.retain(|signature| !signature.name.contains(part));
@@ -193,7 +193,7 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     // The witness stops responding here, so a request that waited for it would fail.
     witness.set(Mode::Silent);
     open_log(&api, 1, "a").await;
-    witness.wait_outcome(&api, 1, "silent").await;
+    witness.wait_outcome(&api, 1, "unavailable").await;
     open_log(&api, 1, "b").await;
     let newest = note(&api, 1, "/ledger/tlog/checkpoint").await.unwrap();
     let last = note(&api, 1, "/ledger/tlog/witnessed").await.unwrap();

@@ -61,13 +61,13 @@ async fn what_is_done_is_counted_where_it_is_done() {
     assert_eq!(grown("tallykeep_http_request_seconds_count", &check), 6.0);
     assert_eq!(grown(requests, &[r#"binding="AUDIT_LOGGER""#, r#"endpoint="/log""#]), 1.0);
     assert_eq!(grown(requests, &[r#"endpoint="other""#, r#"status="404""#]), 1.0);
-    assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="admitted""#]), 2.0);
+    assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="allowed""#]), 2.0);
     assert_eq!(grown("tallykeep_checks_total", &[]), 5.0);
-    assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="refused""#]), 3.0);
+    assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="denied""#]), 3.0);
     // The checks and the entry went through the log, from here.
     assert!(grown("tallykeep_proposal_queue_seconds_count", &[]) >= 3.0);
     assert!(grown("tallykeep_apply_seconds_count", &[]) >= 3.0);
-    assert!(grown("tallykeep_log_sync_seconds_count", &[]) >= 1.0);
+    assert!(grown("tallykeep_raft_log_sync_seconds_count", &[]) >= 1.0);
     assert!(sum(&after, "tallykeep_http_connections", &[]) >= 1.0);
     for name in after.keys() {
         assert!(!name.contains("secret"), "{name}");
@@ -84,7 +84,7 @@ async fn what_is_done_is_counted_where_it_is_done() {
     assert!(!after.keys().any(|name| name.starts_with("tallykeep_raft_lag_entries")));
     for samples in [&led, &after] {
         assert_eq!(sum(samples, "tallykeep_ready", &[]), 1.0);
-        assert_eq!(sum(samples, "tallykeep_health_finding", &[r#"finding="clock_off""#]), 0.0);
+        assert_eq!(sum(samples, "tallykeep_health_finding", &[r#"finding="clock_skew""#]), 0.0);
         assert_eq!(sum(samples, "tallykeep_build_info", &[]), 1.0);
         assert_eq!(sum(samples, "tallykeep_raft_leader_id", &[]), leader as f64);
         assert!(sum(samples, "tallykeep_disk_free_bytes", &[]) > 0.0);

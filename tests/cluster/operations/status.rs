@@ -51,7 +51,7 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
     says(&["--endpoint", &https, "--ca", ca.to_str().unwrap()], 3, &["does not speak TLS"]).await;
 
     cluster.kill(3);
-    says(&first, 1, &["problem: node 3: down", "cannot lose a node now: it needs nodes 1, 2."])
+    says(&first, 1, &["critical: node 3: down", "cannot lose a node now: it needs nodes 1, 2."])
         .await;
     let report = says(&[&first[..], &["--json"]].concat(), 1, &[r#""kind":"down""#]).await;
     let report: Value = serde_json::from_str(&report).unwrap();
@@ -64,7 +64,7 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
     cluster.reconfigure(3, "disk_reserve_bytes = 0", "disk_reserve_bytes = 1000000000000000000");
     cluster.expect("the disk is full");
     cluster.restart(3);
-    says(&first, 1, &["problem: node 3: the disk is full", "cannot lose a node"]).await;
+    says(&first, 1, &["critical: node 3: the disk is full", "cannot lose a node"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +98,7 @@ async fn a_follower_whose_disk_hangs_is_no_redundancy() {
 
     fs::write(&switch, "").unwrap();
     cluster.api().check(leader, "u", 5, 60_000).await.assert_allowed(5, 4);
-    let line = format!("problem: node {hanging}: the disk hangs");
+    let line = format!("critical: node {hanging}: the disk hangs");
     says(&endpoint, 1, &[&line, "cannot lose a node now"]).await;
     fs::remove_file(&switch).unwrap();
     says(&endpoint, 0, &["The cluster can lose a node."]).await;
@@ -150,7 +150,7 @@ async fn a_certificate_that_expires_soon_and_then_has_expired() {
     cluster.expect("certificate");
     cluster.restart(1);
     let arguments = ["--endpoint", cluster.api().url(1), "--ca", ca.to_str().unwrap()];
-    says(&arguments, 1, &["problem: node 1: the certificate expires in 0 days"]).await;
+    says(&arguments, 1, &["critical: node 1: the certificate expires in 0 days"]).await;
 
     // The command's clock is two days ahead.
     let (shim, shift) =
@@ -183,7 +183,7 @@ async fn backups_that_cannot_be_written() {
     let settings = format!("{NO_RESERVE}\nbackups = {{ url = \"{url}\", interval = \"1s\" }}");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
     let line = "node 1: the last backup has failed (cannot create the directory";
-    says(&["--endpoint", cluster.api().url(1)], 1, &["problem: node 1: there is no backup", line])
+    says(&["--endpoint", cluster.api().url(1)], 1, &["critical: node 1: there is no backup", line])
         .await;
 }
 
@@ -197,7 +197,7 @@ async fn an_archive_that_cannot_be_written_is_a_problem_until_it_can() {
     let settings = format!("{NO_RESERVE}\narchive = {{ url = \"{url}\" }}");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
     let (api, arguments) = (cluster.api(), ["--endpoint", cluster.api().url(1)]);
-    says(&arguments, 1, &["problem: node 1: the archive fails (", "#archive_fails"]).await;
+    says(&arguments, 1, &["critical: node 1: the archive fails (", "#archive_fails"]).await;
     assert!(api.has_finding(1, "archive_fails").await);
 
     fs::remove_file(&mount).unwrap();

@@ -49,8 +49,8 @@ impl Failure {
     /// Returns the value of the metric label `outcome`.
     pub(super) fn metric_label(&self) -> &'static str {
         match self {
-            Self::Unavailable(_) => "silent",
-            Self::Rejected(_) => "refused",
+            Self::Unavailable(_) => "unavailable",
+            Self::Rejected(_) => "rejected",
             Self::Conflict(_) => "conflict",
         }
     }
@@ -128,16 +128,16 @@ mod tests {
         );
         assert_eq!(read(409, "6\n"), Ok(WitnessResponse::HasSize(6)));
         for (status, body, outcome) in [
-            (200, lines(&[&other_key, &other_text]).as_str(), "refused"),
-            (200, "", "refused"),
-            (302, &lines(&[&right]), "refused"),
-            (403, "", "refused"),
-            (404, "", "refused"),
-            (409, "-1\n", "refused"),
+            (200, lines(&[&other_key, &other_text]).as_str(), "rejected"),
+            (200, "", "rejected"),
+            (302, &lines(&[&right]), "rejected"),
+            (403, "", "rejected"),
+            (404, "", "rejected"),
+            (409, "-1\n", "rejected"),
             (409, "5\n", "conflict"),
             (422, "", "conflict"),
-            (429, "", "silent"),
-            (503, "", "silent"),
+            (429, "", "unavailable"),
+            (503, "", "unavailable"),
         ] {
             assert_eq!(read(status, body), Err(outcome), "{status} {body}");
         }

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use tallykeep_api_types::Severity::{self, Problem, Warning};
+use tallykeep_api_types::Severity::{self, Critical, Warning};
 use tallykeep_api_types::{Cluster, Disk, FindingKind, Member, Node, Role, View};
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_tls::TlsRejection;
@@ -229,7 +229,7 @@ fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option
     } else if !serves_without(None) {
         let message = "no majority of the voters is ready, connected and has disk space, so requests \
             fail: repair the nodes, and do not empty any data directory (docs/operations/alerts.md#tallykeepquorumlost)";
-        findings.add(Problem, "quorum", Subject::Cluster, message);
+        findings.add(Critical, "quorum", Subject::Cluster, message);
         "The cluster cannot lose a node: it has no healthy majority.".to_owned()
     } else if voters.len() < 3 {
         format!("The cluster cannot lose a node: that takes 3 voters, and it has {}.", voters.len())
@@ -254,13 +254,13 @@ fn check_availability(
     {
         let message = "down, or cut off from the other nodes: start it and read its log, or replace it \
             (docs/operations/alerts.md#tallykeepnodedown)";
-        return findings.add(Problem, "down", node, message);
+        return findings.add(Critical, "down", node, message);
     }
     if let (Some(probe), Some(failure)) = (state.probe, failure) {
         // The members' addresses may be unreachable from this machine by design, for example if it is behind a proxy.
         let is_optional = probe.discovered.is_some()
             && !matches!(failure, Failure::Tls(TlsRejection::Expired, _));
-        let severity = if is_optional { Warning } else { Problem };
+        let severity = if is_optional { Warning } else { Critical };
         add_probe_failure(findings, severity, node, failure, context);
     }
     match state.probe.map(|probe| &probe.ready) {
@@ -300,7 +300,7 @@ fn check_non_member(findings: &mut Findings, probe: &Probe, all_responded: bool,
             findings.add(Warning, "endpoint", endpoint, message);
         }
         Err(failure) => {
-            add_probe_failure(findings, Problem, endpoint, failure, context);
+            add_probe_failure(findings, Critical, endpoint, failure, context);
             if let Err(Failure::Unavailable(why)) = &probe.ready {
                 report_not_ready(findings, endpoint, why);
             }

@@ -67,13 +67,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }
 
-/// Returns the exit code of `tallykeep status`. It is 0 if the report contains no problem or, with `--wait-ready`
+/// Returns the exit code of `tallykeep status`. It is 0 if the report has no critical finding or, with `--wait-ready`
 /// (`is_waiting`), if all nodes are ready. Otherwise it is 3 if no node responds, 4 if no node accepts the request, and
 /// 1 in all other cases.
 fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
     let is_good = match is_waiting {
         true => probes.iter().all(Probe::is_ready),
-        false => report.findings.iter().all(|finding| finding.severity < Severity::Problem),
+        false => report.findings.iter().all(|finding| finding.severity < Severity::Critical),
     };
     let is_rejected = |probe: &Probe| probe.failure().is_some_and(Failure::is_rejection);
     if is_good {

@@ -14,7 +14,7 @@ use crate::terminal::{format_table, sanitize};
 pub(super) struct Report {
     /// The members, sorted by id, followed by the other endpoints.
     pub(super) nodes: Vec<Row>,
-    /// The findings, with problems before warnings.
+    /// The findings, critical ones first.
     pub(super) findings: Vec<Finding>,
     /// Whether the cluster keeps serving if any one node fails now. `None` if no node has returned the member list.
     pub(super) can_lose_node: Option<bool>,
@@ -79,7 +79,7 @@ impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.severity {
             Severity::Warning => "warning: ",
-            Severity::Problem => "problem: ",
+            Severity::Critical => "critical: ",
         })?;
         let nodes = (!self.nodes.is_empty()).then(|| format_nodes(&self.nodes));
         let subjects: Vec<_> = nodes.into_iter().chain(self.endpoints.iter().cloned()).collect();

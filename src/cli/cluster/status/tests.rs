@@ -108,15 +108,15 @@ fn lost_nodes_use_up_the_redundancy() {
     let mut five = healthy(5);
     stop(&mut five, 5, refused());
     report(&mut five, 1, FindingKind::PeerUnreachable, Some(1), "cannot reach node 5");
-    assert_says(&five, 1, &["problem: node 5: down", CAN]);
+    assert_says(&five, 1, &["critical: node 5: down", CAN]);
     stop(&mut five, 4, refused());
     let needs = "The cluster cannot lose a node now: it needs nodes 1, 2, 3.";
-    assert_says(&five, 1, &["problem: nodes 4, 5: down", needs]);
+    assert_says(&five, 1, &["critical: nodes 4, 5: down", needs]);
     stop(&mut five, 3, Failure::Unavailable("damaged".into()));
     let lines = [
-        "problem: no majority",
-        "problem: node 3: not ready (damaged)",
-        "problem: nodes 4, 5: down",
+        "critical: no majority",
+        "critical: node 3: not ready (damaged)",
+        "critical: nodes 4, 5: down",
         "The cluster cannot lose a node: it has no healthy majority.",
     ];
     assert_says(&five, 1, &lines);
@@ -135,12 +135,12 @@ fn a_broken_link_makes_the_third_node_indispensable() {
     seen(&mut probes, 3, 2).role = Role::Unreachable;
     let needs = "The cluster cannot lose a node now: it needs node 1.";
     let one_way =
-        "problem: node 2: cannot reach node 3 at n3:7101, though the other direction works";
+        "critical: node 2: cannot reach node 3 at n3:7101, though the other direction works";
     assert_says(&probes, 1, &[one_way, needs]);
     seen(&mut probes, 2, 3).role = Role::Unreachable;
     let lines = [
-        "problem: node 3: cannot reach node 2 at n2:7101: check",
-        "problem: node 2: cannot reach node 3 at n3:7101: check",
+        "critical: node 3: cannot reach node 2 at n2:7101: check",
+        "critical: node 2: cannot reach node 3 at n3:7101: check",
         needs,
     ];
     assert_says(&probes, 1, &lines);
@@ -155,7 +155,7 @@ fn a_broken_link_is_found_through_the_only_node_that_responds() {
     assert_says(&probes, 0, &[CAN]);
     seen(&mut probes, 2, 1).reaches = Some(vec![1]);
     let needs = "The cluster cannot lose a node now: it needs node 1.";
-    assert_says(&probes, 1, &["problem: node 2: cannot reach node 3", needs]);
+    assert_says(&probes, 1, &["critical: node 2: cannot reach node 3", needs]);
 }
 
 #[test]
@@ -163,12 +163,12 @@ fn the_findings_of_the_nodes_are_merged() {
     let mut probes = healthy(3);
     for by in 1..=3 {
         report(&mut probes, by, FindingKind::QuotaNear, None, "near");
-        report(&mut probes, by, FindingKind::ClockOff, Some(by as u64), "off");
+        report(&mut probes, by, FindingKind::ClockSkew, Some(by as u64), "off");
     }
     let warnings = ["warning: near: find the client", "warning: nodes 1, 2, 3: off: "];
     assert_says(&probes, 0, &[warnings[0], warnings[1], CAN]);
     report(&mut probes, 1, FindingKind::ArchiveFails, Some(1), "fails");
-    assert_says(&probes, 1, &["problem: node 1: fails: check", warnings[0], warnings[1], CAN]);
+    assert_says(&probes, 1, &["critical: node 1: fails: check", warnings[0], warnings[1], CAN]);
 }
 
 #[test]
@@ -184,13 +184,13 @@ fn a_peer_speaks_only_for_a_node_that_has_not_responded() {
 fn a_member_that_only_its_peers_reach_is_not_down() {
     let mut probes = healthy(3);
     fail(&mut probes[2], refused());
-    assert_says(&probes, 1, &["problem: node 3: other nodes reach it", CAN]);
+    assert_says(&probes, 1, &["critical: node 3: other nodes reach it", CAN]);
     probes[2].discovered = Some(3);
     assert_says(&probes, 0, &["warning: node 3: other nodes reach it", CAN]);
     fail(&mut probes[2], Failure::Withheld);
     assert_says(&probes, 0, &["warning: node 3: not queried", CAN]);
     fail(&mut probes[2], Failure::Tls(TlsRejection::Expired, String::new()));
-    assert_says(&probes, 1, &["problem: node 3: the certificate has expired", CAN]);
+    assert_says(&probes, 1, &["critical: node 3: the certificate has expired", CAN]);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn an_endpoint_that_gives_no_view_gets_its_reason() {
     ] {
         let mut probes = healthy(2);
         probes.iter_mut().for_each(|probe| fail(probe, failure.clone()));
-        let line = format!("problem: https://n1:7001, https://n2:7001: {message}");
+        let line = format!("critical: https://n1:7001, https://n2:7001: {message}");
         assert_says(&probes, code, &[&line, UNKNOWN]);
     }
 }

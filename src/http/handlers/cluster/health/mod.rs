@@ -94,7 +94,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
 pub(crate) fn set_gauges(is_present: impl Fn(FindingKind) -> bool) {
     for &kind in FindingKind::ALL {
         // The alerts inherit this label, so it has the values that Alertmanager's routes expect.
-        let severity = if kind.severity() == Severity::Problem { "critical" } else { "warning" };
+        let severity = if kind.severity() == Severity::Critical { "critical" } else { "warning" };
         let gauge = gauges().health_finding.with_label_values(&[kind.code(), severity]);
         gauge.set(is_present(kind).into());
     }

@@ -63,7 +63,7 @@ pub(super) struct DiskObservations {
     pub(super) descriptors_percent: u64,
 }
 
-/// Returns all findings, problems first.
+/// Returns all findings, critical ones first.
 pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
     findings.check_members(&cluster.view, observed);
@@ -184,17 +184,17 @@ impl Findings {
             self.add(ErasurePending, id, "redacted entries are not erased from the disk yet");
         }
         if percent > DESCRIPTORS_PERCENT_MAX {
-            self.add(DescriptorsRunOut, id, format!("uses {percent} % of its file descriptors"));
+            self.add(FileDescriptorsLow, id, format!("uses {percent} % of its file descriptors"));
         }
     }
 
     /// Checks the conditions that are meaningful only if this node's state is up to date.
     fn check_shared_state(&mut self, observed: &Observations) {
         if let Some(warning) = observed.clock.skew_warning() {
-            self.add(ClockOff, observed.clock.node, warning);
+            self.add(ClockSkew, observed.clock.node, warning);
         }
         if let Some(warning) = observed.clock.deletion_warning() {
-            self.add(DeletionWaits, None, warning);
+            self.add(DeletionPaused, None, warning);
         }
         if observed.disk.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
             self.add(SigningKeysMissing, None, "a voter has no signing key yet, so proofs fail");
@@ -248,8 +248,8 @@ impl Findings {
                 Some(Rejected(why)) => (WitnessRejects, "declines to cosign", &**why),
                 // It is enough that one node reaches a witness: the cosignature ends the lag on all that are ready.
                 _ if *lag <= WITNESS_LAG_MAX || observed.not_ready.is_some() => continue,
-                Some(Unavailable(why)) => (WitnessSilent, "does not cosign", &**why),
-                None => (WitnessSilent, "does not cosign", "it was not contacted"),
+                Some(Unavailable(why)) => (WitnessUnavailable, "does not cosign", &**why),
+                None => (WitnessUnavailable, "does not cosign", "it was not contacted"),
             };
             self.add(kind, None, format!("the witness {name} {what} ({why})"));
         }
