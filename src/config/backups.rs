@@ -16,8 +16,8 @@ use super::{Millis, Settings, ensure};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSettings {
-    /// Where backups are stored: `file:///directory` or `s3://bucket/prefix`, with the same credentials as `archive.url`.
-    /// A directory can be on each node's own disk, or shared. It must not be inside `data`.
+    /// Where backups are stored: `file:///directory` or `s3://bucket/prefix`, with the same credentials as
+    /// `archive.url`. A directory can be on each node's own disk, or shared. It must not be inside `data`.
     pub url: String,
     /// The time between two backups.
     #[serde_inline_default(Millis(6 * HOUR_MS))]

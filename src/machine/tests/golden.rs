@@ -39,7 +39,7 @@
 //! | `start DATE [cluster=n]`, `set DATE`, `confirm DATE` | moves or confirms the clock; `at=` is steady time |
 //! | `groups N` | N groups without commands |
 //! | `begin`, `apply` | the commands between them are one batch |
-//! | `dump [TABLE…]` | the rows of these tables; default: all but `register` and `answer` |
+//! | `dump [TABLE…]` | the rows of these tables; default: all but `register` and `outcome` |
 //! | `usage` | the new entries of the usage logs |
 //! | `count` | the number of rows per table |
 //! | `alarm` | when the next tick is due |

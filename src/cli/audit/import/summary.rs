@@ -61,9 +61,7 @@ impl Summary {
     ) -> Self {
         let mut advice = Vec::new();
         if checked.invalid > 0 && !args.skip_invalid {
-            advice.push(
-                "nothing was imported: correct the invalid rows, or skip them with --skip-invalid",
-            );
+            advice.push("nothing was imported: correct the invalid rows, or use --skip-invalid");
         }
         if loaded.expired > 0 && !args.skip_expired {
             advice.push(
