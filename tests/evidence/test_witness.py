@@ -92,7 +92,15 @@ def test_rolling_back_all_three_disks_is_caught(
         """What an auditor does, who has kept the trust policy and these files."""
         (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
         (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
-        command = [BINARY, "verify", "--trust-policy", "policy", "ledger.bundle", "log.bundle", *kept]
+        command = [
+            BINARY,
+            "verify",
+            "--trust-policy",
+            "policy",
+            "ledger.bundle",
+            "log.bundle",
+            *kept,
+        ]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
     start(cluster)

@@ -265,7 +265,9 @@ class Scenario:
         (self.cluster.directory / "policy").write_text(self.cluster.get(1, "/ledger/tlog/policy"))
         self.stop()
         until = format_time((self.first_day + 3) * DAY_S - 1)
-        report(self.cluster.command("verify", "--trust-policy", "policy", "--until", until, "archive"))
+        report(
+            self.cluster.command("verify", "--trust-policy", "policy", "--until", until, "archive")
+        )
         self.check_texts_are_erased()
         self.check_view(counts)
 

@@ -68,7 +68,8 @@ class Auditor:
     def verify(self, month):
         """Returns whether the month is proven, and the report."""
         done = self.host.attempt(
-            f"tallykeep verify --trust-policy policy --since {month.first_day} --until {month.last_day} "
+            f"tallykeep verify --trust-policy policy --since {month.first_day} "
+            f"--until {month.last_day} "
             f"{ARCHIVE} {' '.join(self.bundles)}"
         )
         assert done.returncode in (0, 1), done.stderr

@@ -158,7 +158,9 @@ class Operator:
 
     def place_hold(self, month):
         days = {"2026-06-01": month.first_day, "2026-06-30": month.last_day}
-        put, _list, _end = find_command("operations/retention.md", "legal-hold put", days).splitlines()
+        put, _list, _end = find_command(
+            "operations/retention.md", "legal-hold put", days
+        ).splitlines()
         self.run(put)
 
     def end_hold(self):

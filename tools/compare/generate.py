@@ -55,7 +55,8 @@ class Generator:
 
     def _run(self, seconds, arguments, targets):
         command = [self.nodes.binary, "bench", "--json", "--mix", "check=1", *arguments]
-        command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS, "--identifiers", self.keys]
+        command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS]
+        command += ["--identifiers", self.keys]
         command += ["--prefix", PREFIX, "--limit", f"1000000/{WINDOW_MS}ms"]
         command += [f"--endpoint=http://{NODES[node]}" for node in targets]
         # Only the targets are measured, because another node may be restarting.
