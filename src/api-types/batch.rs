@@ -144,8 +144,8 @@ mod tests {
             (r#"{"checks":{}}"#, "invalid_field", "an array of 1 to 1000 items"),
             (r#"{"checks":null}"#, "invalid_field", "an array of 1 to 1000 items"),
             (&long, "invalid_field", "invalid length 1001"),
-            (r#"{"checks":[1],"checks":[2]}"#, "duplicate_key", "checks"),
-            (r#"{"checks":[1],"entries":[2]}"#, "unknown_member", "\"entries\""),
+            (r#"{"checks":[1],"checks":[2]}"#, "invalid_field", "checks"),
+            (r#"{"checks":[1],"entries":[2]}"#, "invalid_field", "\"entries\""),
         ] {
             let error = parse_strict::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");

@@ -9,8 +9,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 /// Parses a JSON object. Unknown fields are ignored.
 ///
 /// # Errors
-/// `malformed_json`, `lone_surrogate`, `duplicate_key`; `invalid_field` if a field is missing, of the wrong type or out
-/// of bounds.
+/// `malformed_json`; `invalid_field` if a field is missing, repeated, of the wrong type or out of bounds.
 pub fn parse_object<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     require_json_object(body)?;
     parse_value(body)
@@ -27,7 +26,7 @@ pub fn parse_value<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
 /// Parses a JSON object, and rejects unknown fields.
 ///
 /// # Errors
-/// As [`parse_object`], and `unknown_member`.
+/// As [`parse_object`], and `invalid_field` for an unknown field.
 pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     require_json_object(body)?;
     let mut unknown = None;
@@ -41,7 +40,7 @@ pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
         None => Ok(value),
         Some(name) => {
             let name: String = name.chars().take(QUOTED_CHARS_MAX).collect();
-            Err(Error::new(Code::UnknownMember, format!("unknown field {name:?}")))
+            Err(Error::invalid_field(format!("unknown field {name:?}")))
         }
     }
 }
@@ -49,14 +48,13 @@ pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
 /// Maximum number of characters of client input that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 64;
 
-/// Converts a JSON syntax error to an API error: `lone_surrogate` if an escape is half of a surrogate pair, otherwise
-/// `malformed_json`.
+/// Converts a JSON syntax error to a `malformed_json` error.
 pub fn json_syntax_error(error: impl Display) -> Error {
     let text = error.to_string();
-    // serde_json has no code for this error. The second text is only used for the first half of a pair.
+    // serde_json's second text does not name the cause. It is only used for the first half of a pair.
     let is_surrogate = ["lone leading surrogate", "unexpected end of hex escape"];
     if is_surrogate.iter().any(|said| text.starts_with(said)) {
-        return Error::new(Code::LoneSurrogate, format!("the body has a lone surrogate: {text}"));
+        return Error::new(Code::MalformedJson, format!("the body has a lone surrogate: {text}"));
     }
     Error::new(Code::MalformedJson, format!("the body must be a JSON object: {text}"))
 }
@@ -81,7 +79,7 @@ fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::E
     }
     let text = error.to_string();
     if text.starts_with("duplicate field") {
-        return Error::new(Code::DuplicateKey, text);
+        return Error::invalid_field(text);
     }
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
@@ -137,20 +135,20 @@ mod tests {
 
     #[test]
     fn what_is_no_object_is_malformed() {
-        for (body, code, part) in [
-            ("", "malformed_json", "empty"),
-            ("null", "malformed_json", "does not begin"),
-            (r#"["u",null,{"requests":1,"windowMs":1}]"#, "malformed_json", "does not begin"),
-            (r#"{"identifier":"u""#, "malformed_json", "EOF"),
-            (r#"{"identifier":"u"} x"#, "malformed_json", "trailing"),
-            (r#"{"identifier":"\ud800"}"#, "lone_surrogate", "hex escape"),
-            (r#"{"identifier":"\ud800x"}"#, "lone_surrogate", "hex escape"),
-            (r#"{"identifier":"\ud800\u0041"}"#, "lone_surrogate", "surrogate"),
-            (r#"{"\udc00":1}"#, "lone_surrogate", "surrogate"),
-            (r#"{"identifier":"\u12"}"#, "malformed_json", "escape"),
+        for (body, part) in [
+            ("", "empty"),
+            ("null", "does not begin"),
+            (r#"["u",null,{"requests":1,"windowMs":1}]"#, "does not begin"),
+            (r#"{"identifier":"u""#, "EOF"),
+            (r#"{"identifier":"u"} x"#, "trailing"),
+            (r#"{"identifier":"\ud800"}"#, "hex escape"),
+            (r#"{"identifier":"\ud800x"}"#, "hex escape"),
+            (r#"{"identifier":"\ud800\u0041"}"#, "surrogate"),
+            (r#"{"\udc00":1}"#, "surrogate"),
+            (r#"{"identifier":"\u12"}"#, "escape"),
         ] {
-            assert_rejected(parse_object::<Check>(body.as_bytes()), code, part);
-            assert_rejected(parse_strict::<Check>(body.as_bytes()), code, part);
+            assert_rejected(parse_object::<Check>(body.as_bytes()), "malformed_json", part);
+            assert_rejected(parse_strict::<Check>(body.as_bytes()), "malformed_json", part);
         }
     }
 
@@ -190,8 +188,8 @@ mod tests {
         ] {
             assert_rejected(
                 parse_object::<Check>(body.as_bytes()),
-                "duplicate_key",
-                "`identifier`",
+                "invalid_field",
+                "duplicate field `identifier`",
             );
         }
     }
@@ -226,11 +224,11 @@ mod tests {
         ] {
             assert_rejected(
                 parse_strict::<NewPolicy>(body.as_bytes()),
-                "unknown_member",
+                "invalid_field",
                 "\"limts\"",
             );
         }
         let policy = br#"{"limits":[{"requests":1,"windowMs":1,"other":5}]}"#;
-        assert_rejected(parse_strict::<NewPolicy>(policy), "unknown_member", "limits.0.other");
+        assert_rejected(parse_strict::<NewPolicy>(policy), "invalid_field", "limits.0.other");
     }
 }

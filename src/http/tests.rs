@@ -155,11 +155,11 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
     let foreign = other.format_id(other.object("a").id);
     let long = "x".repeat(OBJECT_NAME_BYTES_MAX + 1);
     for (which, code) in [
-        ("name/%zz", "invalid_encoding"),
-        ("name/%FF", "invalid_encoding"),
-        (&format!("name/{long}"), "name_too_long"),
-        ("id/abc", "invalid_id"),
-        (&format!("id/{}", "g".repeat(64)), "invalid_id"),
+        ("name/%zz", "invalid_parameter"),
+        ("name/%FF", "invalid_parameter"),
+        (&format!("name/{long}"), "invalid_parameter"),
+        ("id/abc", "invalid_parameter"),
+        (&format!("id/{}", "g".repeat(64)), "invalid_parameter"),
         (&format!("id/{foreign}"), "foreign_id"),
     ] {
         let path = format!("/do/RATE_LIMITER/{which}/check");

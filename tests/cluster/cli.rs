@@ -65,7 +65,7 @@ async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
     for (arguments, why) in [
         (&["check", &long, "--limit", "1/1s"][..], "identifier: "),
         (&["log", "--type", "", "--action", "a"], "type must"),
-        (&["query", "--since", "2", "--until", "1"], "invalid_range"),
+        (&["query", "--since", "2", "--until", "1"], "startTime 2 is after endTime 1"),
         (&["query", "--cursor", "nonsense"], "cursor"),
         (&["export", "--since", "2", "--until", "1"], "startTime"),
         (&["reset", "u", "--binding", "NOBODY", "--object", "o"], "no binding \"NOBODY\""),

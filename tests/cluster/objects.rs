@@ -85,7 +85,7 @@ async fn objects_are_listed_by_prefix_page_by_page() {
         ("binding=RATE_LIMITER&limit=1001", "invalid_parameter"),
         ("binding=RATE_LIMITER&limt=1", "invalid_parameter"),
         ("binding=RATE_LIMITER&cursor=00", "bad_cursor"),
-        ("binding=RATE_LIMITER&prefix=%zz", "invalid_encoding"),
+        ("binding=RATE_LIMITER&prefix=%zz", "invalid_parameter"),
     ] {
         api.get(1, &format!("/admin/objects?{query}")).await.problem(400, code);
     }
@@ -155,7 +155,7 @@ async fn an_object_is_shown_as_it_is_stored() {
 
     api.get(1, "/admin/objects/RATE_LIMITER/name/nobody").await.problem(404, "not_found");
     api.get(1, "/admin/objects/NONE/name/u").await.problem(404, "not_found");
-    api.get(1, "/admin/objects/RATE_LIMITER/id/00").await.problem(400, "invalid_id");
+    api.get(1, "/admin/objects/RATE_LIMITER/id/00").await.problem(400, "invalid_parameter");
     api.get(1, &format!("/admin/objects/AUDIT_LOGGER/id/{id}")).await.problem(400, "foreign_id");
     let bindings = api.get_json(1, "/admin/bindings").await;
     assert_eq!(bindings["bindings"][0]["objects"], 2);

@@ -9,15 +9,13 @@ from urllib.parse import unquote
 
 import schemathesis
 
-# What is refused though its schema allows it: an id of another binding, a cursor that no page gave, a range
-# that ends before it begins, a key that was used.
+# What is refused though its schema allows it: an id of another binding, a cursor that no page gave, a key
+# that was used.
 BEYOND_SCHEMAS = {
     "foreign_id",
     "bad_cursor",
-    "invalid_range",
     "idempotency_key_reused",
     # A check without a limit of its own: whether one is stored for its type is not said in a schema.
-    "config_required",
     "no_policy",
     # Nor how a check's cost and its limits, or several limits, belong together.
     "cost_exceeds_limit",
@@ -31,8 +29,7 @@ BEYOND_SCHEMAS = {
     "reservation_expired",
     "revision_changed",
     "confirmation_required",
-    # Which bindings there are, and which names are taken, is not said in one.
-    "invalid_token",
+    # Which names are taken is not said in one.
     "token_exists",
     "tokens_full",
     "reserved_object",
@@ -53,6 +50,9 @@ BEYOND_SCHEMAS_TEXTS = (
     "so timestamp is required too",
     "a redaction needs a filter",
     "must not be empty",
+    "is after endTime",
+    "the range starts after its end",
+    "config is required",
     # In a query string, it is JSON inside a string.
     "details: expected an object",
     "of the class AuditLogger",
@@ -125,12 +125,11 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     if "expected an integer" in detail:
         # `1.0` is an integer to JSON Schema.
         return any(isinstance(value, float) and value.is_integer() for value in sent)
-    if code == "unknown_member" and any(
-        part in detail for part in ("limits.", "checks.", "config.")
-    ):
+    is_unknown_field = detail.startswith("unknown field")
+    if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
         # /check ignores other members of a check or a limit. Other routes refuse them, and all have one schema.
         return True
-    if code == "unknown_member" and case.path.endswith(("/check", "/reset", "/check/batch")):
+    if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
         # Unknown fields are allowed only together with a config.
         return case.body.get("config") is None
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):

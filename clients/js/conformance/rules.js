@@ -197,7 +197,7 @@ export const RULES = [
   ),
   refused(at(ALL, "body over 1 MiB"), "long body", [200], 413, "body_too_large"),
   refused(at(ALL, "object with the empty name"), "empty name", [200], 404, "not_found"),
-  refused(at(ALL, "object name over 1,025 bytes in a path"), "long name", [200], 400, "name_too_long"),
+  refused(at(ALL, "object name over 1,025 bytes in a path"), "long name", [200], 400, "invalid_parameter"),
 
   // /check and /reset.
   refused(at(CHECK, "`requests` missing"), "requests missing", [200], 400, "invalid_field"),
@@ -228,11 +228,11 @@ export const RULES = [
     400,
     "invalid_field",
   ),
-  refused(at(CHECK, "`config` missing"), "config missing", [400], 400, "config_required"),
+  refused(at(CHECK, "`config` missing"), "config missing", [400], 400, "invalid_field"),
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "identifier", [200], 400, "invalid_field"),
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "reset of another type", [200], 400, "malformed_json"),
-  refused(at(CHECK, "lone surrogates"), "identifier lone surrogate", [200], 400, "lone_surrogate"),
-  refused(at(CHECK, "a known field appears twice"), "twice", [200], 400, "duplicate_key"),
+  refused(at(CHECK, "lone surrogates"), "identifier lone surrogate", [200], 400, "malformed_json"),
+  refused(at(CHECK, "a known field appears twice"), "twice", [200], 400, "invalid_field"),
   {
     // The original goes on with the old count; we begin a window.
     row: at(CHECK, "`windowMs` is raised after the window has ended, but before the count is deleted"),
@@ -360,9 +360,9 @@ export const RULES = [
     /^body/,
     (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0",
   ),
-  refused(at(QUERY, "a field appears twice"), "query twice", [200], 400, "duplicate_key"),
-  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "unknown member", [200], 400, "unknown_member"),
-  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "range", [200], 400, "invalid_range"),
+  refused(at(QUERY, "a field appears twice"), "query twice", [200], 400, "invalid_field"),
+  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "unknown member", [200], 400, "invalid_field"),
+  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "range", [200], 400, "invalid_field"),
   refused(at(QUERY, "the body is not an object"), "query of another type", [200, 500], 400, "malformed_json"),
   refused(at(QUERY, "empty body"), "empty query", [500], 400, "malformed_json"),
 

@@ -234,7 +234,7 @@ def test_what_the_cluster_refuses_is_a_request_error(
             pytest.fail("the export was taken")
 
     assert refused(lambda: client.query(limit=10_001)) == (400, "invalid_field")
-    assert refused(lambda: client.query(start_time_ms=2, end_time_ms=1)) == (400, "invalid_range")
+    assert refused(lambda: client.query(start_time_ms=2, end_time_ms=1)) == (400, "invalid_field")
     assert refused(lambda: client.query(cursor="none"))[0] == 400
     assert refused(lambda: export(format="xml")) == (400, "invalid_parameter")
     assert refused(lambda: export(start_time_ms=2, end_time_ms=1))[0] == 400

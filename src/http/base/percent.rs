@@ -5,7 +5,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 /// Decodes `%XX` escapes. `label` names the text in errors.
 ///
 /// # Errors
-/// [`Code::InvalidEncoding`] if an escape is malformed or the result is not UTF-8.
+/// [`Code::InvalidParameter`] if an escape is malformed or the result is not UTF-8.
 pub(crate) fn percent_decode(text: &str, label: &str) -> Result<String> {
     String::from_utf8(percent_decode_bytes(text, label)?).map_err(|_| encoding_error(label))
 }
@@ -13,7 +13,7 @@ pub(crate) fn percent_decode(text: &str, label: &str) -> Result<String> {
 /// Decodes `%XX` escapes into bytes, which need not be UTF-8. `label` names the text in errors.
 ///
 /// # Errors
-/// [`Code::InvalidEncoding`] if an escape is malformed.
+/// [`Code::InvalidParameter`] if an escape is malformed.
 pub(super) fn percent_decode_bytes(text: &str, label: &str) -> Result<Vec<u8>> {
     let broken = || encoding_error(label);
     let mut parts = text.split('%').map(str::as_bytes);
@@ -27,7 +27,7 @@ pub(super) fn percent_decode_bytes(text: &str, label: &str) -> Result<Vec<u8>> {
 }
 
 fn encoding_error(label: &str) -> Error {
-    Error::new(Code::InvalidEncoding, format!("{label} is not percent-encoded UTF-8"))
+    Error::new(Code::InvalidParameter, format!("{label} is not percent-encoded UTF-8"))
 }
 
 #[cfg(test)]
@@ -38,7 +38,7 @@ mod tests {
     fn decodes_strictly() {
         assert_eq!(percent_decode("wix%3a1%2F2+%C3%A9", "it").unwrap(), "wix:1/2+é");
         for broken in ["%", "%4", "%zz", "%+1", "%FF", "a%C3"] {
-            assert_eq!(percent_decode(broken, "it").unwrap_err().code, Code::InvalidEncoding);
+            assert_eq!(percent_decode(broken, "it").unwrap_err().code, Code::InvalidParameter);
         }
     }
 }

@@ -167,7 +167,7 @@ impl Target {
     /// Returns the binding's name, if the path or the query string specifies one.
     ///
     /// # Errors
-    /// [`Code::InvalidEncoding`] if the binding or the object is badly encoded.
+    /// [`Code::InvalidParameter`] if the binding or the object is badly encoded.
     pub(crate) fn binding_name(&self) -> Result<Option<&str>> {
         let Some(PathObject { binding, by, text }) = &self.object else {
             let chosen = self.chosen.as_ref().map(|name| name.as_deref().map_err(Error::clone));
@@ -244,14 +244,17 @@ fn is_binding_param(pair: &str) -> bool {
 fn object_by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
     if name.len() > OBJECT_NAME_BYTES_MAX {
         let message = format!("an object's name may have at most {OBJECT_NAME_BYTES_MAX} bytes");
-        return Err(Error::new(Code::NameTooLong, message));
+        return Err(Error::new(Code::InvalidParameter, message));
     }
     Ok(binding.namespace.object(name))
 }
 
 fn object_by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(Code::InvalidId.into());
+        return Err(Error::new(
+            Code::InvalidParameter,
+            "an object's id must be 64 hexadecimal digits",
+        ));
     }
     binding.namespace.object_from_hex(id).ok_or_else(|| {
         let message = format!("the id does not belong to the binding {}", binding.name);
@@ -337,7 +340,7 @@ mod tests {
         let by_id = target("/do/B/id/AB/check");
         assert_eq!((by_id.object_name(), by_id.object_id()), (None, Some("AB")));
         let broken = target("/do/B/name/%zz/check");
-        assert_eq!(broken.binding_name().unwrap_err().code, Code::InvalidEncoding);
+        assert_eq!(broken.binding_name().unwrap_err().code, Code::InvalidParameter);
         assert_eq!(target("/check").binding_name(), Ok(None));
     }
 }

@@ -36,26 +36,16 @@ struct Row {
 codes! {
     BadCursor = 400, "bad_cursor", "the cursor is invalid, or belongs to another query or list";
     BrokenBody = 400, "broken_body", "the body is incomplete, or is not valid gzip data";
-    ConfigRequired = 400, "config_required", "the check contains neither `config` nor `type`",
-        "config is required: {\"requests\":…,\"windowMs\":…}; or a type that has a policy";
     CostExceedsLimit = 400, "cost_exceeds_limit", "the total `cost` for one identifier exceeds its limit",
-        "the cost exceeds the limit that applies, so it can never be admitted";
-    DuplicateKey = 400, "duplicate_key", "a field appears twice";
+        "the cost exceeds the limit that applies, so it can never be allowed";
     ForeignId = 400, "foreign_id", "the object's id belongs to another binding";
     ImportExpired = 400, "import_expired", "the imported entry is older than the log's retention period";
     ImportFuture = 400, "import_future", "the imported entry's timestamp is in the future";
-    InvalidChange = 400, "invalid_change", "the id or an address of the new node is invalid";
-    InvalidEncoding = 400, "invalid_encoding", "the URL is not valid percent-encoded UTF-8";
-    InvalidField = 400, "invalid_field", "a field is missing, has the wrong type, or is out of range";
+    InvalidField = 400, "invalid_field", "a field is missing, unknown or repeated, or its value is invalid";
     InvalidHeader = 400, "invalid_header", "`If-Match` is not a revision in quotes";
-    InvalidId = 400, "invalid_id", "the object's id is not 64 hexadecimal digits";
     InvalidIdempotencyKey = 400, "invalid_idempotency_key", "the `Idempotency-Key` is malformed or repeated";
-    InvalidParameter = 400, "invalid_parameter", "a parameter is unknown, repeated or out of range";
-    InvalidRange = 400, "invalid_range", "`startTime` is after `endTime`";
-    InvalidToken = 400, "invalid_token", "a setting of the new token, or the token's id, is invalid";
-    LoneSurrogate = 400, "lone_surrogate", "an escape sequence in the body is only half of a surrogate pair";
-    MalformedJson = 400, "malformed_json", "the body is not a JSON object";
-    NameTooLong = 400, "name_too_long", "the object's name is too long";
+    InvalidParameter = 400, "invalid_parameter", "a parameter in the path or the query string is missing, unknown, repeated or invalid";
+    MalformedJson = 400, "malformed_json", "the body is not a JSON object, or a string in it contains half of a surrogate pair";
     NoPolicy = 400, "no_policy", "the check contains no `config`, and no policy exists for its `type`",
         "no policy exists for the type: send a config, or create a policy with PUT /admin/policies";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
@@ -66,7 +56,6 @@ codes! {
     SlowBody = 400, "slow_body", "the body did not arrive in time";
     TooManyLimits = 400, "too_many_limits", "the identifier already has the maximum number of counters";
     UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist";
-    UnknownMember = 400, "unknown_member", "the body contains an unknown field";
     Unauthenticated = 401, "unauthenticated", "the token is missing or invalid";
     BindingNotAllowed = 403, "binding_not_allowed", "the token does not allow this binding";
     CrossOrigin = 403, "cross_origin", "another site's web page sent the request to a node without `[auth]`";

@@ -10,7 +10,7 @@ use memchr::memmem::Finder;
 
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 
 use super::details::{DetailsPath, Scalar, contains_text, parse_terms, to_str};
 use crate::bounds::BYTES_PER_ROW;
@@ -80,8 +80,8 @@ impl Filter {
     /// earlier, when the request is parsed.
     ///
     /// # Errors
-    /// `invalid_field` for an empty `type` or `action`, or an empty or long `contains`.
-    /// `invalid_range` for a range of times that ends before it starts.
+    /// `invalid_field` for an empty `type` or `action`, an empty or long `contains`, or a range of times that ends
+    /// before it starts.
     pub fn validate(&self) -> Result<()> {
         for (field, texts) in &self.texts {
             // No entry has such a value, so the client has probably left a variable unset.
@@ -99,7 +99,7 @@ impl Filter {
             && start > end
         {
             let message = format!("startTime {start} is after endTime {end}");
-            return Err(Error::new(Code::InvalidRange, message));
+            return Err(Error::invalid_field(message));
         }
         Ok(())
     }

@@ -127,8 +127,8 @@ async fn no_check(api: &Api, node: u64) {
         assert_rejected(api, node, "/check", &body, "invalid_field", "type").await;
     }
     for (body, code, part) in [
-        (r#"{"identifier":"u"}"#, "config_required", "config"),
-        (r#"{"identifier":"u","config":null}"#, "config_required", "config"),
+        (r#"{"identifier":"u"}"#, "invalid_field", "config"),
+        (r#"{"identifier":"u","config":null}"#, "invalid_field", "config"),
         (r#"{"identifier":"u","config":[]}"#, "invalid_field", "config"),
         (
             r#"{"identifier":"u","config":{"windowMs":1}}"#,
@@ -142,12 +142,12 @@ async fn no_check(api: &Api, node: u64) {
         ),
         (
             r#"{"identifier":"u","identifier":"u","config":{"requests":1,"windowMs":1}}"#,
-            "duplicate_key",
+            "invalid_field",
             "identifier",
         ),
         (
             r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"windowMs":1}}"#,
-            "duplicate_key",
+            "invalid_field",
             "windowMs",
         ),
     ] {
@@ -179,7 +179,7 @@ async fn no_reset(api: &Api, node: u64) {
         (r#"{"identifier":7}"#, "invalid_field", "identifier"),
         (&format!(r#"{{"identifier":"{long}"}}"#), "invalid_field", "512"),
         (r#"{"identifier":"u","type":""}"#, "invalid_field", "type"),
-        (r#"{"identifier":"u","identifier":"v"}"#, "duplicate_key", "identifier"),
+        (r#"{"identifier":"u","identifier":"v"}"#, "invalid_field", "identifier"),
     ] {
         assert_rejected(api, node, "/reset", body, code, part).await;
     }
@@ -205,9 +205,9 @@ async fn no_entry(api: &Api, node: u64) {
 
 async fn no_query(api: &Api, node: u64) {
     for (body, code, part) in [
-        (r#"{"typ":"t"}"#, "unknown_member", "typ"),
-        (r#"{"detail":{}}"#, "unknown_member", "detail"),
-        (r#"{"startTime":2,"endTime":1}"#, "invalid_range", "startTime"),
+        (r#"{"typ":"t"}"#, "invalid_field", "typ"),
+        (r#"{"detail":{}}"#, "invalid_field", "detail"),
+        (r#"{"startTime":2,"endTime":1}"#, "invalid_field", "startTime"),
         (r#"{"startTime":-1}"#, "invalid_field", "startTime"),
         (r#"{"startTime":1.5}"#, "invalid_field", "startTime"),
         (r#"{"startTime":"2024-01-15"}"#, "invalid_field", "startTime"),
@@ -218,7 +218,7 @@ async fn no_query(api: &Api, node: u64) {
         (r#"{"limit":"1"}"#, "invalid_field", "limit"),
         (r#"{"order":"newest"}"#, "invalid_field", "order"),
         (r#"{"type":7}"#, "invalid_field", "type"),
-        (r#"{"type":"t","type":"t"}"#, "duplicate_key", "type"),
+        (r#"{"type":"t","type":"t"}"#, "invalid_field", "type"),
         (r#"{"cursor":""}"#, "bad_cursor", "cursor"),
         (r#"{"cursor":"00"}"#, "bad_cursor", "cursor"),
         (r#"{"cursor":"nonsense"}"#, "bad_cursor", "cursor"),

@@ -121,8 +121,8 @@ async fn all_logs_come_in_the_order_of_commit() {
         (json!({"waitMs": FEED_WAIT_MS_MAX + 1}), "invalid_field"),
         (json!({"start": "newest"}), "invalid_field"),
         (json!({"limit": 0}), "invalid_field"),
-        (json!({"order": "desc"}), "unknown_member"),
-        (json!({"typ": "t"}), "unknown_member"),
+        (json!({"order": "desc"}), "invalid_field"),
+        (json!({"typ": "t"}), "invalid_field"),
     ] {
         api.post(1, "/feed", body.to_string()).await.problem(400, code);
     }

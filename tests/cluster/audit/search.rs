@@ -177,7 +177,7 @@ async fn an_invalid_filter_is_rejected() {
     for (path, body, code) in [
         ("/query?type=login", "{}", "invalid_parameter"),
         ("/count?type=login", "{}", "invalid_parameter"),
-        ("/query", r#"{"details":{"a":1,"\u0061":2}}"#, "duplicate_key"),
+        ("/query", r#"{"details":{"a":1,"\u0061":2}}"#, "invalid_field"),
         ("/query", r#"{"action":""}"#, "invalid_field"),
         ("/count", r#"{"by":"user"}"#, "invalid_field"),
         ("/count", r#"{"by":"details."}"#, "invalid_field"),

@@ -91,9 +91,9 @@ async fn a_mistaken_request_bills_nothing() {
     let before = periods(api, 1, "").await;
     let config = json!({"requests": 1, "windowMs": 1000});
     for (path, body, status, code) in [
-        ("/check", json!({"costs": 70}), 400, "unknown_member"),
+        ("/check", json!({"costs": 70}), 400, "invalid_field"),
         ("/check", json!({"cost": {"token": 70}}), 400, "unknown_limit"),
-        ("/reset", json!({"limits": "hour"}), 400, "unknown_member"),
+        ("/reset", json!({"limits": "hour"}), 400, "invalid_field"),
         ("/reset", json!({"limit": "day"}), 400, "unknown_limit"),
         ("/charge", json!({"time": now_ms - 36 * DAY_MS}), 400, "invalid_field"),
         ("/charge", json!({"time": now_ms + DAY_MS}), 400, "invalid_field"),
@@ -115,7 +115,7 @@ async fn a_mistaken_request_bills_nothing() {
     let batch = json!({"checks": [{"type": "api", "identifier": "acme", "costs": 70}]});
     assert_eq!(
         api.post(1, "/check/batch", batch.to_string()).await.json()["results"][0]["code"],
-        "unknown_member"
+        "invalid_field"
     );
     assert_eq!(post(api, "/check", json!({"costs": 70, "config": config})).await.status, 200);
     let id = post(api, "/reserve", json!({})).await.json()["reservation"].clone();

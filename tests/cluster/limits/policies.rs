@@ -128,7 +128,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
             (Some(200), Some(5), None),
             (bad, none, Some("no_policy")),
             (Some(200), Some(4), None),
-            (bad, none, Some("config_required")),
+            (bad, none, Some("invalid_field")),
         ]
     );
     assert!(results["results"][1]["detail"].as_str().expect("a detail").contains("\"gamma\""));
@@ -166,9 +166,9 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     let (valid, misspelt, unknown) = (limits(""), limits(r#","brust":1"#), limits(r#","other":1"#));
     let bad = [
         (Method::PUT, "/t", misspelt.as_str(), 400, "invalid_field"),
-        (Method::PUT, "/t", unknown.as_str(), 400, "unknown_member"),
+        (Method::PUT, "/t", unknown.as_str(), 400, "invalid_field"),
         (Method::PUT, "/a%07", valid.as_str(), 400, "invalid_field"),
-        (Method::PUT, "/%zz", valid.as_str(), 400, "invalid_encoding"),
+        (Method::PUT, "/%zz", valid.as_str(), 400, "invalid_parameter"),
         (Method::PUT, "/t?binding=NO", valid.as_str(), 404, "not_found"),
         (Method::PUT, "/t?binding=AUDIT_LOGGER", valid.as_str(), 404, "not_found"),
         (Method::GET, "/t", "", 404, "not_found"),

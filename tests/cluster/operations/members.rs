@@ -172,10 +172,10 @@ async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
     for (body, code) in [
         (json!({}), "malformed_json"),
         (json!({"lead": {}}), "invalid_field"),
-        (json!({"lead": {"id": 1, "also": 2}}), "unknown_member"),
+        (json!({"lead": {"id": 1, "also": 2}}), "invalid_field"),
         (json!({"lead": {"id": 1}, "remove": {"id": 1}}), "malformed_json"),
-        (json!({"add": {"id": 0, "http": "a:1", "peer": "a:2"}}), "invalid_change"),
-        (json!({"add": {"id": 4, "http": "nowhere", "peer": "a:2"}}), "invalid_change"),
+        (json!({"add": {"id": 0, "http": "a:1", "peer": "a:2"}}), "invalid_field"),
+        (json!({"add": {"id": 4, "http": "nowhere", "peer": "a:2"}}), "invalid_field"),
         (json!(["lead"]), "malformed_json"),
         (Value::Null, "malformed_json"),
     ] {

@@ -342,7 +342,7 @@ async fn joining_requires_a_valid_token() {
     let as_admin = api.with_token(Some(admin));
     as_admin.post(1, "/admin/join-tokens", "{}").await.problem(403, "operator_needed");
     let own_scope = r#"{"name":"n","scopes":["join"]}"#;
-    as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_token");
+    as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_field");
     api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");
     first.has_voters(&[1]).await;
 

@@ -189,7 +189,7 @@ async fn the_routes_at_the_root_serve_every_binding() {
         ("", 403, "binding_not_allowed"),
         ("binding=A", 403, "binding_not_allowed"),
         ("binding=B&binding=A", 400, "invalid_parameter"),
-        ("binding=%zz", 400, "invalid_encoding"),
+        ("binding=%zz", 400, "invalid_parameter"),
         ("binding=B_LOG", 404, "not_found"),
     ] {
         team.post(1, &format!("/check/batch?{query}"), batch.clone()).await.problem(status, code);
@@ -276,7 +276,7 @@ async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
     };
     for bindings in [&["A"][..], &["C", "B"]] {
         let response = create(bindings).await;
-        response.problem(400, "invalid_token");
+        response.problem(400, "invalid_field");
         assert!(response.text().contains("have the same objects"), "{}", response.text());
     }
     for bindings in [&["B", "A"][..], &["C"]] {
@@ -292,24 +292,24 @@ async fn malformed_tokens_are_reported() {
     for (body, code) in [
         (json!([]), "malformed_json"),
         (json!({"name": "a"}), "invalid_field"),
-        (json!({"name": "a", "scopes": []}), "invalid_token"),
+        (json!({"name": "a", "scopes": []}), "invalid_field"),
         (json!({"name": "a", "scopes": ["all"]}), "invalid_field"),
         (json!({"name": "", "scopes": ["check"]}), "invalid_field"),
         (json!({"name": long, "scopes": ["check"]}), "invalid_field"),
         (json!({"name": "a\n", "scopes": ["check"]}), "invalid_field"),
-        (json!({"name": "a", "scopes": ["check"], "scope": 1}), "unknown_member"),
-        (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_token"),
-        (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["check"], "scope": 1}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_field"),
         // One of the scopes of these tokens could never be used.
-        (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_token"),
-        (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_token"),
-        (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_field"),
         (
             json!({"name": "a", "scopes": ["check", "admin"], "namePrefixes": ["a"]}),
-            "invalid_token",
+            "invalid_field",
         ),
-        (json!({"name": "a", "scopes": ["log"], "bindings": ["RATE_LIMITER"]}), "invalid_token"),
-        (json!({"name": "a", "scopes": ["check"], "bindings": ["AUDIT_LOGGER"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["log"], "bindings": ["RATE_LIMITER"]}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "bindings": ["AUDIT_LOGGER"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "ttlMs": 0}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "ttlMs": -1}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "ttlMs": u64::MAX}), "invalid_field"),
@@ -318,7 +318,7 @@ async fn malformed_tokens_are_reported() {
     }
     for id in ["operator", "00", "00112233445566778"] {
         let path = format!("{PATH}/{id}");
-        api.delete(1, &path).await.problem(400, "invalid_token");
+        api.delete(1, &path).await.problem(400, "invalid_parameter");
     }
     let response = api.delete(1, &format!("{PATH}/0011223344556677")).await;
     assert_eq!(response.text(), r#"{"success":true,"existed":false}"#);

@@ -9,7 +9,7 @@ use tallykeep_machine::Field;
 use tallykeep_primitives::altered::{self, Name, Source};
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::{DetailsPath, Filter, Scalar};
 
 /// Converts and validates the filters that were parsed from `source`. Strings are escaped and truncated like those of a
@@ -66,7 +66,7 @@ fn normalize_value(source: &Source<'_>, field: Field, json: &str) -> Option<Stri
 /// Parses the `details` field of a query's filter, which maps paths in an entry's `details` to the accepted values.
 ///
 /// # Errors
-/// `invalid_field` unless it is an object of paths and their values; `duplicate_key`; `lone_surrogate` in a path.
+/// `invalid_field` unless it is an object of distinct paths and their values; `malformed_json` for a lone surrogate.
 pub(crate) fn parse_details_filter(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scalar>>> {
     let invalid = || {
         let expected = format!("an object with 1 to {FILTER_PATHS_MAX} paths, in UTF-8");
@@ -81,7 +81,7 @@ pub(crate) fn parse_details_filter(json: &[u8]) -> Result<BTreeMap<DetailsPath, 
         let name = format!("details.{}", path.as_str());
         let values = parse_values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
         if details.insert(path, values).is_some() {
-            return Err(Error::new(Code::DuplicateKey, format!("duplicate field `{name}`")));
+            return Err(Error::invalid_field(format!("duplicate field `{name}`")));
         }
         if details.len() > FILTER_PATHS_MAX {
             return Err(invalid());

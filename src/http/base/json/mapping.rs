@@ -37,7 +37,7 @@ impl Mapping {
     /// Parses the parameters of `/log`.
     ///
     /// # Errors
-    /// `invalid_parameter`, `invalid_encoding`; `invalid_field` if a value is not a valid name.
+    /// `invalid_parameter`; `invalid_field` if a value is not a valid name.
     pub(crate) fn parse(query: &str) -> Result<Self> {
         match Self::parse_for_batch(query)? {
             Self { entries: Some(_), .. } => {

@@ -53,7 +53,7 @@ pub(crate) struct Entries<'a> {
 /// Parses the body of a `/log/batch`, but not its entries.
 ///
 /// # Errors
-/// `malformed_json`; `invalid_field` if there is no entry, or there are too many; `unknown_member`.
+/// `malformed_json`; `invalid_field` if there is no entry, there are too many, or a field is unknown.
 pub(crate) fn split_entries(body: &[u8]) -> Result<Entries<'_>> {
     let mut is_batch = false;
     let items = split_items(body, |text| match text.trim_ascii_start() {

@@ -27,7 +27,7 @@ pub struct QueryBody {
 ///
 /// # Errors
 /// Any error of [`parse_strict`], because a misspelt filter would otherwise return everything; `invalid_field` for an
-/// invalid filter; and `invalid_range` if the time range ends before it starts.
+/// invalid filter, or a time range that ends before it starts.
 pub fn parse_query_body(body: &[u8]) -> Result<QueryBody> {
     let source = Source::new(body);
     let query: api::Query<'_> = parse_strict(source.text().as_bytes())?;
@@ -153,8 +153,8 @@ mod tests {
         let cases = [
             ("", "malformed_json", "empty"),
             ("[]", "malformed_json", "does not begin"),
-            (r#"{"typ":"wix"}"#, "unknown_member", "\"typ\""),
-            (r#"{"startTime":2,"endTime":1}"#, "invalid_range", "startTime 2 is after endTime 1"),
+            (r#"{"typ":"wix"}"#, "invalid_field", "\"typ\""),
+            (r#"{"startTime":2,"endTime":1}"#, "invalid_field", "startTime 2 is after endTime 1"),
             (r#"{"startTime":-1}"#, "invalid_field", "startTime: invalid value"),
             (r#"{"endTime":253402300800000}"#, "invalid_field", "from 0 to 253402300799999"),
             (r#"{"endTime":"1"}"#, "invalid_field", "endTime: invalid type: string"),
@@ -170,7 +170,7 @@ mod tests {
                 "order: unknown variant `newest`, expected `desc` or `asc`",
             ),
             (r#"{"type":1}"#, "invalid_field", "type: expected a string"),
-            (r#"{"ip":"1","ip":"1"}"#, "duplicate_key", "duplicate field `ip`"),
+            (r#"{"ip":"1","ip":"1"}"#, "invalid_field", "duplicate field `ip`"),
         ];
         for (body, code, part) in cases {
             let error = parse_query_body(body.as_bytes()).unwrap_err();

@@ -10,7 +10,7 @@ use tallykeep_machine::audit::legal_hold;
 use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold};
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
@@ -38,7 +38,7 @@ pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpRe
     let end_ms = new.end_time.map_or(TIME_MS_MAX, TimeMs::get);
     if end_ms < start_ms {
         let why = format!("startTime {start_ms} is after endTime {end_ms}");
-        return Err(Problem(Error::new(Code::InvalidRange, why)));
+        return Err(Problem(Error::invalid_field(why)));
     }
     let hold = LegalHold { start_ms, end_ms, reason: new.reason.into() };
     let set = set_hold(&api, &uri, Some(hold)).await;

@@ -167,7 +167,7 @@ async fn redeem_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> 
         .guard
         .join_token(headers)
         .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
-    validate_candidate(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
+    validate_candidate(candidate).map_err(Error::invalid_field)?;
     let sha256 = secret::sha256(&candidate.secret);
     let is_of_another = holder.is_some_and(|holder| !secret::hashes_equal(&holder.sha256, &sha256));
     if is_of_another || made_in != incarnation(api) {

@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_api_types::{Change, Health, StateHash};
-use tallykeep_primitives::error::{Code, Error};
+use tallykeep_primitives::error::Error;
 
 use super::health;
 use crate::base::body::Payload;
@@ -36,7 +36,7 @@ pub(crate) async fn show_cluster(State(api): ApiState) -> Response {
 /// `POST /admin/members`: executes one step of a membership change, see [`Change`]. Returns the resulting members.
 pub(crate) async fn change_members(State(api): ApiState, body: Payload) -> HttpResult {
     let change: Change = body.parse_strict()?;
-    tallykeep_raft::check_change(&change).map_err(|why| Error::new(Code::InvalidChange, why))?;
+    tallykeep_raft::check_change(&change).map_err(Error::invalid_field)?;
     let what = json!(change);
     let changed = api.cluster.change_membership(change).await;
     Ok(with_audit_details(changed.map(|changed| json_response(&changed)), what))

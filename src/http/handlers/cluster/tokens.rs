@@ -84,8 +84,9 @@ pub(super) fn secret_response(body: &impl Serialize) -> Response {
 pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
-    hex::decode_to_slice(id, &mut bytes)
-        .map_err(|_| invalid_token("a token id must be 16 hexadecimal digits"))?;
+    hex::decode_to_slice(id, &mut bytes).map_err(|_| {
+        Error::new(Code::InvalidParameter, "a token id must be 16 hexadecimal digits")
+    })?;
     match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
         Outcome::TokenRevoked { existed } => {
             // The token is revoked, but this node may still accept it.
@@ -100,32 +101,34 @@ pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
 fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
     let api::NewToken { name, scopes, bindings, name_prefixes, tenant, ttl_ms, .. } = request;
     if scopes == Scopes::default() {
-        return Err(invalid_token("scopes must not be empty"));
+        return Err(Error::invalid_field("scopes must not be empty"));
     }
     if scopes.intersects(Scopes::JOIN) {
-        return Err(invalid_token(
+        return Err(Error::invalid_field(
             "the scope join is only for the tokens of `tallykeep members join-token`",
         ));
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
         if texts.len() > TOKEN_RESTRICTIONS_MAX {
-            return Err(invalid_token(format!("{field} must be at most {TOKEN_RESTRICTIONS_MAX}")));
+            return Err(Error::invalid_field(format!(
+                "{field} must be at most {TOKEN_RESTRICTIONS_MAX}"
+            )));
         }
     }
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
-        return Err(invalid_token(format!("there is no binding {unknown:?}")));
+        return Err(Error::invalid_field(format!("there is no binding {unknown:?}")));
     }
     require_all_aliases(api, &bindings)?;
     check_scopes(api, scopes, &bindings, &name_prefixes)?;
     let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
-        return Err(invalid_token(format!(
+        return Err(Error::invalid_field(format!(
             "a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes"
         )));
     }
     let others = Scopes(!Scopes::LOG.union(Scopes::READ).union(Scopes::VERIFY).0);
     if tenant.is_some() && (scopes.intersects(others) || !name_prefixes.is_empty()) {
-        return Err(invalid_token(
+        return Err(Error::invalid_field(
             "a token with a tenant can only have the scopes log, read and verify, and no namePrefixes",
         ));
     }
@@ -147,7 +150,7 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
 fn require_all_aliases(api: &Api, bindings: &[String]) -> Result<()> {
     for binding in bindings.iter().filter_map(|name| api.bindings.get(name)) {
         if let Some(alias) = api.bindings.aliases(binding).find(|it| !bindings.contains(&it.name)) {
-            return Err(invalid_token(format!(
+            return Err(Error::invalid_field(format!(
                 "the bindings {} and {} have the same objects: name both, or give each its own script_name in the \
                  wrangler file",
                 binding.name, alias.name
@@ -164,7 +167,7 @@ fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Stri
         && !(bindings.is_empty() && prefixes.is_empty())
     {
         let scope = scope.names().collect::<String>();
-        return Err(invalid_token(format!(
+        return Err(Error::invalid_field(format!(
             "the scope {scope} is for the whole cluster: leave out bindings and namePrefixes, or create a separate \
              token for it"
         )));
@@ -179,7 +182,7 @@ fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Stri
     ] {
         if scopes.intersects(scope) && !classes.is_empty() && !classes.contains(&class) {
             let (scope, class) = (scope.names().collect::<String>(), class.name());
-            return Err(invalid_token(format!(
+            return Err(Error::invalid_field(format!(
                 "the scope {scope} needs a binding of the class {class}, and there is none among bindings"
             )));
         }
@@ -199,10 +202,6 @@ fn to_api_token(id: TokenId, token: Token, created_ms: u64) -> api::Token {
         expires_time: token.expires_ms,
         requests_per_second: token.requests_per_second,
     }
-}
-
-fn invalid_token(message: impl Into<String>) -> Error {
-    Error::new(Code::InvalidToken, message)
 }
 
 fn rng_error(error: &io::Error) -> Error {

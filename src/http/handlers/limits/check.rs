@@ -31,6 +31,9 @@ use crate::context::scope::ObjectScope;
 use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
+const CONFIG_REQUIRED: &str =
+    r#"config is required: {"requests":…,"windowMs":…}; or a type that has a policy"#;
+
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 /// `X-RateLimit-Remaining`: the number of requests that the limit still allows.
@@ -189,7 +192,7 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
             scope.authorize_policy(&type_, &identifier)?;
             CheckLimits::Policy(type_.into())
         }
-        (None, None) => return Err(Code::ConfigRequired.into()),
+        (None, None) => return Err(Error::invalid_field(CONFIG_REQUIRED)),
     };
     let cost = cost.unwrap_or_default();
     Ok(Check { object, identifier: identifier.into(), cost, limits })

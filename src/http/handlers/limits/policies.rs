@@ -439,6 +439,6 @@ mod tests {
         for text in ["/a?bindin=A", "/a?binding=A&binding=A", "/a?binding=A&x"] {
             assert_eq!(named(text).unwrap_err().code.as_str(), "invalid_parameter", "{text}");
         }
-        assert_eq!(named("/a?binding=%zz").unwrap_err().code.as_str(), "invalid_encoding");
+        assert_eq!(named("/a?binding=%zz").unwrap_err().code.as_str(), "invalid_parameter");
     }
 }

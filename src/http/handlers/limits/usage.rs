@@ -84,7 +84,7 @@ pub(crate) async fn list_usage(
     let last_day =
         start_date.map_or(Ok(0), parse_date)?..=end_date.map_or(Ok(u32::MAX), parse_date)?;
     if last_ms.is_empty() || last_day.is_empty() {
-        return Err(Error::new(Code::InvalidRange, "the range starts after its end").into());
+        return Err(Error::new(Code::InvalidParameter, "the range starts after its end").into());
     }
     let (namespace, percent_min) = (scope.namespace.id(), percent_min.transpose()?);
     let pages = UsageReader {
