@@ -21,7 +21,7 @@ BEYOND_SCHEMAS = {
     "cost_exceeds_limit",
     "unknown_limit",
     "too_many_limits",
-    "only_reserved",
+    "reservation_required",
     # Which reservations there are, what became of them, and how often a policy was changed, is not said in one.
     "unknown_reservation",
     "unknown_entry",
@@ -32,7 +32,7 @@ BEYOND_SCHEMAS = {
     # Which names are taken is not said in one.
     "token_exists",
     "tokens_full",
-    "reserved_object",
+    "protected_object",
     # Nor what time it is.
     "clock_differs",
     # Which holds are in force.

@@ -278,7 +278,7 @@ export const RULES = [
     "reserved object",
     [200],
     403,
-    "reserved_object",
+    "protected_object",
   ),
   odd(
     at(LOG, "`userId` or `ip` is not a string"),

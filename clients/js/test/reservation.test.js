@@ -99,7 +99,7 @@ test("requests at the same time are limited until their reservations end", async
   assert.equal((await reserveRateLimit(env, check)).allowed, false);
   await reservation.commit();
   assert.equal((await reserveRateLimit(env, check, { ttlMs: 1 })).allowed, true);
-  await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "only_reserved" });
+  await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "reservation_required" });
 });
 
 test("a shadow policy refuses nobody, and the result says whom it would refuse", async (t) => {

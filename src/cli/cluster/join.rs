@@ -76,9 +76,9 @@ impl SetupClient {
             let has_time = began.elapsed() < timeout;
             match error.code().and_then(Code::parse) {
                 Some(Code::NotCaughtUp) if has_time => last_reached = Instant::now(),
-                Some(Code::NodeNotReached)
+                Some(Code::NodeUnreachable)
                     if has_time && last_reached.elapsed() < COMMAND_TIMEOUT => {}
-                Some(Code::NodeNotReached) => {
+                Some(Code::NodeUnreachable) => {
                     let error = format_error(&error);
                     return Err(Error::Cluster(format!(
                         "{error}: check the firewalls and --address"

@@ -163,7 +163,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 async fn add_learner(client: &Client, new: &NewNode) -> Result<(), Error> {
     let NewNode { id, http, peer, .. } = new;
     let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone() };
-    apply_with_retry(client, &add, Code::NodeNotReached, COMMAND_TIMEOUT).await?;
+    apply_with_retry(client, &add, Code::NodeUnreachable, COMMAND_TIMEOUT).await?;
     eprintln!("node {id} was added and is catching up");
     Ok(())
 }

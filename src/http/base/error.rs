@@ -190,7 +190,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             Error::invalid_field("time: expected ms since the Unix epoch, within the last 35 days")
         }
         Rejection::UnknownGrant => Error::not_found("the identifier has no grant with this id"),
-        Rejection::UnderLegalHold => Code::Held.into(),
+        Rejection::UnderLegalHold => Code::UnderLegalHold.into(),
         Rejection::ImportConflict => Code::ImportConflict.into(),
         Rejection::ImportExpired => Code::ImportExpired.into(),
         Rejection::ImportFuture => Code::ImportFuture.into(),
@@ -209,7 +209,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::NoPolicy => Code::NoPolicy.into(),
         Rejection::ObjectFull => Code::ObjectFull.into(),
         Rejection::ObjectsFull => Code::ObjectsFull.into(),
-        Rejection::OnlyReserved => Code::OnlyReserved.into(),
+        Rejection::OnlyReserved => Code::ReservationRequired.into(),
         Rejection::OtherClass => Code::OtherClass.into(),
         Rejection::PoliciesFull => full(Code::PoliciesFull, POLICIES_MAX, "policies"),
         Rejection::ReservationExpired => Code::ReservationExpired.into(),

@@ -50,9 +50,9 @@ codes! {
         "no policy exists for the type: send a config, or create a policy with PUT /admin/policies";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
     OldHttpVersion = 400, "old_http_version", "an export was requested over HTTP/1.0, which cannot signal a truncated response";
-    OnlyReserved = 400, "only_reserved", "a concurrency limit requires `/reserve`",
-        "a concurrency limit requires POST /reserve, because a check is never released";
     OtherClass = 400, "other_class", "the object belongs to another class";
+    ReservationRequired = 400, "reservation_required", "a concurrency limit requires `/reserve`",
+        "a concurrency limit requires POST /reserve, because a check is never released";
     SlowBody = 400, "slow_body", "the body did not arrive in time";
     TooManyLimits = 400, "too_many_limits", "the identifier already has the maximum number of counters";
     UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist";
@@ -61,8 +61,8 @@ codes! {
     CrossOrigin = 403, "cross_origin", "another site's web page sent the request to a node without `[auth]`";
     HostNotAllowed = 403, "host_not_allowed", "the request names an unknown host, and the node runs without `[auth]`";
     NameNotAllowed = 403, "name_not_allowed", "the token does not allow objects with this name";
-    OperatorNeeded = 403, "operator_needed", "only the operator's token may do this";
-    ReservedObject = 403, "reserved_object", "only nodes may write the admin audit log, and only cluster-wide tokens may read it";
+    OperatorRequired = 403, "operator_required", "only the operator's token may do this";
+    ProtectedObject = 403, "protected_object", "only nodes may write the admin audit log, and only cluster-wide tokens may read it";
     ScopeMissing = 403, "scope_missing", "the token lacks the scope that the route requires";
     ScriptNotAllowed = 403, "script_not_allowed", "`Tallykeep-Script` does not match the binding's script name";
     TenantNotAllowed = 403, "tenant_not_allowed", "a tenant's token was used for another tenant, or for a route that tenants cannot use";
@@ -79,7 +79,6 @@ codes! {
     ExceptionsFull = 409, "exceptions_full", "the maximum number of exceptions has been reached";
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
-    Held = 409, "held", "a legal hold protects the entry";
     HoldExists = 409, "hold_exists", "a legal hold with this name protects entries that the new one would not",
         "a legal hold with this name exists, and the new one would release some of its entries: use another name";
     HoldsFull = 409, "holds_full", "the maximum number of legal holds has been reached";
@@ -87,10 +86,10 @@ codes! {
     ImportOrder = 409, "import_order", "the entry's day already has later entries",
         "the entry's day already has later entries: import the entries of a day in the order of their timestamps and \
          ids, before others are logged on that day";
+    NodeDiskLow = 409, "node_disk_low", "the node cannot become the leader, because it is low on disk space";
     NodeNotEmpty = 409, "node_not_empty", "the new node already contains data";
-    NodeNotFit = 409, "node_not_fit", "the node cannot become the leader, because it is low on disk space";
-    NodeNotReached = 409, "node_not_reached", "the node is unreachable";
     NodeTooOld = 409, "node_too_old", "the node does not support the cluster's version";
+    NodeUnreachable = 409, "node_unreachable", "the node is unreachable";
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
     NotCaughtUp = 409, "not_caught_up", "the node has not caught up yet";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
@@ -105,6 +104,7 @@ codes! {
         "this join token has already been used, or predates a restore: get a new one from `tallykeep members join-token`";
     TokensFull = 409, "tokens_full", "the maximum number of tokens has been reached";
     TooManyNodes = 409, "too_many_nodes", "the cluster already has the maximum number of nodes";
+    UnderLegalHold = 409, "under_legal_hold", "a legal hold protects the entry";
     WouldLoseQuorum = 409, "would_lose_quorum", "too few of the remaining nodes are reachable to form a majority";
     CursorExpired = 410, "cursor_expired", "entries after the feed's cursor expired before they were read";
     ForeignCursor = 410, "foreign_cursor", "the feed's cursor belongs to another cluster, or predates a restore";

@@ -178,7 +178,7 @@ impl Inner {
                 "node {id} does not respond at {} ({error}): start it first, on an empty data directory",
                 node.peer
             );
-            conflict_error(Code::NodeNotReached, message)
+            conflict_error(Code::NodeUnreachable, message)
         })?;
         if status.role != Role::Joining {
             let message = format!(
@@ -261,14 +261,14 @@ impl Inner {
         match self.peers.fetch_status(id).await {
             None => {
                 return Err(conflict_error(
-                    Code::NodeNotReached,
+                    Code::NodeUnreachable,
                     format!("node {id} does not respond"),
                 ));
             }
             Some(status) if !status.can_lead() => {
                 // An unfit leader would transfer leadership away again.
                 let message = format!("node {id} cannot lead: its disk is full");
-                return Err(conflict_error(Code::NodeNotFit, message));
+                return Err(conflict_error(Code::NodeDiskLow, message));
             }
             // The transfer cannot be revoked, so there would be no leader until the node has caught up.
             Some(status) if !status.ready => {

@@ -300,7 +300,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     let (code, _, said) = run(&[&hold[..], &["--since", "1h"]].concat()).output().await;
     assert!(code != Some(0) && said.contains("would release"), "{said}");
     let other = api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
-    assert_eq!(redact(&other).await.json()["code"], "held");
+    assert_eq!(redact(&other).await.json()["code"], "under_legal_hold");
     cluster.assert_equal_state().await;
 }
 

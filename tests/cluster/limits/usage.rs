@@ -211,7 +211,7 @@ async fn no_client_can_write_a_statement() {
         for path in
             [format!("/{path}?{LOG}"), format!("/do/tallykeep.usage/name/2027-01-01/{path}")]
         {
-            api.post(1, &path, body.to_string()).await.problem(403, "reserved_object");
+            api.post(1, &path, body.to_string()).await.problem(403, "protected_object");
         }
     }
     let check = json!({"identifier": "a", "config": calls(1000)}).to_string();

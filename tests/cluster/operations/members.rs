@@ -185,7 +185,7 @@ async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
     // `tallykeep members` would wait for a node that was just started.
     let [_, _, _, http, _, peer] = cluster.new_node(4);
     let add = json!({"add": {"id": 4, "http": http, "peer": peer}});
-    let why = api.post(1, "/admin/members", add.to_string()).await.problem(409, "node_not_reached");
+    let why = api.post(1, "/admin/members", add.to_string()).await.problem(409, "node_unreachable");
     assert!(why.contains("cannot reach peer"), "{why}");
     // Removing a node that is not there, or transferring the leadership to the leader, succeeds without a change.
     change(&cluster, &all, &["remove", "9"]).await;

@@ -340,7 +340,7 @@ async fn joining_requires_a_valid_token() {
     stranger.is_refused(&format!("join {} {valid}", stranger.http()), "cannot connect").await;
 
     let as_admin = api.with_token(Some(admin));
-    as_admin.post(1, "/admin/join-tokens", "{}").await.problem(403, "operator_needed");
+    as_admin.post(1, "/admin/join-tokens", "{}").await.problem(403, "operator_required");
     let own_scope = r#"{"name":"n","scopes":["join"]}"#;
     as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_field");
     api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");

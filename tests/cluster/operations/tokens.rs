@@ -141,7 +141,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     // With a valid token, wrong routes and methods get the usual errors.
     check.get(1, "/chek").await.problem(404, "not_found");
     check.get(1, "/check").await.problem(405, "method_not_allowed");
-    bound.get(1, &format!("{RECORD}/export")).await.problem(403, "reserved_object");
+    bound.get(1, &format!("{RECORD}/export")).await.problem(403, "protected_object");
     assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
 
     // The rejected requests have changed nothing.
@@ -510,12 +510,12 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     // No request can write to the record, on any path.
     let forged = json!({"type": "admin", "action": "tokens.post"});
     for path in [format!("{RECORD}/log"), format!("{RECORD}/log/batch")] {
-        send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
+        send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
     }
     let namespace = tallykeep_machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     let hex = namespace.format_id(namespace.object("tallykeep.system").id);
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
-    send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
+    send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
 
     cluster.assert_equal_state().await;
     for node in cluster.ids() {

@@ -106,7 +106,7 @@ class Fallback:
                 return permanent_denial(len(checks)), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
-                raise RequestError(message, status=400, code="only_reserved")
+                raise RequestError(message, status=400, code="reservation_required")
             if self._settings.fallback == "local" and None not in claims:
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)

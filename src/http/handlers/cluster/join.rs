@@ -46,7 +46,7 @@ pub(crate) async fn create_token(
         // A joining machine receives the CA's key, which grants more than the scope `admin`.
         if !api.guard.is_operator(&headers) {
             let message = "only the operator's token can create a join token";
-            return Err(Error::new(Code::OperatorNeeded, message));
+            return Err(Error::new(Code::OperatorRequired, message));
         }
         let members = current_members(&api).await?;
         require_member(&members, replaces)?;
@@ -131,7 +131,7 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
 async fn check_port(address: &str) -> Result<()> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map(drop).map_err(|error| {
-        Error::new(Code::NodeNotReached, format!("the cluster cannot reach {address} ({error})"))
+        Error::new(Code::NodeUnreachable, format!("the cluster cannot reach {address} ({error})"))
     })
 }
 
@@ -148,7 +148,7 @@ fn check_links(nodes: &[Node], id: u64, replaces: Option<u64>) -> Result<()> {
         if is_expected && from.reaches.as_ref().is_some_and(|ids| !ids.contains(&to.member.id)) {
             let Member { id, peer, .. } = &to.member;
             let message = format!("node {} cannot reach node {id} at {peer}", from.member.id);
-            return Err(Error::new(Code::NodeNotReached, message));
+            return Err(Error::new(Code::NodeUnreachable, message));
         }
     }
     if new.ready && new.role != Role::Joining { Ok(()) } else { Err(not_ready()) }

@@ -417,7 +417,7 @@ impl Guard {
                 "{ADMIN_LOG} covers the whole cluster, but the token {:?} is limited to some bindings or names",
                 token.name
             );
-            return Err(Error::new(Code::ReservedObject, message));
+            return Err(Error::new(Code::ProtectedObject, message));
         }
         // The names of the usage logs are days, and each has the statements of all identifiers.
         if binding == Some(tallykeep_machine::limits::usage_log::NAME) {

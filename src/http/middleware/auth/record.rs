@@ -53,7 +53,7 @@ impl AdminLog {
     /// Rejects clients' writes to the admin audit log and the usage logs, regardless of their tokens.
     ///
     /// # Errors
-    /// [`Code::ReservedObject`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
+    /// [`Code::ProtectedObject`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
     pub(crate) fn check_writable(
         &self,
         namespace: Option<NamespaceId>,
@@ -64,6 +64,6 @@ impl AdminLog {
             _ if namespace == Some(usage_log::NAMESPACE) => usage_log::NAME,
             _ => return Ok(()),
         };
-        Err(Error::new(Code::ReservedObject, format!("only the nodes can write to {name}")))
+        Err(Error::new(Code::ProtectedObject, format!("only the nodes can write to {name}")))
     }
 }
