@@ -219,7 +219,7 @@ async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
         assert_eq!(top["node"], node);
         let first = &top["limiters"][0];
         assert_eq!((&first["name"], &first["identifier"]), (&json!("wix:often"), &json!("often")));
-        assert_eq!((&first["refused"], &first["refusedMin"]), (&json!(node * 2), &json!(node * 2)));
+        assert_eq!((&first["denied"], &first["deniedMin"]), (&json!(node * 2), &json!(node * 2)));
         let others = usize::from(node == 2);
         assert_eq!(top["limiters"].as_array().expect("limiters").len(), 1 + others, "{top}");
     }

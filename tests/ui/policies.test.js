@@ -136,7 +136,7 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await dialog(page).getByLabel("Mode").selectOption("yes");
   await press(dialog(page), "Change");
   await shown(page, "api", "RATE_LIMITER", `${limitsText}Shadow policy: allows every check`);
-  assert.equal((await check("user-1")).body.wouldRefuse, true);
+  assert.equal((await check("user-1")).body.wouldDeny, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
   await other.getByText(/Another user has changed/).waitFor();

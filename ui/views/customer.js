@@ -117,7 +117,7 @@ async function searchBinding(binding, query, signal) {
     // Only the list has the stored changes. Its cursor is the first identifier of a page.
     const list = () => get(`admin/policies/${encodePath(type)}/identifiers`, { binding, cursor: identifier, limit: 1 });
     const { exceptions = [] } = rule.source === "exception" ? await list() : {};
-    const denials = denied.find(({ id }) => id === limiter.id)?.refusedMin ?? 0;
+    const denials = denied.find(({ id }) => id === limiter.id)?.deniedMin ?? 0;
     return { rule, limiter, grants, exceptions, denials, periods: usage.periods.filter((one) => one.type === type) };
   }
   // A limiter can be found both by its name and by its id.

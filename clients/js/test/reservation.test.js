@@ -113,7 +113,7 @@ test("a shadow policy refuses nobody, and the result says whom it would refuse",
   const results = [];
   for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "a", "new"));
   assert.deepEqual(
-    results.map(({ allowed, wouldRefuse }) => [allowed, wouldRefuse]),
+    results.map(({ allowed, wouldDeny }) => [allowed, wouldDeny]),
     [
       [true, undefined],
       [true, true],

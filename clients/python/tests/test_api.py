@@ -257,9 +257,9 @@ def test_the_decision_of_each_limit_is_read() -> None:
     assert decision(answer({**denied, "limits": limits}, 429)) == Decision(False, 2, 9, 1, each)
 
 
-def test_a_decision_says_what_a_shadow_policy_would_refuse() -> None:
-    over = {"allowed": True, "remaining": 0, "resetTime": 7, "wouldRefuse": True}
-    assert decision(answer(over)) == Decision(True, 0, 7, would_refuse=True)
+def test_a_decision_says_what_a_shadow_policy_would_deny() -> None:
+    over = {"allowed": True, "remaining": 0, "resetTime": 7, "wouldDeny": True}
+    assert decision(answer(over)) == Decision(True, 0, 7, would_deny=True)
 
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:

@@ -320,7 +320,7 @@ pub struct Decision {
     pub limits: Vec<LimitDecision>,
     /// Whether the limits would deny the request, and it is allowed only because its policy is a shadow policy.
     #[serde(default)]
-    pub would_refuse: bool,
+    pub would_deny: bool,
     /// Whether the decision is based on the cluster's count. It is false if the [`Fallback`](crate::Fallback) decided,
     /// or if the cost can never be admitted.
     #[serde(skip, default = "yes")]
@@ -341,7 +341,7 @@ impl Decision {
             reset_time_ms: now_ms + 1_000,
             retry_after_s: Some(1),
             limits: Vec::new(),
-            would_refuse: false,
+            would_deny: false,
             counted: false,
         }
     }

@@ -74,7 +74,7 @@ pub struct Decision {
     pub limits: Vec<NamedLimitDecision>,
     /// Whether the request is over the limits, and is allowed only because they belong to a shadow policy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub would_refuse: bool,
+    pub would_deny: bool,
 }
 
 /// The results of a batch of checks: independent results or, with `atomic`, one combined decision.
@@ -360,7 +360,7 @@ pub struct LimitCount {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"node": 1, "sinceTime": 1_795_441_800_000_u64, "limiters": [{
     "binding": "RATE_LIMITER", "name": "wix:192.168.1.1", "id": crate::cluster::objects::EXAMPLE_ID,
-    "identifier": "192.168.1.1", "refused": 1200, "refusedMin": 1180}]}))]
+    "identifier": "192.168.1.1", "denied": 1200, "deniedMin": 1180}]}))]
 pub struct TopLimiters {
     /// The node's id; null if the counts of several nodes are added up.
     pub node: Option<u64>,
@@ -383,9 +383,9 @@ pub struct TopLimiter {
     /// The identifier whose requests were denied.
     pub identifier: String,
     /// An upper bound on the number of denied requests.
-    pub refused: u64,
+    pub denied: u64,
     /// A lower bound on the number of denied requests.
-    pub refused_min: u64,
+    pub denied_min: u64,
 }
 
 /// A request to store the limits of a `type`.

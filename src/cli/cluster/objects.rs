@@ -254,13 +254,13 @@ fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     let mut all = BTreeMap::<_, TopLimiter>::new();
     for one in tops.into_iter().flat_map(|top| top.limiters) {
         let key = (one.binding.clone(), one.id.clone(), one.identifier.clone());
-        let (refused, refused_min) = (one.refused, one.refused_min);
-        let sum = all.entry(key).or_insert(TopLimiter { refused: 0, refused_min: 0, ..one });
-        sum.refused += refused;
-        sum.refused_min += refused_min;
+        let (denied, denied_min) = (one.denied, one.denied_min);
+        let sum = all.entry(key).or_insert(TopLimiter { denied: 0, denied_min: 0, ..one });
+        sum.denied += denied;
+        sum.denied_min += denied_min;
     }
     let mut sums: Vec<TopLimiter> = all.into_values().collect();
-    sums.sort_by_key(|one| std::cmp::Reverse(one.refused));
+    sums.sort_by_key(|one| std::cmp::Reverse(one.denied));
     sums.truncate(limit);
     sums
 }
@@ -348,9 +348,9 @@ fn format_limiter(limiter: &Limiter) -> String {
 fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
     let mut rows = vec![["DENIALS", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
     rows.extend(limiters.iter().map(|one| {
-        let denials = match one.refused == one.refused_min {
-            true => one.refused.to_string(),
-            false => format!("{}-{}", one.refused_min, one.refused),
+        let denials = match one.denied == one.denied_min {
+            true => one.denied.to_string(),
+            false => format!("{}-{}", one.denied_min, one.denied),
         };
         let name = sanitize(one.name.as_deref().unwrap_or(&one.id)).into_owned();
         let identifier = sanitize(&one.identifier);
@@ -372,21 +372,21 @@ fn format_count(number: Option<u64>) -> String {
 mod tests {
     use super::*;
 
-    fn refused(id: &str, identifier: &str, refused: u64, refused_min: u64) -> TopLimiter {
+    fn denied(id: &str, identifier: &str, denied: u64, denied_min: u64) -> TopLimiter {
         let (binding, id, identifier) = ("B".to_owned(), id.to_owned(), identifier.to_owned());
-        TopLimiter { binding, name: None, id, identifier, refused, refused_min }
+        TopLimiter { binding, name: None, id, identifier, denied, denied_min }
     }
 
     #[test]
     fn the_counts_of_all_nodes_are_added_up() {
         let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
         let tops = vec![
-            top(vec![refused("a", "u", 5, 4), refused("b", "u", 6, 6)]),
-            top(vec![refused("a", "u", 3, 3), refused("a", "v", 1, 1)]),
+            top(vec![denied("a", "u", 5, 4), denied("b", "u", 6, 6)]),
+            top(vec![denied("a", "u", 3, 3), denied("a", "v", 1, 1)]),
         ];
         let limiters = merge_top_limiters(tops, 2);
         let counts: Vec<_> =
-            limiters.iter().map(|one| (&*one.id, one.refused, one.refused_min)).collect();
+            limiters.iter().map(|one| (&*one.id, one.denied, one.denied_min)).collect();
         assert_eq!(counts, [("a", 8, 7), ("b", 6, 6)]);
         assert_eq!(
             format_top_limiters(0, &limiters),

@@ -215,7 +215,7 @@ fn format_decision(decision: &Decision) -> String {
     ];
     rows.extend(decision.balance.map(|balance| ["balance".into(), balance.to_string()]));
     rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
-    if decision.would_refuse {
+    if decision.would_deny {
         let note = "the limits would deny it, but the policy is a shadow policy";
         rows.push(["note".into(), note.into()]);
     }

@@ -91,7 +91,7 @@ mod tests {
         };
         let one = limit_decision(99, 61_001, None);
         let mut headers = HeaderMap::new();
-        let shown = api::Decision { limit_decision: one, limits: Vec::new(), would_refuse: false };
+        let shown = api::Decision { limit_decision: one, limits: Vec::new(), would_deny: false };
         StandardHeaders::Draft12.insert_into(&mut headers, 100, &shown, 1_000);
         assert_eq!(headers[POLICY], r#""default";q=100"#);
         assert_eq!(headers[AVAILABLE], r#""default";a=99;w=61"#);

@@ -223,7 +223,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
     assert_eq!(api.get(2, &path).await.header("etag"), "\"1\"");
     api.post(2, "/check", by_policy("u", "wix")).await.assert_allowed(1, 0);
     let watched = api.post(3, "/check", by_policy("u", "wix")).await;
-    assert_eq!((watched.status, &watched.json()["wouldRefuse"]), (200, &json!(true)));
+    assert_eq!((watched.status, &watched.json()["wouldDeny"]), (200, &json!(true)));
     assert_eq!(change(1, false).await.status, 200);
     api.post(3, "/check", by_policy("u", "wix")).await.assert_denied(1);
 

@@ -69,7 +69,7 @@ export interface RateLimitResult {
   /**
    * `true` if the request is over its limit, but was allowed because its `type` has a shadow policy. Otherwise absent.
    */
-  wouldRefuse?: true;
+  wouldDeny?: true;
   /**
    * `false` if the `fallback` option decided the check, or if no limit could ever allow the cost. In that case,
    * `remaining` and `resetTime` do not come from the cluster. Otherwise absent.
@@ -281,7 +281,7 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
   if (body.balance !== undefined) result.balance = body.balance;
   if (body.limits !== undefined) result.limits = body.limits;
   if (body.results !== undefined) result.results = body.results;
-  if (body.wouldRefuse) result.wouldRefuse = true;
+  if (body.wouldDeny) result.wouldDeny = true;
   return result;
 }
 

@@ -81,7 +81,7 @@ export async function reserved(identifier: string): Promise<string | undefined> 
   ];
   const check = { identifier, type: "chat", config, cost: { tokens: 500 } };
   const { results } = await checkRateLimits(env, [check, { identifier, type: "all" }]);
-  if (results?.some(({ wouldRefuse }) => wouldRefuse)) return undefined;
+  if (results?.some(({ wouldDeny }) => wouldDeny)) return undefined;
   const { reservation } = await reserveRateLimit(env, [check], { ttlMs: 5_000, onExpiry: "charge" });
   await reservation?.extend(5_000);
   return reservation?.id;

@@ -401,10 +401,10 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
         or not (retry_after_s is None or isinstance(retry_after_s, int))
     ):
         return None
-    would_refuse = fields.get("wouldRefuse") is True
+    would_deny = fields.get("wouldDeny") is True
     state, balance = (allowed, remaining, reset_time_ms, retry_after_s), fields.get("balance")
     if "limits" not in fields and "results" not in fields:
-        return Decision(*state, (), would_refuse, balance=balance)
+        return Decision(*state, (), would_deny, balance=balance)
     try:
         limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
         each = [_parse_decision(one) for one in fields.get("results", ())]
@@ -413,7 +413,7 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
-    return Decision(*state, limits, would_refuse, results, balance=balance)
+    return Decision(*state, limits, would_deny, results, balance=balance)
 
 
 def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:

@@ -82,7 +82,7 @@ class Decision:
     """The decision for each limit, if the check has several. The other fields then describe the
     limit with the longest wait or, if the request is allowed, with the fewest remaining requests.
     """
-    would_refuse: bool = False
+    would_deny: bool = False
     """Whether the request is over its limit, and was allowed only because of a shadow policy."""
     results: tuple[Decision, ...] = ()
     """The decision for each check of an atomic batch. If any is denied, none is counted. The other

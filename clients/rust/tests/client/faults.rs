@@ -23,7 +23,7 @@ const ANSWER: Decision = Decision {
     retry_after_s: None,
     limits: Vec::new(),
     balance: None,
-    would_refuse: false,
+    would_deny: false,
     counted: true,
 };
 const LONG: Duration = Duration::from_secs(60);

@@ -349,7 +349,7 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
     api::Decision {
         limit_decision: shown(&decision.limit_decision),
         limits: named.collect(),
-        would_refuse: decision.would_deny,
+        would_deny: decision.would_deny,
     }
 }
 

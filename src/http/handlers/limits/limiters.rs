@@ -99,8 +99,8 @@ pub(crate) async fn list_most_denied(State(api): ApiState, uri: Uri) -> HttpResu
             name: one.object.name.clone(),
             id: binding.namespace.format_id(one.object.id),
             identifier: one.identifier.clone(),
-            refused: one.denied,
-            refused_min: one.denied_min,
+            denied: one.denied,
+            denied_min: one.denied_min,
         })
     });
     let limiters = views.collect();
