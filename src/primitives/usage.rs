@@ -43,8 +43,8 @@ pub enum Action {
     Correction(Statement),
     /// The total of an open period was lowered by `amount`. The period's statement includes the refund.
     Refund { limit: String, amount: u64, author: Option<String> },
-    /// The `total` of an open period has reached `percent` of its `quota`.
-    Threshold { limit: String, percent: u16, quota: u64, total: u64 },
+    /// The `total` of an open period has reached `percent` of its `allowance`.
+    Threshold { limit: String, percent: u16, allowance: u64, total: u64 },
     /// A grant was created.
     Grant { grant: Grant, author: Option<String> },
     /// A grant was revoked. `grant` contains the balance that it lost.
@@ -66,7 +66,7 @@ pub struct Statement {
     /// The period's last day, such as `2027-01-31`.
     pub last_date: String,
     /// The period's allowance: now, or when the period ended. Null if the identifier is unlimited.
-    pub quota: Option<u64>,
+    pub allowance: Option<u64>,
     /// The cost of all admitted checks, charges and final reservations.
     pub admitted: u64,
     /// The sum of the refunds.

@@ -166,7 +166,7 @@ function periodsTable(name, periods) {
     { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
     numberColumn("Allowed", "admitted"),
     ...["Refunded", "Total", "Overage", "Late"].map((title) => numberColumn(title)),
-    numberColumn("Allowance", "quota"),
+    numberColumn("Allowance", "allowance"),
     { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
   ]);
   const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));

@@ -8,7 +8,7 @@ import { customerLink } from "./customer.js";
 
 const PERCENTS = [["", "Any amount"], ...["50", "80", "90", "100"].map((one) => [one, `${one}% or more`])];
 
-const usedShare = ({ total, quota }) => (quota === null ? 0 : total / Math.max(quota, 1));
+const usedShare = ({ total, allowance }) => (allowance === null ? 0 : total / Math.max(allowance, 1));
 
 export function mount(container, { query: { binding, percent } }, signal) {
   const form = searchForm("usage", "Filter", [
@@ -31,7 +31,7 @@ export function mount(container, { query: { binding, percent } }, signal) {
       { title: "Identifier", cell: customerLink },
       { title: "Type", cell: (row) => safeText(row.type) },
       { title: "Limit", cell: (row) => safeText(row.limit) },
-      { title: "Billed", kind: "wide", cell: (row) => usageBar(row.total, row.quota, row.credits?.closing) },
+      { title: "Billed", kind: "wide", cell: (row) => usageBar(row.total, row.allowance, row.credits?.closing) },
       { title: "Credits", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
       { title: "Period ends", cell: (row) => timeTag(row.endTime) },
     ],

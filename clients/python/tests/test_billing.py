@@ -332,7 +332,7 @@ class Customer:
         assert credits["granted"] == self.granted, periods
         if self.is_strict:
             assert first["overage"] == second["overage"] == 0, periods
-            beyond = sum(max(0, one["total"] - one["quota"]) for one in periods)
+            beyond = sum(max(0, one["total"] - one["allowance"]) for one in periods)
             assert beyond <= credits["used"] <= self.granted, periods
         return True
 

@@ -14,7 +14,7 @@ use tallykeep_primitives::usage::{Credits, Grant, Statement};
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "api", "identifier": "acme", "limit": "calls", "startTime": 1_796_083_200_000_u64,
-    "endTime": 1_798_761_600_000_u64, "status": "open", "quota": 1000, "admitted": 870, "refunded": 20, "late": 0, "total": 850,
+    "endTime": 1_798_761_600_000_u64, "status": "open", "allowance": 1000, "admitted": 870, "refunded": 20, "corrections": 0, "total": 850,
     "overage": 0, "timeZone": "UTC", "lastDate": "2026-12-31", "days": {"2026-12-02": 850}, "incomplete": false, "receipts": []}))]
 pub struct UsagePeriod {
     /// The policy's type.
@@ -27,7 +27,7 @@ pub struct UsagePeriod {
     #[serde(flatten)]
     pub statement: Statement,
     /// The part of `total` that corrections added after the statement was written.
-    pub late: u64,
+    pub corrections: u64,
     /// The URL paths of the receipts for the period's statement, and for the first 999 corrections that were recorded
     /// after the statement.
     pub receipts: Vec<String>,
@@ -56,12 +56,12 @@ pub struct UsagePage {
 
 impl UsagePeriod {
     /// The column names for [`Self::to_row`], separated by commas.
-    pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,quota,admitted,refunded,late,total,\
+    pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,allowance,admitted,refunded,corrections,total,\
         overage,opening,granted,used,expired,revoked,closing,incomplete";
 
     /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula.
     pub fn to_row(&self) -> Vec<String> {
-        let Statement { quota, admitted, refunded, total, overage, .. } = self.statement;
+        let Statement { allowance, admitted, refunded, total, overage, .. } = self.statement;
         let Statement { limit, start_time, end_time, credits, incomplete, .. } = &self.statement;
         let Credits { opening, granted, used, expired, revoked, closing } =
             credits.unwrap_or_default();
@@ -70,8 +70,10 @@ impl UsagePeriod {
         );
         row.extend([*start_time, *end_time].map(format_millis));
         row.push(if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned());
-        row.push(quota.map(|quota| quota.to_string()).unwrap_or_default());
-        row.extend([admitted, refunded, self.late, total, overage].map(|sum| sum.to_string()));
+        row.push(allowance.map(|allowance| allowance.to_string()).unwrap_or_default());
+        row.extend(
+            [admitted, refunded, self.corrections, total, overage].map(|sum| sum.to_string()),
+        );
         row.extend([opening, granted, used, expired, revoked, closing].map(|sum| sum.to_string()));
         row.push(incomplete.to_string());
         row

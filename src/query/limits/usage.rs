@@ -51,7 +51,7 @@ pub struct Period {
     /// The usage, including corrections.
     pub statement: Statement,
     /// The sum of the corrections.
-    pub late: u64,
+    pub corrections: u64,
     /// The ids of the statement and of its corrections, up to [`USAGE_ENTRIES_MAX`]. Empty if the period is open.
     pub entries: Vec<String>,
 }
@@ -188,15 +188,16 @@ impl Page<'_> {
             if let Some(rule) = rule.as_ref().filter(|_| now_ms < statement.end_time)
                 && let Some(limit) = rule.find_metered(&statement.limit)
             {
-                statement.quota = rule.allowance(limit);
+                statement.allowance = rule.allowance(limit);
             }
-            let Statement { quota, total, .. } = statement;
-            let has_reached =
-                |percent| quota.is_some_and(|quota| total * 100 >= quota.saturating_mul(percent));
+            let Statement { allowance, total, .. } = statement;
+            let has_reached = |percent| {
+                allowance.is_some_and(|allowance| total * 100 >= allowance.saturating_mul(percent))
+            };
             if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
                 let (type_, identifier, entries) =
                     (type_.clone(), identifier.to_owned(), Vec::new());
-                self.periods.push(Period { type_, identifier, statement, late: 0, entries });
+                self.periods.push(Period { type_, identifier, statement, corrections: 0, entries });
             }
         }
         Ok(())
@@ -262,7 +263,7 @@ impl Page<'_> {
         };
         if namespace == hex::encode(self.query.namespace.0) && self.selects(&statement) {
             let entries = vec![to_id(found)];
-            self.periods.push(Period { type_, identifier, statement, late: 0, entries });
+            self.periods.push(Period { type_, identifier, statement, corrections: 0, entries });
         }
         Ok(())
     }
@@ -299,7 +300,7 @@ impl Page<'_> {
                 {
                     let before = period.statement.total;
                     period.statement.add_correction(correction);
-                    period.late += period.statement.total.saturating_sub(before);
+                    period.corrections += period.statement.total.saturating_sub(before);
                     period
                         .entries
                         .extend((period.entries.len() < USAGE_ENTRIES_MAX).then(|| to_id(&found)));

@@ -154,7 +154,7 @@ async fn terms_follow_the_plan_and_late_usage_finds_its_period() {
     assert!(on_day(date(0)).await.is_empty());
     let closed = &on_day(date(1)).await[0];
     assert_eq!(
-        ["endTime", "total", "late", "overage"].map(|name| &closed[name]),
+        ["endTime", "total", "corrections", "overage"].map(|name| &closed[name]),
         [anchor_ms, 220, 70, 20]
     );
     assert_eq!(closed["days"], json!({date(1): 150, date(2): 70}));

@@ -17,10 +17,10 @@ type UsageNumber = "startTime" | "endTime" | "minPercent" | "limit";
 /** The usage of one metered limit by one identifier in one period. */
 export interface UsagePeriod
   extends Record<"type" | "identifier" | "limit" | "timeZone" | "lastDate", string>,
-    Record<"startTime" | "endTime" | "admitted" | "refunded" | "total" | "overage" | "late", number> {
+    Record<"startTime" | "endTime" | "admitted" | "refunded" | "total" | "overage" | "corrections", number> {
   status: "open" | "closed";
   /** The allowance, or null for an unlimited identifier. */
-  quota: number | null;
+  allowance: number | null;
   /** The total of each day with usage, keyed by its date. */
   days: Record<string, number>;
   credits?: Record<"opening" | "granted" | "used" | "expired" | "revoked" | "closing", number>;

@@ -25,7 +25,7 @@ pub struct Meter {
     /// The limit as it last applied. It defines new periods, even after the policy has dropped it.
     pub limit: Limit,
     /// The allowance of new periods; `None` if the identifier is unlimited.
-    pub quota: Option<u64>,
+    pub allowance: Option<u64>,
     /// The open periods, oldest first. There are several only while statements wait for the clock to be confirmed.
     pub periods: Vec<PeriodUsage>,
     /// The grants with available or reserved credits, in the order of their use.
@@ -46,7 +46,7 @@ pub struct PeriodUsage {
     /// The time zone of the period's days; `None` for UTC.
     pub time_zone: Option<TimeZone>,
     /// The allowance; `None` if the identifier is unlimited.
-    pub quota: Option<u64>,
+    pub allowance: Option<u64>,
     /// The usage that credits did not cover, including overage.
     pub charged: u64,
     /// The part of `charged` since the last reset, which counts against the allowance.
@@ -57,7 +57,7 @@ pub struct PeriodUsage {
     pub is_exhausted: bool,
     /// The total at which the last alert was due. Alerts up to this value are not logged again.
     pub alerted: u64,
-    /// Whether the period is known to have ended, so that changes of the plan no longer affect `quota`.
+    /// Whether the period is known to have ended, so that changes of the plan no longer affect `allowance`.
     pub has_ended: bool,
     /// Whether the period has a statement, so that further sums are a correction.
     pub has_statement: bool,
@@ -125,7 +125,7 @@ impl PeriodUsage {
     }
 
     fn free_allowance(&self) -> u64 {
-        self.quota.map_or(u64::MAX, |quota| quota.saturating_sub(self.occupied()))
+        self.allowance.map_or(u64::MAX, |allowance| allowance.saturating_sub(self.occupied()))
     }
 
     fn total(&self) -> u64 {
@@ -149,8 +149,8 @@ impl PeriodUsage {
 
 impl Meter {
     pub(super) fn new(limit: Limit) -> Self {
-        let (quota, periods, grants) = (Some(limit.requests), Vec::new(), Vec::new());
-        Self { limit, quota, periods, grants, stated_balance: 0, stated_until_ms: 0 }
+        let (allowance, periods, grants) = (Some(limit.requests), Vec::new(), Vec::new());
+        Self { limit, allowance, periods, grants, stated_balance: 0, stated_until_ms: 0 }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -163,7 +163,7 @@ impl Meter {
     }
 
     /// Adopts the limit and the allowance that apply at `now_ms` (rule 20).
-    pub(super) fn set_terms(&mut self, limit: &Limit, quota: Option<u64>, now_ms: u64) {
+    pub(super) fn set_terms(&mut self, limit: &Limit, allowance: Option<u64>, now_ms: u64) {
         if let Some(period) = self.periods.iter_mut().find(|period| period.contains(now_ms)) {
             let new_end_ms = (!limit.shares_counter(&self.limit))
                 .then(|| calendar::window_range_ms(limit, now_ms).1);
@@ -173,12 +173,13 @@ impl Meter {
                 }
                 // A period that has only just begun cannot end now, so it becomes the new one.
                 end_ms => {
-                    period.is_exhausted &= period.quota == quota;
-                    (period.end_ms, period.quota) = (end_ms.unwrap_or(period.end_ms), quota);
+                    period.is_exhausted &= period.allowance == allowance;
+                    (period.end_ms, period.allowance) =
+                        (end_ms.unwrap_or(period.end_ms), allowance);
                 }
             }
         }
-        self.quota = quota;
+        self.allowance = allowance;
         if self.limit != *limit {
             self.limit.clone_from(limit);
         }
@@ -198,10 +199,10 @@ impl Meter {
     ) -> Statement {
         let Sums { admitted, refunded, overage, days, credits: changes } =
             mem::take(&mut period.sums);
-        let PeriodUsage { start_ms, end_ms, quota, charged, reserved, .. } = *period;
+        let PeriodUsage { start_ms, end_ms, allowance, charged, reserved, .. } = *period;
         // The allowance may have been raised since, or returned by a reservation (rule 23).
         let overage =
-            overage.min(charged.saturating_add(reserved).saturating_sub(quota.unwrap_or(0)));
+            overage.min(charged.saturating_add(reserved).saturating_sub(allowance.unwrap_or(0)));
         // The balance of a period before the last statement is no longer known.
         let has_balance = self.stated_balance > 0 && self.stated_until_ms < end_ms;
         let credits = (has_balance || changes != Credits::default()).then(|| {
@@ -217,7 +218,7 @@ impl Meter {
             end_time: end_ms,
             time_zone: zone.map_or("UTC", TimeZone::name).to_owned(),
             last_date: day_name(calendar::local_day(zone, end_ms - 1)),
-            quota,
+            allowance,
             admitted,
             refunded,
             total: admitted - refunded,
@@ -246,7 +247,7 @@ impl LoadedMeter<'_> {
     /// Returns the period that contains `at_ms`. If it is not open, reopens it, or creates it between its neighbours.
     pub(super) fn period_at(&mut self, at_ms: u64) -> io::Result<&mut PeriodUsage> {
         let index = self.meter.periods.partition_point(|period| period.end_ms <= at_ms);
-        let Meter { limit, quota, periods, .. } = &*self.meter;
+        let Meter { limit, allowance, periods, .. } = &*self.meter;
         let next_ms = periods.get(index).map_or(u64::MAX, |next| next.start_ms);
         if at_ms < next_ms {
             let key = |start_ms| keys::period_key(self.account_key, self.meter.name(), start_ms);
@@ -269,7 +270,7 @@ impl LoadedMeter<'_> {
                     start_ms: start_ms.max(previous_ms).max(period.end_ms.min(at_ms)),
                     end_ms: end_ms.min(next_ms),
                     time_zone: limit.time_zone.clone(),
-                    quota: *quota,
+                    allowance: *allowance,
                     ..PeriodUsage::default()
                 };
             }
@@ -336,7 +337,7 @@ impl LoadedMeter<'_> {
         self.current_period()?.sums.credits.used += used;
 
         let period = self.period_at(at_ms)?;
-        if period.quota.is_some() {
+        if period.allowance.is_some() {
             period.charged = period.charged.saturating_add(cost - used);
             period.count = period.count.saturating_add(cost - used);
         }
@@ -349,13 +350,14 @@ impl LoadedMeter<'_> {
     fn log_alerts(&mut self) {
         let Meter { limit, periods, .. } = self.meter;
         let Some(period) = periods.iter_mut().find(|one| one.contains(self.now_ms)) else { return };
-        let (quota, total, alerted) = (period.quota.unwrap_or(0), period.total(), period.alerted);
+        let (allowance, total, alerted) =
+            (period.allowance.unwrap_or(0), period.total(), period.alerted);
         for &percent in &limit.alert_percents {
-            let due = quota.saturating_mul(percent.into()).div_ceil(100);
+            let due = allowance.saturating_mul(percent.into()).div_ceil(100);
             if alerted < due && due <= total {
                 period.alerted = due;
                 let limit = limit.name.clone().unwrap_or_default();
-                self.actions.push(Action::Threshold { limit, percent, quota, total });
+                self.actions.push(Action::Threshold { limit, percent, allowance, total });
             }
         }
     }

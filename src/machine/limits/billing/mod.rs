@@ -169,7 +169,7 @@ impl<'a> LoadedAccount<'a> {
                 if let Some(rule) = rule.filter(|rule| rule.changed_ms < period.end_ms)
                     && let Some(limit) = rule.limits.iter().find(|one| one.shares_counter(limit))
                 {
-                    period.quota = rule.allowance(limit);
+                    period.allowance = rule.allowance(limit);
                 }
                 period.has_ended = true;
             }

@@ -41,7 +41,7 @@ enum Event {
 pub(super) struct Period {
     pub(super) during: Range<u64>,
     limit: Limit,
-    pub(super) quota: Option<u64>,
+    pub(super) allowance: Option<u64>,
     events: Vec<Event>,
     /// Whether Envoy's peeks are denied (rule 22).
     is_exhausted: bool,
@@ -79,7 +79,8 @@ impl Period {
         let [.., most, _] = Self::replay(&self.events);
         let [.., timely, uncovered] =
             Self::replay(&self.events[..self.timely_events.unwrap_or(self.events.len())]);
-        let least = most - timely + timely.min(uncovered.saturating_sub(self.quota.unwrap_or(0)));
+        let least =
+            most - timely + timely.min(uncovered.saturating_sub(self.allowance.unwrap_or(0)));
         least.cast_signed()..=if self.timely_events.is_some() { most } else { least }.cast_signed()
     }
 }
@@ -105,7 +106,7 @@ struct Hold {
 pub(super) struct Account {
     pub(super) limit: Limit,
     /// `None` for an unlimited identifier.
-    quota: Option<u64>,
+    allowance: Option<u64>,
     now_ms: u64,
     periods: Vec<Period>,
     pub(super) grants: Vec<Grant>,
@@ -116,7 +117,14 @@ pub(super) struct Account {
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
         let (periods, grants, holds) = Default::default();
-        Self { limit: limit.clone(), quota: Some(limit.requests), now_ms, periods, grants, holds }
+        Self {
+            limit: limit.clone(),
+            allowance: Some(limit.requests),
+            now_ms,
+            periods,
+            grants,
+            holds,
+        }
     }
 
     fn find(&self, at_ms: u64) -> Option<usize> {
@@ -133,11 +141,11 @@ impl Account {
                     false => during.end = during.end.min(other.during.start),
                 }
             }
-            let (limit, quota) = (self.limit.clone(), self.quota);
+            let (limit, allowance) = (self.limit.clone(), self.allowance);
             self.periods.push(Period {
                 during,
                 limit,
-                quota,
+                allowance,
                 events: Vec::new(),
                 is_exhausted: false,
                 has_ended: false,
@@ -160,14 +168,14 @@ impl Account {
     }
 
     /// Adopts the limit that applies now, and ends the open period if the limit has another one (rule 20).
-    pub(super) fn adopt(&mut self, limit: &Limit, quota: Option<u64>) {
+    pub(super) fn adopt(&mut self, limit: &Limit, allowance: Option<u64>) {
         let (now_ms, is_same) = (self.now_ms, Book::title(limit) == Book::title(&self.limit));
-        (self.limit, self.quota) = (limit.clone(), quota);
+        (self.limit, self.allowance) = (limit.clone(), allowance);
         let Some(period) = self.current() else { return };
         let end_ms = if is_same { period.during.end } else { find_period(limit, now_ms).end };
         if end_ms == period.during.end || period.during.start == now_ms {
-            period.is_exhausted &= period.quota == quota;
-            (period.during.end, period.quota) = (end_ms, quota);
+            period.is_exhausted &= period.allowance == allowance;
+            (period.during.end, period.allowance) = (end_ms, allowance);
         } else {
             (period.during.end, period.has_ended) = (now_ms, true);
         }
@@ -187,7 +195,7 @@ impl Account {
     }
 
     /// Lets time pass under this limit and allowance.
-    pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit, quota: Option<u64>) {
+    pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit, allowance: Option<u64>) {
         for grant in self.order_grants() {
             let expires_ms = self.grants[grant].expires_ms;
             if expires_ms <= now_ms {
@@ -201,7 +209,7 @@ impl Account {
         {
             period.has_ended = true;
             if Book::title(limit) == Book::title(&self.limit) {
-                period.quota = quota;
+                period.allowance = allowance;
             }
         }
         self.now_ms = now_ms;
@@ -234,8 +242,8 @@ impl Account {
             .map(|hold| hold.allowance);
         let [_, count, ..] = Period::replay(&self.periods[period].events);
         self.periods[period]
-            .quota
-            .map_or(u64::MAX, |quota| quota.saturating_sub(count + held.sum::<u64>()))
+            .allowance
+            .map_or(u64::MAX, |allowance| allowance.saturating_sub(count + held.sum::<u64>()))
     }
 
     pub(super) fn balance(&self) -> u64 {
@@ -259,7 +267,7 @@ impl Account {
             *amount = left.min(*amount);
             left -= *amount;
         }
-        if self.periods[period].quota.is_none() {
+        if self.periods[period].allowance.is_none() {
             hold.allowance = 0;
         }
         left

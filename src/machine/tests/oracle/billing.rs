@@ -184,9 +184,9 @@ impl Oracle {
 
     /// Returns the account of a limit, for an operation that applies the current terms to it.
     fn account(&mut self, limit: &Limit) -> &mut Account {
-        let quota = (!self.terms().is_unlimited).then_some(limit.requests);
+        let allowance = (!self.terms().is_unlimited).then_some(limit.requests);
         let account = self.accounts.get_mut(limit.name.as_ref().unwrap()).unwrap();
-        account.adopt(limit, quota);
+        account.adopt(limit, allowance);
         account
     }
 
@@ -519,7 +519,7 @@ impl Oracle {
             let key = (details["limit"].as_str().unwrap().to_owned(), start_ms, end_ms);
             prop_assert_eq!(is_statement, !logged.contains_key(&key), "{}", entry);
             let (_, figures) =
-                logged.entry(key).or_insert((details["quota"].as_u64(), Figures::new()));
+                logged.entry(key).or_insert((details["allowance"].as_u64(), Figures::new()));
             let sums =
                 ["admitted", "refunded", "total", "overage"].map(|name| (name, &details[name]));
             let parts = ["days", "credits"]
@@ -549,7 +549,7 @@ impl Oracle {
                 }
                 prop_assert_eq!(
                     found,
-                    Some((period.quota, figures)),
+                    Some((period.allowance, figures)),
                     "{:?}, besides {:?}",
                     key,
                     logged.keys()
