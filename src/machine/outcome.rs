@@ -268,7 +268,7 @@ pub struct Reservation {
 /// The lifecycle state of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservationState {
-    /// The reserved requests are counted until the reservation is settled or expires. The API calls this state `held`.
+    /// The reserved requests are counted until the reservation is settled or expires. The API calls this state `open`.
     Active,
     /// The reservation was not settled in time. It can still be committed or released.
     Expired,

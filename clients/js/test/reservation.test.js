@@ -27,7 +27,7 @@ const cluster = await installCluster(test);
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
-const HELD = { reservation: ID, state: "held", expiresTime: 1634567890000 };
+const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000 };
 
 test("several checks are counted together, or none", async (t) => {
   const env = durableObjects({ url: cluster.url });

@@ -297,7 +297,7 @@ def test_a_reservation_is_of_one_check_or_of_several() -> None:
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
     assert json.loads(several.body) == {"checks": checks, **holding}
     allowed = {"allowed": True, "remaining": 1, "resetTime": 7}
-    held = {**allowed, "reservation": "r-1", "state": "held", "expiresTime": 9}
+    held = {**allowed, "reservation": "r-1", "state": "open", "expiresTime": 9}
     read = partial(_api.parse_single, is_reserved=True)
     assert read(answer(held)) == (Decision(True, 1, 7), "r-1", None)
     denied = {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 1}
@@ -312,7 +312,7 @@ def test_a_reservation_is_settled_by_its_id() -> None:
         (_api.commit("r/1", 1799.5)[0], "commit", {"cost": 1800}, "committed"),
         (_api.commit("r/1", {"tokens": 0})[0], "commit", {"cost": {"tokens": 0}}, "committed"),
         (_api.release("r/1"), "release", {}, "released"),
-        (_api.extend("r/1", 5), "extend", {"ttlMs": 5}, "held"),
+        (_api.extend("r/1", 5), "extend", {"ttlMs": 5}, "open"),
     ):
         request = operation.request
         assert request.path == f"/reservations/r%2F1/{action}"

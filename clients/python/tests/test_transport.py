@@ -396,7 +396,7 @@ def test_a_long_page_comes_whole(connect: Connect, nodes: Nodes) -> None:
 
 def settle(reply: Reply, asked: Asked) -> None:
     """Makes the reservation "r-1", and settles any."""
-    state = {"commit": "committed", "release": "released"}.get(asked.path.rsplit("/")[-1], "held")
+    state = {"commit": "committed", "release": "released"}.get(asked.path.rsplit("/")[-1], "open")
     reply.json(200, {**ALLOWED, "reservation": "r-1", "state": state})
 
 

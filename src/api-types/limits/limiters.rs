@@ -274,7 +274,7 @@ pub const EXAMPLE_RESERVATION: &str = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 #[serde(rename_all = "lowercase")]
 pub enum ReservationState {
     /// The reserved cost is counted until the reservation is committed, released or expires.
-    Held,
+    Open,
     /// The reservation timed out. It can still be committed or released for five minutes.
     Expired,
     /// The actual cost is counted.

@@ -15,7 +15,7 @@ async fn reserve(api: &Api, node: u64, body: &Value) -> String {
     let response = api.post(node, "/reserve", body.to_string()).await;
     assert_eq!(response.status, 200, "{}", response.text());
     let shown = response.json();
-    assert_eq!(shown["state"], "held");
+    assert_eq!(shown["state"], "open");
     shown["reservation"].as_str().expect("an id").to_owned()
 }
 

@@ -226,7 +226,7 @@ fn unknown_reservation() -> Error {
 fn to_api_reservation(id: [u8; 16], reservation: Reservation) -> api::Reservation {
     let Reservation { state, expires_ms } = reservation;
     let (state, cost) = match state {
-        ReservationState::Active => (api::ReservationState::Held, None),
+        ReservationState::Active => (api::ReservationState::Open, None),
         ReservationState::Expired => (api::ReservationState::Expired, None),
         ReservationState::Committed { cost } => (api::ReservationState::Committed, cost),
         ReservationState::Released => (api::ReservationState::Released, None),
