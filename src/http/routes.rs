@@ -151,7 +151,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
                 |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/policy", VERIFY, proof::get_trust_policy).object_class(AuditLogger)
-            .openapi_doc("keys", "The keys that verify a log's checkpoints",
+            .openapi_doc("trustPolicy", "The keys that verify a log's checkpoints",
                 |it| it.text_response("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/bundle", READ, export::export_bundle.layer(export::gzip_layer())).object_class(AuditLogger).mark_audit_read()
             .openapi_doc("bundle", "Export a whole log, with what is needed to verify it without a node",
@@ -172,7 +172,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("ledgerWitnessed", "The ledger's last checkpoint that external witnesses have cosigned",
                 |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.").error_statuses(&[404])),
         get("/ledger/tlog/policy", VERIFY, proof::get_trust_policy).allow_tenant_tokens()
-            .openapi_doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
+            .openapi_doc("ledgerTrustPolicy", "The keys that verify the ledger's checkpoints",
                 |it| it.text_response("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::get_tile).without_openapi_doc(),
         get("/healthz", Open, status::healthz)
@@ -216,10 +216,10 @@ fn build_route_table() -> Vec<Entry> {
                 |it| it.request_body::<api::NewJoinToken>().response_body::<api::JoinTokenResponse>()),
         post("/admin/join", JOIN, join::admit)
             .openapi_doc("join", "Get the id, the settings and the files of a new node",
-                |it| it.request_body::<api::Candidate>().response_body::<api::Admission>()),
+                |it| it.request_body::<api::JoinRequest>().response_body::<api::JoinResponse>()),
         post("/admin/join/promote", JOIN, join::promote)
             .openapi_doc("promoteJoined", "Promote the new node to a voter, once it has caught up",
-                |it| it.request_body::<api::Candidate>().response_body::<api::MembersResponse>()),
+                |it| it.request_body::<api::JoinRequest>().response_body::<api::MembersResponse>()),
         post("/admin/import", ADMIN, import::import_entries)
             .openapi_doc("import", "Import exported entries", operations::describe_import),
         get("/admin/settings", READ_OR_ADMIN, settings::show)
@@ -239,7 +239,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("putHold", "Keep the audit entries of a time range until the hold is ended",
                 |it| operations::add_hold_name_param(it).strict_request_body::<api::NewLegalHold>().response_body::<api::SuccessResponse>()),
         delete("/admin/holds/{name}", ADMIN, legal_holds::delete)
-            .openapi_doc("endHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
+            .openapi_doc("releaseHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
         get("/admin/redactions", READ_OR_ADMIN, redactions::erasure_status)
             .openapi_doc("erasure", "List the nodes whose files may still contain redacted text", operations::describe_erasure_status),
         post("/admin/redactions", ADMIN, redactions::redact_matching)

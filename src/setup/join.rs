@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use tallykeep_api_types::{Admission, Candidate, JoinToken, Member, NodeAssignment};
+use tallykeep_api_types::{JoinRequest, JoinResponse, JoinToken, Member, NodeAssignment};
 use tallykeep_cli::Error;
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 use tallykeep_cli::cluster::join::SetupClient;
@@ -68,11 +68,13 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     };
 
     let cluster = SetupClient::new(&[&args.cluster], &ca, &token.secret)?;
-    let place = earlier.as_ref().zip(machine.read_resume_note()?);
-    let place = place.map(|(earlier, incarnation)| NodeAssignment { id: earlier.id, incarnation });
+    let assignment = earlier.as_ref().zip(machine.read_resume_note()?);
+    let assignment =
+        assignment.map(|(earlier, incarnation)| NodeAssignment { id: earlier.id, incarnation });
     let secret = machine.create_marker()?;
-    let candidate = Candidate { secret, place, http: own.http.clone(), peer: own.peer.clone() };
-    let Admission { place, members, settings, files } =
+    let candidate =
+        JoinRequest { secret, assignment, http: own.http.clone(), peer: own.peer.clone() };
+    let JoinResponse { assignment, members, settings, files } =
         match cluster.request_admission(&candidate).await {
             Err(error @ Error::Rejected(_)) => {
                 machine.remove_marker();
@@ -80,12 +82,12 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
             }
             admitted => admitted?,
         };
-    let id = place.id;
+    let id = assignment.id;
     own.id = id;
     let settings = match earlier {
         Some(earlier) => earlier,
         None => {
-            machine.set_resume_note(&place.incarnation)?;
+            machine.set_resume_note(&assignment.incarnation)?;
             machine.write_files(&files)?;
             let node = |Member { id, http, peer, .. }: Member| Node { id, http, peer };
             let nodes: Vec<_> = members.iter().cloned().map(node).chain([own]).collect();

@@ -48,18 +48,18 @@ pub struct Endorsement {
     pub checkpoint: String,
 }
 
-/// A machine that requests to join the cluster.
+/// A machine's request to join the cluster.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"secret": "5d1f0c8e6b7a49d2a3c4e5f60718293a",
     "http": "10.0.0.2:7001", "peer": "10.0.0.2:7101"}))]
-pub struct Candidate {
+pub struct JoinRequest {
     /// A random string that only this machine knows. A join token works only with the first secret that it is used
     /// with.
     #[schemars(length(min = JOIN_SECRET_BYTES_MIN))]
     pub secret: String,
     /// The node id and cluster that an earlier attempt to join assigned to the machine. That attempt may have used
     /// another join token.
-    pub place: Option<NodeAssignment>,
+    pub assignment: Option<NodeAssignment>,
     /// The machine's address for clients: `host:port`.
     pub http: String,
     /// The machine's address for other nodes: `host:port`.
@@ -77,9 +77,9 @@ pub struct NodeAssignment {
 
 /// The response to a join request: the id, peers, settings and files that a machine needs to start as a node.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Admission {
+pub struct JoinResponse {
     /// The id of the new node, and its cluster.
-    pub place: NodeAssignment,
+    pub assignment: NodeAssignment,
     /// The other nodes.
     pub members: Vec<Member>,
     /// The settings that all nodes share, in TOML.

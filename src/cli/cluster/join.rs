@@ -6,7 +6,9 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::{Instant, sleep};
 
-use tallykeep_api_types::{Admission, Candidate, JoinTokenResponse, MembersResponse, NewJoinToken};
+use tallykeep_api_types::{
+    JoinRequest, JoinResponse, JoinTokenResponse, MembersResponse, NewJoinToken,
+};
 use tallykeep_client::{Client, ConnectionString, Request};
 use tallykeep_primitives::error::Code;
 
@@ -57,7 +59,7 @@ impl SetupClient {
     ///
     /// # Errors
     /// [`Error::Rejected`] if the token was not consumed. After any other error, it may have been consumed.
-    pub async fn request_admission(&self, candidate: &Candidate) -> Result<Admission, Error> {
+    pub async fn request_admission(&self, candidate: &JoinRequest) -> Result<JoinResponse, Error> {
         self.post(&["admin", "join"], candidate).await.map_err(|error| to_join_error(&error))
     }
 
@@ -65,7 +67,11 @@ impl SetupClient {
     ///
     /// # Errors
     /// If the cluster rejects the request, or does not respond.
-    pub async fn promote(&self, candidate: &Candidate, timeout: Duration) -> Result<String, Error> {
+    pub async fn promote(
+        &self,
+        candidate: &JoinRequest,
+        timeout: Duration,
+    ) -> Result<String, Error> {
         let began = Instant::now();
         let mut last_reached = began;
         loop {

@@ -204,7 +204,7 @@ async fn the_examples_are_what_the_readers_take() {
             "importPolicies" => parse_strict::<api::Domains>(body).err(),
             "endorse" => parse_strict::<api::Endorsement>(body).err(),
             "createJoinToken" => parse_strict::<api::NewJoinToken>(body).err(),
-            "join" | "promoteJoined" => parse_strict::<api::Candidate>(body).err(),
+            "join" | "promoteJoined" => parse_strict::<api::JoinRequest>(body).err(),
             "createToken" => parse_strict::<NewToken>(body).err(),
             _ => panic!("{route} takes a body that nobody tries"),
         };

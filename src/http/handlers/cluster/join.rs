@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use tallykeep_api_types::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
 use tallykeep_api_types::cluster::secret;
-use tallykeep_api_types::{Admission, Candidate, Change, JoinToken, JoinTokenResponse};
+use tallykeep_api_types::{Change, JoinRequest, JoinResponse, JoinToken, JoinTokenResponse};
 use tallykeep_api_types::{Disk, Member, NewJoinToken, Node, NodeAssignment, Role};
 use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_machine::cluster::token::{JoinScope, TokenClaim, TokenPurpose};
@@ -82,7 +82,7 @@ pub(crate) async fn create_token(
 pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let admitted = async {
-        let candidate: Candidate = body.parse_strict()?;
+        let candidate: JoinRequest = body.parse_strict()?;
         what = json!({"http": candidate.http, "peer": candidate.peer});
         let (shared, _) = shared_files(&api)?;
         let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
@@ -91,8 +91,8 @@ pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payloa
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
         let settings = shared.settings.clone();
-        let place = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
-        Ok(tokens::secret_response(&Admission { place, members, settings, files }))
+        let assignment = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
+        Ok(tokens::secret_response(&JoinResponse { assignment, members, settings, files }))
     };
     with_audit_details(admitted.await, what)
 }
@@ -102,14 +102,14 @@ pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payloa
 pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let promoted = async {
-        let candidate: Candidate = body.parse_strict()?;
+        let candidate: JoinRequest = body.parse_strict()?;
         let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &candidate).await?;
         what = json!({"id": id, "replaces": replaces});
         let remove = replaces.map(|id| Change::Remove { id, force: false });
         // No address may occur twice.
         let has_address =
             members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &candidate));
-        let Candidate { http, peer, .. } = candidate;
+        let JoinRequest { http, peer, .. } = candidate;
         tokio::try_join!(check_port(&http), check_port(&peer))?;
         if let Some(remove) = remove.clone().filter(|_| has_address) {
             api.cluster.change_membership(remove).await?;
@@ -162,7 +162,11 @@ struct JoinGrant {
 }
 
 /// Validates that the joining machine can be admitted, and binds the request's join token to that machine.
-async fn redeem_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<JoinGrant> {
+async fn redeem_token(
+    api: &Api,
+    headers: &HeaderMap,
+    candidate: &JoinRequest,
+) -> Result<JoinGrant> {
     let (token, JoinScope { incarnation: made_in, replaces, holder }) = api
         .guard
         .join_token(headers)
@@ -173,12 +177,13 @@ async fn redeem_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> 
     if is_of_another || made_in != incarnation(api) {
         return Err(Code::TokenUsed.into());
     }
-    let asked = candidate.place.as_ref().map(|place| place.id);
+    let asked = candidate.assignment.as_ref().map(|assignment| assignment.id);
     let own = holder.map(|holder| holder.node).or(asked);
-    let is_of_this = |place: &NodeAssignment| {
-        own == Some(place.id) && u128::from_str_radix(&place.incarnation, 16) == Ok(made_in)
+    let is_of_this = |assignment: &NodeAssignment| {
+        own == Some(assignment.id)
+            && u128::from_str_radix(&assignment.incarnation, 16) == Ok(made_in)
     };
-    if !candidate.place.as_ref().is_none_or(is_of_this) {
+    if !candidate.assignment.as_ref().is_none_or(is_of_this) {
         let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
             configuration's directory and its data away";
         return Err(Error::new(Code::NodeNotEmpty, message));
@@ -228,12 +233,13 @@ fn require_member(members: &[Member], id: Option<u64>) -> Result<()> {
 }
 
 fn validate_candidate(
-    Candidate { secret, place, http, peer }: &Candidate,
+    JoinRequest { secret, assignment, http, peer }: &JoinRequest,
 ) -> std::result::Result<(), String> {
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
     }
-    let (id, http, peer) = (place.as_ref().map_or(1, |place| place.id), http.clone(), peer.clone());
+    let (id, http, peer) =
+        (assignment.as_ref().map_or(1, |assignment| assignment.id), http.clone(), peer.clone());
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
@@ -259,7 +265,7 @@ fn incarnation(api: &Api) -> u128 {
     api.cluster.identity().incarnation().map_or(0, u128::from)
 }
 
-fn shares_address(member: &Member, candidate: &Candidate) -> bool {
+fn shares_address(member: &Member, candidate: &JoinRequest) -> bool {
     [&member.http, &member.peer].iter().any(|it| **it == candidate.http || **it == candidate.peer)
 }
 
