@@ -78,9 +78,6 @@ fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::E
         return json_syntax_error(error);
     }
     let text = error.to_string();
-    if text.starts_with("duplicate field") {
-        return Error::invalid_field(text);
-    }
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
     let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");

@@ -92,6 +92,9 @@ BEYOND_SCHEMAS_TEXTS = (
     "no descriptor of Envoy",
 )
 
+# How the messages begin that say which bindings exist, or which fields of a token go together.
+TOKEN_TEXTS = ("the scope ", "there is no binding", "the bindings ", "a prefix", "a token with")
+
 
 def _problem(response: Any) -> dict[str, Any]:
     """The members of a problem; none if the body is something else."""
@@ -117,6 +120,8 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     if code == "not_found" and case.path.startswith(("/admin/objects", "/admin/limiters")):
         # Which objects there are is not said in a schema.
         return "has no object of this" in detail
+    if code == "invalid_field" and case.path == "/admin/tokens" and detail.startswith(TOKEN_TEXTS):
+        return True
     if code in BEYOND_SCHEMAS:
         return True
     if code == "invalid_idempotency_key":

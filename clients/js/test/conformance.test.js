@@ -148,7 +148,7 @@ test("a row excuses no other answer than its own", async () => {
   assert.ok((await count(bad("requests missing"), [taken], [problem(500, "invalid_field")])) > 0);
   assert.ok((await count(bad("requests missing"), [taken], [problem(400, "invalid_field", "another")])) > 0);
   assert.ok((await count(bad("requests missing"), [json(500, {})], [problem(400, "invalid_field")])) > 0);
-  assert.ok((await count(bad("twice"), [taken], [problem(400, "invalid_field")])) > 0);
+  assert.ok((await count(bad("long name"), [taken], [problem(400, "invalid_field")])) > 0);
   assert.ok((await count(bad(undefined), [taken], [problem(400, "invalid_field")])) > 0);
 });
 

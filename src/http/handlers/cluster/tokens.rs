@@ -110,9 +110,8 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
         if texts.len() > TOKEN_RESTRICTIONS_MAX {
-            return Err(Error::invalid_field(format!(
-                "{field} must be at most {TOKEN_RESTRICTIONS_MAX}"
-            )));
+            let message = format!("{field} must be at most {TOKEN_RESTRICTIONS_MAX}");
+            return Err(Error::invalid_field(message));
         }
     }
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {

@@ -31,6 +31,7 @@ use crate::context::scope::ObjectScope;
 use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
+/// The error message for a check with neither `config` nor `type`.
 const CONFIG_REQUIRED: &str =
     r#"config is required: {"requests":…,"windowMs":…}; or a type that has a policy"#;
 
