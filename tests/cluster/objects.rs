@@ -244,7 +244,7 @@ async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
 /// After a refund, the next check is admitted on every node. The window
 /// stays the same. With an idempotency key, a refund counts once. It cannot exceed the count.
 #[tokio::test]
-async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
+async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let body =

@@ -208,7 +208,7 @@ ALTERATIONS = {
 
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("altered", ALTERATIONS)
-def test_what_was_altered_is_refused(
+def test_what_was_altered_is_rejected(
     program: str, altered: str, files: Path, run: Run, tmp_path: Path
 ) -> None:
     shutil.copytree(files, tmp_path, dirs_exist_ok=True)

@@ -100,7 +100,7 @@ def test_the_default_image_has_the_programs_version() -> None:
         ({"persistence": {"size": "20GB"}}, "/persistence/size"),
     ],
 )
-def test_bad_values_are_refused(values: dict[str, Any], message: str) -> None:
+def test_bad_values_are_rejected(values: dict[str, Any], message: str) -> None:
     with pytest.raises(CommandError, match=message):
         run("helm", "template", CHART, "--values=-", stdin=json.dumps(REQUIRED | values).encode())
 

@@ -130,7 +130,7 @@ def test_the_command_in_the_readme_shows_a_call(caller: Caller, node: InstalledC
 @each_route
 @whole_and_stream
 @pytest.mark.parametrize("more", [{}, {"no-log": True}], ids=["logged", "no-log"])
-def test_an_answer_counts_what_it_has_used(
+def test_a_response_counts_what_it_has_used(
     caller: Caller, route: str, is_stream: bool, more: Json
 ) -> None:
     path, body = request(route, is_stream=is_stream)
@@ -276,7 +276,7 @@ def test_each_attempt_that_times_out_stays_counted(
 @pytest.mark.parametrize(
     "route", ["chat down", "messages down", "responses down", "chat gemini-down"]
 )
-def test_only_the_fallback_that_answers_costs(caller: Caller, route: str, is_stream: bool) -> None:
+def test_only_the_fallback_that_responds_costs(caller: Caller, route: str, is_stream: bool) -> None:
     path, body = request(route, is_stream=is_stream)
     assert caller.post(path, body | {"fallbacks": ["claude"], "num_retries": 1}) == 200
     assert caller.settled() == TOKENS
@@ -329,14 +329,14 @@ def test_further_routes_count_what_they_have_used(caller: Caller, path: str, bod
 
 
 @pytest.mark.parametrize("path", ["/v1/realtime", "/v1/responses"])
-def test_a_websocket_is_refused(caller: Caller, path: str) -> None:
+def test_a_websocket_is_rejected(caller: Caller, path: str) -> None:
     with caller.connect(f"{path}?model=gpt") as socket, pytest.raises(ConnectionClosed):
         socket.send(json.dumps({"type": "response.create", "model": "gpt", "input": "hi"}))
         assert "or realtime sessions" in str(socket.recv(60))
         socket.recv(60)
 
 
-def test_an_answer_in_the_background_stays_counted(caller: Caller) -> None:
+def test_a_response_in_the_background_stays_counted(caller: Caller) -> None:
     path, body = request("responses gpt")
     assert caller.post(path, body | {"background": True}) == 200
     assert caller.settled() in RESERVED

@@ -50,7 +50,7 @@ def test_each_address_has_its_limit(proxy: Proxy, client: Client) -> None:
         assert answer.headers["X-RateLimit-Reset"]
 
 
-def test_pages_of_other_sites_can_read_a_refusal(proxy: Proxy, client: Client) -> None:
+def test_pages_of_other_sites_can_read_a_denial(proxy: Proxy, client: Client) -> None:
     example, address = proxy.example, proxy.address
     page = {"Origin": "https://shop.example"}
     preflight = page | {"Access-Control-Request-Method": "PUT"}

@@ -109,7 +109,7 @@ def test_a_call_with_a_key_counts_once(domain: Domain) -> None:
             domain.ask(one, hits=hits, key=key)
 
 
-def test_a_look_is_refused_if_its_cost_could_not_be_counted(tmp_path: Path) -> None:
+def test_a_peek_is_denied_if_its_cost_could_not_be_counted(tmp_path: Path) -> None:
     quota = '[[quotas]]\nbinding = "RATE_LIMITER"\nobjects_max = 1\n'
     with running_cluster(3, quota) as full, grpc.insecure_channel(full.hosts[1]) as channel:
         domain = Domain("d", full, channel, tmp_path / "limits.yaml")
@@ -148,7 +148,7 @@ def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
     assert domain.admitted() == 6
 
 
-def test_a_refusal_tells_when_the_whole_request_is_admitted(domain: Domain) -> None:
+def test_a_denial_says_when_the_whole_request_is_allowed(domain: Domain) -> None:
     def wait(*descriptors: Any) -> int:
         """As Envoy finds it."""
         answer = domain.ask(*descriptors)
@@ -249,7 +249,7 @@ def test_no_request_slips_through_between_two_imports(domain: Domain) -> None:
         imports.result()
 
 
-def test_an_exception_applies_or_is_refused(domain: Domain) -> None:
+def test_an_exception_applies_or_is_rejected(domain: Domain) -> None:
     domain.load(f"""{{key: path, {TWO}, descriptors: [{{key: user, {TWO}}}]}},
       {{key: path, value: /open}}""")
     domain.policy("except", "D/path", "/health", "--unlimited")

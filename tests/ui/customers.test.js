@@ -74,7 +74,7 @@ async function inspect(page, name) {
   await page.context().close();
 }
 
-test("one search shows an identifier's limits, why it is refused, and its past periods", async () => {
+test("one search shows an identifier's limits, why it is denied, and its past periods", async () => {
   const page = await openPage(browser, endpoint);
   await page.getByRole("searchbox").fill("acme");
   await page.keyboard.press("Enter");

@@ -31,7 +31,7 @@ function load() {
   };
 }
 
-test("traffic: requests, refusals and latencies come from the node's metrics", async () => {
+test("traffic: requests, denials and latencies come from the node's metrics", async () => {
   const stop = load();
   const page = await openPage(browser, endpoint, "#/overview");
   const tile = (name) => page.locator(".tile", { hasText: name }).locator(".figure");
@@ -119,7 +119,7 @@ test("a denied customer is listed, and its count is refunded and reset", async (
   await page.context().close();
 });
 
-test("who gives back again because the answer was lost gives back once", async () => {
+test("a refund that is repeated because its response was lost is applied once", async () => {
   const check = () =>
     send(endpoint, "/check", { identifier: "lost", type: "gamma", config: { requests: 50, windowMs: 3_600_000 } });
   for (let sent = 0; sent < 5; sent += 1) await check();

@@ -38,7 +38,7 @@ async function shown(page, number) {
   await waitFor(`${number} requests are shown`, async () => (await rows(page).count()) === number);
 }
 
-test("requests appear as they are answered, and lead to their customers", async () => {
+test("requests appear as they are served, and lead to their customers", async () => {
   const page = await openTail("#/tail");
   assert.match(await page.locator(".empty").textContent(), /Requests appear here/);
   await check("wix", "user-7", 5);
@@ -169,7 +169,7 @@ test("what was left out is said, and a stream that breaks off is taken up again"
   await page.context().close();
 });
 
-test("a node that cannot answer yet is asked again", async () => {
+test("a node that cannot respond yet is asked again", async () => {
   const page = await openPage(browser, endpoint);
   // As a node answers that has just started, and does not know yet which tokens are valid.
   const refusal = { status: 503, json: { title: "Service Unavailable", detail: "just started" } };

@@ -72,7 +72,7 @@ async function give(page, token) {
   await dialog.getByRole("button", { name: "Use this token" }).click();
 }
 
-test("who has no token is asked for one, once, and a wrong one is refused", async () => {
+test("who has no token is asked for one, once, and a wrong one is rejected", async () => {
   const page = await openPage(browser, endpoint);
   const requests = overheard(page);
   const dialog = page.getByRole("dialog", { name: "Token" });

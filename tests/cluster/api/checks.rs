@@ -17,7 +17,7 @@ async fn limits_are_enforced_and_reported_as_documented() {
     a_window_is_counted_down_on_all_nodes(&api).await;
     a_reset_forgets(&api).await;
     any_content_type_is_taken(&api).await;
-    exactly_the_limit_is_admitted_at_once(&api).await;
+    exactly_the_limit_is_allowed_at_once(&api).await;
     cluster.assert_equal_state().await;
 }
 
@@ -68,7 +68,7 @@ async fn any_content_type_is_taken(api: &Api) {
     api.post(2, "/check", body).await.assert_allowed(9, 3);
 }
 
-async fn exactly_the_limit_is_admitted_at_once(api: &Api) {
+async fn exactly_the_limit_is_allowed_at_once(api: &Api) {
     let mut checks = JoinSet::new();
     for number in 0..200u64 {
         let api = api.clone();

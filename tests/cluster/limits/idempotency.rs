@@ -29,7 +29,7 @@ async fn entries(api: &Api, node: u64, action: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_with_a_key_is_carried_out_once() {
+async fn a_request_with_a_key_is_applied_once() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     a_response_is_replayed_on_every_node(api).await;
@@ -106,7 +106,7 @@ fn results(response: &Response) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_is_carried_out_in_order_and_each_item_once_for_a_key() {
+async fn a_batch_is_applied_in_order_and_each_item_once_for_a_key() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     checks_of_a_batch_are_decided_in_order(api).await;

@@ -314,7 +314,7 @@ async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
 }
 
 #[tokio::test]
-async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
+async fn nothing_temporary_and_no_forgotten_name_loses_a_count() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let command = async |line: &str| {

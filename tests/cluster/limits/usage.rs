@@ -174,7 +174,7 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
 
 /// A node responds from its local state once a limit is exhausted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
+async fn what_is_allowed_beyond_a_used_up_limit_is_metered() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     meter(api, calls(3_600_000)).await;

@@ -213,7 +213,7 @@ fn a_node_that_is_not_ready_does_not_get_the_leadership() {
 
 /// The followers believe that the leader's process has exited, and replace it. Their earlier replies arrive late.
 #[test]
-fn late_replies_do_not_let_a_deposed_leader_answer_reads() {
+fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
     run_scenario(async |cluster: Cluster| {
         let cells = |view: &dyn View| view.scan(Table::Cell, &[], &[0xff], usize::MAX);
         for round in 0..150 {

@@ -42,7 +42,7 @@ class Right(unittest.TestCase):
         lost = [log(4, 3.5, 4, Outcome.UNKNOWN), log(5, 3.5, 4, Outcome.UNKNOWN)]
         self.holds(LOGS + lost, WHOLE + [entry(5, 3900)])
 
-    def test_refused_entries_are_not_there(self):
+    def test_rejected_entries_are_not_there(self):
         self.holds(LOGS + [log(4, 3.5, 4, Outcome.FAILED)], WHOLE)
 
     def test_queries_are_beginnings_of_the_log(self):
@@ -71,11 +71,11 @@ class Wrong(unittest.TestCase):
         twice = Entry("id-4", 4000, "own-3", "u")
         self.fails("there 2 times", calls, exports(*WHOLE, twice))
 
-    def test_another_id_than_was_answered(self):
+    def test_another_id_than_was_returned(self):
         changed = Entry("id-9", 3000, "own-3", "u")
         self.fails("is id-9", LOGS, exports(entry(1), entry(2), changed))
 
-    def test_a_refused_entry_is_there(self):
+    def test_a_rejected_entry_is_there(self):
         calls = LOGS[:2] + [log(3, 3, 4, Outcome.FAILED, "no_leader")]
         self.fails("said to be refused (no_leader)", calls, exports(*WHOLE))
 

@@ -54,13 +54,13 @@ class Right(unittest.TestCase):
     def test_a_failed_call_does_nothing(self):
         self.holds([check(0, 1, 2), failed("check", 2, 3), failed("reset", 2, 3), check(4, 5, 1)])
 
-    def test_an_unknown_check_was_carried_out(self):
+    def test_an_unknown_check_was_applied(self):
         self.holds([check(0, 1, 2), unknown("check", 2), check(3, 4, 0)])
 
-    def test_an_unknown_check_was_not_carried_out(self):
+    def test_an_unknown_check_was_not_applied(self):
         self.holds([check(0, 1, 2), unknown("check", 2), check(3, 4, 1)])
 
-    def test_an_unknown_check_is_carried_out_after_its_client_gave_up(self):
+    def test_an_unknown_check_is_applied_after_its_client_gave_up(self):
         self.holds([unknown("check", 0, 1), check(2, 3, 2), check(4, 5, 0)])
 
     def test_an_unknown_check_began_the_window(self):
@@ -110,7 +110,7 @@ class Wrong(unittest.TestCase):
     def test_a_grant_that_nobody_asked_for(self):
         self.fails([check(0, 1, 2), check(2, 3, 0)])
 
-    def test_a_call_carried_out_twice(self):
+    def test_a_call_applied_twice(self):
         self.fails(
             [
                 check(0, 1, 2),
@@ -122,10 +122,10 @@ class Wrong(unittest.TestCase):
             requests=4,
         )
 
-    def test_refused_below_the_limit(self):
+    def test_denied_below_the_limit(self):
         self.fails([check(0, 1, 2), check(2, 3, None)])
 
-    def test_a_stale_refusal_after_a_reset(self):
+    def test_a_stale_denial_after_a_reset(self):
         calls = [check(0, 1, 0), check(1.1, 1.2, None), reset(2, 3), check(4, 5, None, node=2)]
         self.fails(calls, requests=1)
 
@@ -135,10 +135,10 @@ class Wrong(unittest.TestCase):
     def test_a_reset_that_nobody_asked_for(self):
         self.fails([check(0, 1, 2), check(2, 3, 2, START + 2000)])
 
-    def test_a_failed_check_was_carried_out(self):
+    def test_a_failed_check_was_applied(self):
         self.fails([check(0, 1, 2), failed("check", 2, 3), check(4, 5, 0)])
 
-    def test_a_failed_reset_was_carried_out(self):
+    def test_a_failed_reset_was_applied(self):
         self.fails([check(0, 1, 2), failed("reset", 2, 3), check(4, 5, 2, START + 4000)])
 
     def test_real_time_is_turned_around(self):

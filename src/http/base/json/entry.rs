@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_in_their_places_and_as_they_were_written() {
+    fn fields_come_in_their_places_and_as_they_were_written() {
         let body = r#" { "details" : { "n" : 9007199254740993 , "t" : "\n \u0007", "f":1.0 } ,
             "z" : [ 1 , {"é":2} ], "ip":"::1", "timestamp" : 17.50, "action":"a\/b", "id":{"a": 1},
             "\u0061" : null, "userId":"", "type":"wix" , "err":{"stack":"TypeError\n  at"}} "#;
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn of_long_details_the_largest_members_are_cut() {
+    fn of_long_details_the_largest_fields_are_cut() {
         let body = |length: usize| {
             let text = "x".repeat(length - r#"{"a":"","b":"x"}"#.len());
             format!(r#"{{"type":"t","action":"a","details":{{ "a" : "{text}", "b":"x" }} }}"#)
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_entry_the_largest_further_members_are_cut() {
+    fn of_a_long_entry_the_largest_further_fields_are_cut() {
         let start = r#"{"type":"t","action":"a","small":1,"more":""#;
         let body = format!("{start}{}\"}}", "\\\\".repeat((BODY_BYTES_MAX - 50) / 2));
         let entry = read(&body);

@@ -28,7 +28,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn statements_are_the_sum_of_what_was_admitted(start_ms in start_ms(), (plan, steps) in scenario()) {
+    fn statements_are_the_sum_of_what_was_allowed(start_ms in start_ms(), (plan, steps) in scenario()) {
         let mut oracle = Oracle::new(start_ms, parse_limits(&plan));
         for step in steps {
             oracle.step(step)?;
