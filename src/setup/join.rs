@@ -68,14 +68,13 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     };
 
     let cluster = SetupClient::new(&[&args.cluster], &ca, &token.secret)?;
-    let assignment = earlier.as_ref().zip(machine.read_resume_note()?);
-    let assignment =
-        assignment.map(|(earlier, incarnation)| NodeAssignment { id: earlier.id, incarnation });
+    let resumed = earlier.as_ref().zip(machine.read_resume_note()?);
+    let assignment = resumed.map(|(own, incarnation)| NodeAssignment { id: own.id, incarnation });
     let secret = machine.create_marker()?;
-    let candidate =
+    let request =
         JoinRequest { secret, assignment, http: own.http.clone(), peer: own.peer.clone() };
     let JoinResponse { assignment, members, settings, files } =
-        match cluster.request_admission(&candidate).await {
+        match cluster.request_admission(&request).await {
             Err(error @ Error::Rejected(_)) => {
                 machine.remove_marker();
                 return Err(error);
@@ -102,7 +101,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let others = members.iter().map(|member| &*member.http).filter(|http| *http != args.cluster);
     let addresses: Vec<_> = [&*args.cluster].into_iter().chain(others).collect();
     let cluster = SetupClient::new(&addresses, &ca, &token.secret)?;
-    let table = cluster.promote(&candidate, args.timeout).await.inspect_err(|_| {
+    let table = cluster.promote(&request, args.timeout).await.inspect_err(|_| {
         eprintln!("The join is not finished. You can run this command again, with this token or a new one.");
     })?;
     machine.finish()?;

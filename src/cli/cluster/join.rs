@@ -55,27 +55,23 @@ impl SetupClient {
         Ok(format!("tallykeep join {quote}{address}{quote} {token}"))
     }
 
-    /// Redeems the join token to add `candidate` to the cluster.
+    /// Redeems the join token to add the machine to the cluster.
     ///
     /// # Errors
     /// [`Error::Rejected`] if the token was not consumed. After any other error, it may have been consumed.
-    pub async fn request_admission(&self, candidate: &JoinRequest) -> Result<JoinResponse, Error> {
-        self.post(&["admin", "join"], candidate).await.map_err(|error| to_join_error(&error))
+    pub async fn request_admission(&self, join: &JoinRequest) -> Result<JoinResponse, Error> {
+        self.post(&["admin", "join"], join).await.map_err(|error| to_join_error(&error))
     }
 
-    /// Waits up to `timeout` until the candidate is promoted to voter. Returns a table of the members.
+    /// Waits up to `timeout` until the new node is promoted to voter. Returns a table of the members.
     ///
     /// # Errors
     /// If the cluster rejects the request, or does not respond.
-    pub async fn promote(
-        &self,
-        candidate: &JoinRequest,
-        timeout: Duration,
-    ) -> Result<String, Error> {
+    pub async fn promote(&self, join: &JoinRequest, timeout: Duration) -> Result<String, Error> {
         let began = Instant::now();
         let mut last_reached = began;
         loop {
-            let error = match self.post(&["admin", "join", "promote"], candidate).await {
+            let error = match self.post(&["admin", "join", "promote"], join).await {
                 Ok(MembersResponse { members }) => return Ok(format_members(&members)),
                 Err(error) => error,
             };

@@ -251,10 +251,8 @@ fn object_by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
 
 fn object_by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(Error::new(
-            Code::InvalidParameter,
-            "an object's id must be 64 hexadecimal digits",
-        ));
+        let message = "an object's id must be 64 hexadecimal digits";
+        return Err(Error::new(Code::InvalidParameter, message));
     }
     binding.namespace.object_from_hex(id).ok_or_else(|| {
         let message = format!("the id does not belong to the binding {}", binding.name);

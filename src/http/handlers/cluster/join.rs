@@ -82,12 +82,12 @@ pub(crate) async fn create_token(
 pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let admitted = async {
-        let candidate: JoinRequest = body.parse_strict()?;
-        what = json!({"http": candidate.http, "peer": candidate.peer});
+        let request: JoinRequest = body.parse_strict()?;
+        what = json!({"http": request.http, "peer": request.peer});
         let (shared, _) = shared_files(&api)?;
         let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
         let JoinGrant { id, replaces, mut members } =
-            redeem_token(&api, &headers, &candidate).await?;
+            redeem_token(&api, &headers, &request).await?;
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
         let settings = shared.settings.clone();
@@ -102,14 +102,14 @@ pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payloa
 pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let promoted = async {
-        let candidate: JoinRequest = body.parse_strict()?;
-        let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &candidate).await?;
+        let request: JoinRequest = body.parse_strict()?;
+        let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &request).await?;
         what = json!({"id": id, "replaces": replaces});
         let remove = replaces.map(|id| Change::Remove { id, force: false });
         // No address may occur twice.
         let has_address =
-            members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &candidate));
-        let JoinRequest { http, peer, .. } = candidate;
+            members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &request));
+        let JoinRequest { http, peer, .. } = request;
         tokio::try_join!(check_port(&http), check_port(&peer))?;
         if let Some(remove) = remove.clone().filter(|_| has_address) {
             api.cluster.change_membership(remove).await?;
@@ -162,28 +162,23 @@ struct JoinGrant {
 }
 
 /// Validates that the joining machine can be admitted, and binds the request's join token to that machine.
-async fn redeem_token(
-    api: &Api,
-    headers: &HeaderMap,
-    candidate: &JoinRequest,
-) -> Result<JoinGrant> {
+async fn redeem_token(api: &Api, headers: &HeaderMap, request: &JoinRequest) -> Result<JoinGrant> {
     let (token, JoinScope { incarnation: made_in, replaces, holder }) = api
         .guard
         .join_token(headers)
         .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
-    validate_candidate(candidate).map_err(Error::invalid_field)?;
-    let sha256 = secret::sha256(&candidate.secret);
+    validate_request(request).map_err(Error::invalid_field)?;
+    let sha256 = secret::sha256(&request.secret);
     let is_of_another = holder.is_some_and(|holder| !secret::hashes_equal(&holder.sha256, &sha256));
     if is_of_another || made_in != incarnation(api) {
         return Err(Code::TokenUsed.into());
     }
-    let asked = candidate.assignment.as_ref().map(|assignment| assignment.id);
+    let asked = request.assignment.as_ref().map(|node| node.id);
     let own = holder.map(|holder| holder.node).or(asked);
-    let is_of_this = |assignment: &NodeAssignment| {
-        own == Some(assignment.id)
-            && u128::from_str_radix(&assignment.incarnation, 16) == Ok(made_in)
+    let is_of_this = |node: &NodeAssignment| {
+        own == Some(node.id) && u128::from_str_radix(&node.incarnation, 16) == Ok(made_in)
     };
-    if !candidate.assignment.as_ref().is_none_or(is_of_this) {
+    if !request.assignment.as_ref().is_none_or(is_of_this) {
         let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
             configuration's directory and its data away";
         return Err(Error::new(Code::NodeNotEmpty, message));
@@ -194,7 +189,7 @@ async fn redeem_token(
         require_member(&members, replaces)?;
     }
     let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
-    if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
+    if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, request)) {
         let message = format!(
             "node {id} at {peer} is already a member. To replace it, get a token from `tallykeep members join-token \
              --replace {id}`"
@@ -232,14 +227,14 @@ fn require_member(members: &[Member], id: Option<u64>) -> Result<()> {
     ))
 }
 
-fn validate_candidate(
+fn validate_request(
     JoinRequest { secret, assignment, http, peer }: &JoinRequest,
 ) -> std::result::Result<(), String> {
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
     }
     let (id, http, peer) =
-        (assignment.as_ref().map_or(1, |assignment| assignment.id), http.clone(), peer.clone());
+        (assignment.as_ref().map_or(1, |node| node.id), http.clone(), peer.clone());
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
@@ -265,8 +260,8 @@ fn incarnation(api: &Api) -> u128 {
     api.cluster.identity().incarnation().map_or(0, u128::from)
 }
 
-fn shares_address(member: &Member, candidate: &JoinRequest) -> bool {
-    [&member.http, &member.peer].iter().any(|it| **it == candidate.http || **it == candidate.peer)
+fn shares_address(member: &Member, request: &JoinRequest) -> bool {
+    [&member.http, &member.peer].iter().any(|it| **it == request.http || **it == request.peer)
 }
 
 #[cfg(test)]

@@ -84,9 +84,8 @@ pub(super) fn secret_response(body: &impl Serialize) -> Response {
 pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
-    hex::decode_to_slice(id, &mut bytes).map_err(|_| {
-        Error::new(Code::InvalidParameter, "a token id must be 16 hexadecimal digits")
-    })?;
+    hex::decode_to_slice(id, &mut bytes)
+        .map_err(|_| Error::new(Code::InvalidParameter, "a token id must be 16 hex digits"))?;
     match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
         Outcome::TokenRevoked { existed } => {
             // The token is revoked, but this node may still accept it.

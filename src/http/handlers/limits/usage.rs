@@ -159,19 +159,13 @@ fn to_csv(header: Option<&str>, periods: &[UsagePeriod]) -> Vec<u8> {
 }
 
 fn to_api_period(period: Period) -> UsagePeriod {
-    let Period { type_, identifier, statement, corrections, entries } = period;
+    let Period { type_: r#type, identifier, statement, corrections, entries } = period;
     let end_ms = statement.end_time;
     let receipts = entries.iter().map(|id| {
         let day = daily_shard(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
         format!("/do/{}/name/{day}/proof?id={id}", usage_log::NAME)
     });
     let status = if entries.is_empty() { UsageStatus::Open } else { UsageStatus::Closed };
-    UsagePeriod {
-        r#type: type_,
-        identifier,
-        status,
-        statement,
-        corrections,
-        receipts: receipts.collect(),
-    }
+    let receipts = receipts.collect();
+    UsagePeriod { r#type, identifier, status, statement, corrections, receipts }
 }
