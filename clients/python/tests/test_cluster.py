@@ -110,7 +110,10 @@ def test_a_reservation_counts_at_once_and_is_settled_once(
             call()
         return caught.value.status, caught.value.code
 
-    assert refused(lambda: client.check(name, "llm", limits=limits)) == (400, "reservation_required")
+    assert refused(lambda: client.check(name, "llm", limits=limits)) == (
+        400,
+        "reservation_required",
+    )
     decision, reservation = client.reserve(name, "llm", limits=limits, cost={"tokens": 6})
     assert (decision.allowed, remaining()) == (True, 4)
     # One at a time.
