@@ -48,7 +48,7 @@ async def replay(args: argparse.Namespace, lines: Iterator[tuple[int, str]]) -> 
     counts: Counter[str] = Counter()
     url = os.environ.get("TALLYKEEP_URL", LOCAL_CLUSTER)
     # The timeout covers all retries of a call, so it has to outlast an election.
-    client = AsyncClient(url, timeout_s=60, fallback="refuse")
+    client = AsyncClient(url, timeout_s=60, fallback="deny")
 
     async def replay_remaining_lines() -> None:
         for number, line in lines:

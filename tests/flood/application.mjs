@@ -13,7 +13,7 @@ const memoryBytes = [];
 
 async function check(role, suffix = "") {
   const outcome = await checkRateLimit(env, `${order.name} ${role}${suffix}`, order.type, config).then(
-    ({ allowed, counted }) => `${allowed ? "allowed" : "refused"} by the ${counted === false ? "process" : "cluster"}`,
+    ({ allowed, counted }) => `${allowed ? "allowed" : "denied"} by the ${counted === false ? "process" : "cluster"}`,
     (error) => `${error.name} ${error.code ?? error.message}`,
   );
   outcomes[role][outcome] = (outcomes[role][outcome] ?? 0) + 1;

@@ -43,7 +43,7 @@ async def ask(name, in_thread=True):
 async def check(role, suffix="", in_thread=True):
     try:
         result = await ask(role + suffix, in_thread)
-        outcome = f"{'allowed' if result.allowed else 'refused'} by the {'cluster' if result.counted else 'process'}"
+        outcome = f"{'allowed' if result.allowed else 'denied'} by the {'cluster' if result.counted else 'process'}"
     except Exception as error:
         outcome = f"{type(error).__name__} {getattr(error, 'code', error)}"
     outcomes[role][outcome] += 1

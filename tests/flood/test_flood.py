@@ -199,7 +199,7 @@ def passed(outcomes, checks, scenario):
     """How many of the `checks` of a role were allowed. Fails if one has thrown."""
     deciders = ["process"] if scenario.is_outage else ["process", "cluster"]
     assert set(outcomes) <= {
-        f"{result} by the {who}" for result in ("allowed", "refused") for who in deciders
+        f"{result} by the {who}" for result in ("allowed", "denied") for who in deciders
     }, outcomes
     assert sum(outcomes.values()) == checks, outcomes
     return sum(count for outcome, count in outcomes.items() if outcome.startswith("allowed"))

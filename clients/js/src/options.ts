@@ -37,9 +37,9 @@ export interface DurableObjectsOptions {
   timeoutMs?: number | undefined;
   /**
    * How to decide a check if the cluster returns no decision. `local`, the default, counts it in this process against
-   * the same limit. `allow` allows it, as the guide does, and `refuse` denies it.
+   * the same limit. `allow` allows it, as the guide does, and `deny` denies it.
    */
-  fallback?: "local" | "allow" | "refuse" | undefined;
+  fallback?: "local" | "allow" | "deny" | undefined;
   /**
    * The limit that the `local` fallback applies to a check without a `config`, until a response has reported the policy
    * of its `type`. If omitted, such checks are denied.
@@ -78,7 +78,7 @@ export interface Binding {
 /** The validated options, with defaults for missing ones. */
 export interface Settings extends Connection {
   readonly timeoutMs: number;
-  readonly fallback: "local" | "allow" | "refuse";
+  readonly fallback: "local" | "allow" | "deny";
   readonly fallbackLimit: Limit | Limit[] | undefined;
   readonly bindings: readonly Binding[];
   readonly fetch: typeof fetch | undefined;
@@ -101,7 +101,7 @@ export function parseOptions(options: AnyOptions): Settings {
   const connection = selectConnection(options);
   const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
   validateInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
-  validateChoice("fallback", fallback, ["local", "allow", "refuse"]);
+  validateChoice("fallback", fallback, ["local", "allow", "deny"]);
   if (token !== undefined) validateToken(token);
   if (options.fetch !== undefined && typeof options.fetch !== "function") {
     throw new TypeError("fetch must be a function");

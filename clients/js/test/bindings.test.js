@@ -46,7 +46,7 @@ test("bindings of a team", async (t) => {
       body: JSON.stringify({ name, ...members }),
     });
     const { token } = await answer.json();
-    return durableObjects({ url: cluster.url, token, bindings, fallback: "refuse", timeoutMs: 60_000 });
+    return durableObjects({ url: cluster.url, token, bindings, fallback: "deny", timeoutMs: 60_000 });
   };
   const guide = await connect("guide", { scopes: ["check", "read"] });
 

@@ -70,7 +70,7 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
     const all = [
       [undefined, 2],
       ["allow", 5],
-      ["refuse", 0],
+      ["deny", 0],
     ].flatMap(([fallback, wanted]) =>
       calls.map(async (call) => {
         const env = durableObjects({ endpoints: [endpoint], fallback, timeoutMs: 200 });

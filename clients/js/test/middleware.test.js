@@ -134,7 +134,7 @@ for (const [name, start] of Object.entries(servers)) {
     for (const [fallback, statuses] of [
       ["local", [200, 200, 429]],
       ["allow", [200, 200, 200]],
-      ["refuse", [429, 429, 429]],
+      ["deny", [429, 429, 429]],
     ]) {
       const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "api", config: CONFIG });
       for (const status of statuses) {

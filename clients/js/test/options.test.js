@@ -53,7 +53,7 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ ...GOOD, timeout: 5 }, /unknown option timeout/],
     [{ ...GOOD, timeoutMs: 0 }, /timeoutMs must be an integer from 1 to 600000/],
     [{ ...GOOD, timeoutMs: "5" }, /timeoutMs must be an integer/],
-    [{ ...GOOD, fallback: "open" }, /fallback must be one of local, allow, refuse/],
+    [{ ...GOOD, fallback: "open" }, /fallback must be one of local, allow, deny/],
     [{ ...GOOD, fallbackLimit: { requests: 1 } }, /windowMs must be an integer/],
     [{ ...GOOD, token: "" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, token: "a\nb" }, /token must be a string of visible ASCII/],

@@ -311,7 +311,7 @@ for (const [name, start] of Object.entries(servers)) {
     for (const [fallback, wanted] of [
       ["local", [200, 200, 429]],
       ["allow", [200, 200, 200]],
-      ["refuse", [429, 429, 429]],
+      ["deny", [429, 429, 429]],
     ]) {
       const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "a" }, LIMIT);
       assert.deepEqual(await statuses(get, 3), wanted, fallback);
@@ -331,7 +331,7 @@ test("a hit without a decision is given back in the process, and never in the cl
   for (const [fallback, totalHits] of [
     ["local", 1],
     ["allow", 1],
-    ["refuse", Number.MAX_SAFE_INTEGER],
+    ["deny", Number.MAX_SAFE_INTEGER],
   ]) {
     const store = new TallykeepStore({ env: durableObjects({ endpoints: [node.endpoint], fallback }), type: "a" });
     for (const _ of [1, 2]) {

@@ -94,7 +94,7 @@ test("costs", async (t) => {
   const { limit, cases } = vectors.costs;
   const [live, dead] = [{ url: cluster.url }, { endpoints: [await deadEndpoint()] }];
   for (const [connection, fallback] of [
-    [live, "refuse"],
+    [live, "deny"],
     [dead, "local"],
     [dead, "allow"],
   ]) {

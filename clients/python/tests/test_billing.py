@@ -398,12 +398,12 @@ def test_statements_equal_what_was_served_under_chaos(
     monkeypatch.setattr(_nodes.Nodes, "send", observe)
     plan, customers = some(), []
     put_policy(cluster, plan, {"limits": [metered("tokens", ALLOWANCE), RATE]})
-    fallbacks: list[Any] = ["refuse", "local", "allow"]
+    fallbacks: list[Any] = ["deny", "local", "allow"]
     clients = {one: AsyncClient(url, fallback=one) for one in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
         # A month ends every three seconds, so that some end during each kind of fault.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
-        one = Customer(clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "refuse")
+        one = Customer(clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny")
         terms: dict[str, Any] = {"billingPeriod": {"anchorTime": end_ms}}
         if fallback == "local":
             # The local count must last for the whole outage.

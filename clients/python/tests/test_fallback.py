@@ -70,7 +70,7 @@ def test_the_cause_makes_no_difference(connect: Connect, nodes: Nodes, fault: st
     assert not any(one.counted for one in decisions)
 
 
-@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 12), ("refuse", 0)])
+@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 12), ("deny", 0)])
 def test_all_calls_share_the_fallback(connect: Connect, fallback: str, passed: int) -> None:
     client, one = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
     decisions = []
@@ -83,7 +83,7 @@ def test_all_calls_share_the_fallback(connect: Connect, fallback: str, passed: i
     assert [(one.counted, len(one.results)) for one in decisions] == [(False, 0), (False, 1)] * 6
 
 
-@pytest.mark.parametrize("fallback", ["local", "allow", "refuse"])
+@pytest.mark.parametrize("fallback", ["local", "allow", "deny"])
 def test_a_mistake_is_an_error_also_after_an_outage(
     connect: Connect, nodes: Nodes, fallback: str
 ) -> None:
@@ -93,7 +93,7 @@ def test_a_mistake_is_an_error_also_after_an_outage(
     with pytest.raises(RequestError, match="needs a reservation"):
         client.check("a", limits=[Limit(1, algorithm="concurrency")])
     looked = client.check("a", limits=[Limit(1, algorithm="concurrency")], cost=0)
-    assert looked.allowed == (fallback != "refuse")
+    assert looked.allowed == (fallback != "deny")
     node.answer = lambda reply, _: reply.problem(401, "unauthenticated")
 
     def code() -> str | None:

@@ -132,7 +132,7 @@ def test_a_storage_tells_an_outage(cluster: InstalledCluster) -> None:
         Storage(dead, wrap_exceptions=True).clear("a")
 
 
-@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 10), ("refuse", 0)])
+@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 10), ("deny", 0)])
 def test_in_an_outage_the_fallback_counts(fallback: str, passed: int) -> None:
     storage = Storage(dead_endpoint().replace("http", "tallykeep"), fallback=fallback)
     with storage.client:

@@ -107,7 +107,7 @@ def test_retry_after(case: Any) -> None:
     assert (None if wait_s is None else wait_s * 1000) == case["wait_ms"]
 
 
-@pytest.mark.parametrize("decider", ["cluster", "local", "allow", "refuse"])
+@pytest.mark.parametrize("decider", ["cluster", "local", "allow", "deny"])
 def test_costs(connect: Connect, cluster: InstalledCluster, decider: str) -> None:
     if decider == "cluster":
         client = connect(cluster.url, timeout_s=30)
@@ -115,7 +115,7 @@ def test_costs(connect: Connect, cluster: InstalledCluster, decider: str) -> Non
         client = connect([dead_endpoint()], fallback=decider)
     limit = limit_of(VECTORS["costs"]["limit"])
     for case in VECTORS["costs"]["cases"]:
-        is_allowed = case["counts"] is not None and decider != "refuse"
+        is_allowed = case["counts"] is not None and decider != "deny"
         for call in (client.check, lambda *args, **options: client.reserve(*args, **options)[0]):
             name = some()
             assert call(name, limits=[limit], cost=case["cost"]).allowed == is_allowed, case

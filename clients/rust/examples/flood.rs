@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let count = |outcome| results.iter().filter(|(_, allowed)| *allowed == outcome).count();
     let summary = serde_json::json!({
         "allowed": count(Some(true)),
-        "refused": count(Some(false)),
+        "denied": count(Some(false)),
         "errors": count(None),
         "p50_ms": results[results.len() / 2].0.as_millis(),
     });

@@ -31,7 +31,7 @@ pub enum Fallback {
     /// Every request is allowed, even during a flood.
     Allow,
     /// Every request is denied.
-    Refuse,
+    Deny,
     /// No fallback: every call waits for the cluster, and returns the error. Use this for tools and batch jobs.
     Fail,
 }
@@ -137,7 +137,7 @@ impl FallbackLimiter {
             (Fallback::Fail, _) => return Err(error),
             _ if memory.has_unknown_name(check, now_ms) => Decision::deny(now_ms),
             (Fallback::Allow, _) => Decision::allow(limits.unwrap_or_default(), now_ms),
-            (Fallback::Refuse, _) | (Fallback::Local, None) => Decision::deny(now_ms),
+            (Fallback::Deny, _) | (Fallback::Local, None) => Decision::deny(now_ms),
             (Fallback::Local, Some(limits)) => {
                 self.counts().decide(check, limits, id.as_deref(), now_ms)
             }

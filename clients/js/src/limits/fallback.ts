@@ -86,7 +86,7 @@ export class Fallback {
     const policies = checks.map((check) => this.#findPolicy(check, nowMs));
     const known = checks.map((check, index) => this.#findLimits(check, policies[index]));
     const isNeverAllowed = checks.some((check, index) => isCostInvalid(check, known[index] ?? []));
-    if (mode === "refuse" || isNeverAllowed || (mode === "local" && known.includes(undefined))) {
+    if (mode === "deny" || isNeverAllowed || (mode === "local" && known.includes(undefined))) {
       return { result: uncountedDenial() };
     }
     const limited = checks.map((check, index) => {

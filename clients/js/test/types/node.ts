@@ -24,7 +24,7 @@ export async function paid(userId: string): Promise<number> {
 }
 
 const RATE_LIMITS = { WIX: { requests: 100, window: 60000 } };
-const strict = durableObjects({ endpoints: [], fallback: "refuse", fallbackLimit: RATE_LIMITS.WIX });
+const strict = durableObjects({ endpoints: [], fallback: "deny", fallbackLimit: RATE_LIMITS.WIX });
 export const guide = () => checkRateLimit(strict, "a", "wix", RATE_LIMITS.WIX);
 
 export async function raw(): Promise<unknown> {

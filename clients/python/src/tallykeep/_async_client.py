@@ -44,7 +44,7 @@ class AsyncClient:
             token: the API token. It overrides the token in a connection string.
             timeout_s: total time for a call, including retries: 0.001 to 600 seconds.
             fallback: how to decide a check if the cluster returns no decision. ``"local"`` counts
-                it in this process against the same limit, ``"allow"`` allows it, and ``"refuse"``
+                it in this process against the same limit, ``"allow"`` allows it, and ``"deny"``
                 denies it.
             fallback_limit: the limit that ``"local"`` applies to a type whose policy this client
                 has not received yet. If omitted, such checks are denied.

@@ -9,7 +9,7 @@ from typing import Any, Literal, TypedDict
 Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurrency"]
 Period = Literal["day", "week", "month", "year"]
 OnExpiry = Literal["release", "charge"]
-Fallback = Literal["local", "allow", "refuse"]
+Fallback = Literal["local", "allow", "deny"]
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,7 @@ async fn the_fallback_decides_whatever_the_cause() {
     ] {
         let node = FakeNode::start(move |_, _| cause.clone()).await;
         for (fallback, passed) in
-            [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Refuse, 0)]
+            [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Deny, 0)]
         {
             let client = Client::builder([&node.endpoint]).timeout(Duration::from_millis(50));
             let client = client.fallback(fallback).build().unwrap();
