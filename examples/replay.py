@@ -14,7 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from tallykeep import AsyncClient, NoAnswerError
+from tallykeep import AsyncClient, NoResponseError
 
 LOCAL_CLUSTER = "tallykeep://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 WINDOW_MS = 24 * 60 * 60 * 1000
@@ -31,7 +31,7 @@ async def replay_line(client: AsyncClient, args: argparse.Namespace, number: int
     decision = await client.check(address, args.type, requests=args.requests, window_ms=WINDOW_MS)
     if not decision.counted:
         # The client's fallback has decided. A web server would go on, but these counts must be exact.
-        raise NoAnswerError(f"the cluster did not decide line {number}")
+        raise NoResponseError(f"the cluster did not decide line {number}")
     details = {
         "line": number,
         "time": fields["time"],

@@ -54,10 +54,10 @@ impl Error {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
-            ErrorKind::Protocol if error.nodes().is_empty() => Self::Cluster(format_error(error)),
+            ErrorKind::Protocol if error.node_errors().is_empty() => Self::Cluster(format_error(error)),
             _ => {
                 let mut message = format!("{context}:");
-                let said = match error.nodes() {
+                let said = match error.node_errors() {
                     [] => &[error.to_string()],
                     said => said,
                 };
@@ -75,7 +75,7 @@ impl Error {
 
     /// Converts the error of a request that is sent only once. `context` is reported if the request may have been applied.
     pub(super) fn from_single_attempt(error: tallykeep_client::Error, context: &str) -> Self {
-        if error.may_be_carried_out() {
+        if error.may_be_applied() {
             Self::from_client_error(&error, context)
         } else {
             error.into()
@@ -86,7 +86,7 @@ impl Error {
 impl From<tallykeep_client::Error> for Error {
     fn from(error: tallykeep_client::Error) -> Self {
         let what = match error.idempotency_key() {
-            Some(key) if error.may_be_carried_out() => &format!(
+            Some(key) if error.may_be_applied() => &format!(
                 "no node responded in time, and the request may have been applied: retry with \
                  --idempotency-key {key} so that it counts only once"
             ),

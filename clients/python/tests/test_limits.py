@@ -29,7 +29,7 @@ from support.either import Blocking
 from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
-from tallykeep import Client, NoAnswerError, network_of
+from tallykeep import Client, NoResponseError, network_of
 from tallykeep.limits import AsyncStorage, Storage
 from test_cluster import some
 
@@ -126,7 +126,7 @@ def test_a_storage_tells_an_outage(cluster: InstalledCluster) -> None:
         storage = Storage(one)
         with storage.client:
             assert storage.check() == asyncio.run(check(one)) == decides
-    with pytest.raises(NoAnswerError):
+    with pytest.raises(NoResponseError):
         Storage(dead).clear("a")
     with pytest.raises(StorageError):
         Storage(dead, wrap_exceptions=True).clear("a")

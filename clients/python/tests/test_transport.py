@@ -23,7 +23,7 @@ from tallykeep import (
     AsyncClient,
     Client,
     Decision,
-    NoAnswerError,
+    NoResponseError,
     ProtocolError,
     ServerError,
     _batches,
@@ -159,7 +159,7 @@ def test_the_answer_of_a_slow_node_counts_after_others_were_asked(
 def test_a_dead_cluster_is_reported_at_once(connect: Connect) -> None:
     client = connect([dead_endpoint(), dead_endpoint()], timeout_s=60)
     began_s = time.monotonic()
-    with pytest.raises(NoAnswerError, match="cannot be reached") as caught:
+    with pytest.raises(NoResponseError, match="cannot be reached") as caught:
         client.reset("a")
     assert time.monotonic() - began_s < 30
     assert isinstance(caught.value.__cause__, ConnectionRefusedError)
@@ -169,7 +169,7 @@ def test_a_silent_node_has_the_whole_deadline(connect: Connect, nodes: Nodes) ->
     (hanging,) = nodes(hang)
     client = connect([hanging.endpoint], timeout_s=1)
     began_s = time.monotonic()
-    with pytest.raises(NoAnswerError, match="within 1 s") as caught:
+    with pytest.raises(NoResponseError, match="within 1 s") as caught:
         client.log("t", "a")
     assert time.monotonic() - began_s >= 0.99
     assert (caught.value.status, caught.value.code, caught.value.retryable) == (None, None, True)
@@ -349,7 +349,7 @@ def test_an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader(
 
     node, other = nodes(cut, allow)
     client = connect([node.endpoint, other.endpoint], timeout_s=0.5)
-    with pytest.raises(NoAnswerError, match="the export was interrupted") as caught:  # noqa: PT012, SIM117
+    with pytest.raises(NoResponseError, match="the export was interrupted") as caught:  # noqa: PT012, SIM117
         with client.export() as stream:
             assert next(stream) == b"first\n"
             next(stream)

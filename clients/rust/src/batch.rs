@@ -53,7 +53,7 @@ impl Queue {
         }
         if self.waiting.len() == WAITING_MAX {
             return Err(Error::new(
-                ErrorKind::NoAnswer,
+                ErrorKind::NoResponse,
                 "too many calls are waiting for tallykeep",
             ));
         }

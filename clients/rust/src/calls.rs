@@ -184,7 +184,7 @@ impl Calls {
             let until = end.unwrap_or(Instant::now() + RESEND_TIME);
             let deadline = until.min(Instant::now() + self.timeout);
             match self.nodes.send(&transport, request, deadline).await {
-                Err(error) if end.is_none() && error.is_outage() && !error.may_be_carried_out() => {
+                Err(error) if end.is_none() && error.is_outage() && !error.may_be_applied() => {
                     // The token may be replaced during a long outage.
                     transport = self.transport(session, RESEND_TIME);
                 }
@@ -206,7 +206,7 @@ impl Calls {
         let transport = self.transport(session, self.timeout);
         let response = self.nodes.send(&transport, request, deadline).await;
         // A request that timed out in the client's queue is no evidence of an outage.
-        let is_unsent = response.as_ref().is_err_and(|error| error.nodes().is_empty());
+        let is_unsent = response.as_ref().is_err_and(|error| error.node_errors().is_empty());
         if request.asks_for_decision && !is_unsent {
             lock(&self.outage).record(response.as_ref().err(), Instant::now());
         }

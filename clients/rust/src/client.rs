@@ -208,7 +208,7 @@ impl Client {
             // A reservation can expire before its retry arrives, if the first response was lost.
             Err(error) if error.is_outage() || error.code() == Some("reservation_expired") => {
                 // The cluster may have billed a check. A reservation that it has made expires without a cost.
-                let is_unbilled = check.ttl_ms.is_some() || !error.may_be_carried_out();
+                let is_unbilled = check.ttl_ms.is_some() || !error.may_be_applied();
                 let reserved = local.decide(check, error)?;
                 if is_unbilled
                     && reserved.decision.allowed
@@ -255,7 +255,7 @@ impl Client {
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage the cost may or may not have been counted
-    /// ([`Error::may_be_carried_out`]). To retry safely, use the same key ([`Error::idempotency_key`]).
+    /// ([`Error::may_be_applied`]). To retry safely, use the same key ([`Error::idempotency_key`]).
     pub async fn charge(
         &self,
         identifier: &str,

@@ -17,7 +17,7 @@ pub enum ErrorKind {
     Argument,
     /// No node was reachable, no node responded in time, too many calls are queued, or an export was interrupted. The
     /// error has no status.
-    NoAnswer,
+    NoResponse,
     /// The last response was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
     Server,
     /// The cluster rejected the request, and the message explains why: an unknown policy, a wrong token (4xx), or a
@@ -38,7 +38,7 @@ pub struct Error {
     code: Option<String>,
     detail: Option<Box<str>>,
     is_retryable: bool,
-    may_be_carried_out: bool,
+    may_be_applied: bool,
     /// The per-node errors and the idempotency key of the call's attempts.
     attempts: Option<Arc<Attempts>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -48,7 +48,7 @@ pub struct Error {
 #[derive(Clone, Debug)]
 struct Attempts {
     /// The last error of each node.
-    said: Vec<String>,
+    errors: Vec<String>,
     /// The call's `Idempotency-Key`.
     key: Option<String>,
 }
@@ -61,8 +61,8 @@ impl Error {
             status: None,
             code: None,
             detail: None,
-            is_retryable: kind == ErrorKind::NoAnswer,
-            may_be_carried_out: false,
+            is_retryable: kind == ErrorKind::NoResponse,
+            may_be_applied: false,
             attempts: None,
             source: None,
         }
@@ -74,7 +74,7 @@ impl Error {
 
     /// Returns the error for a call whose deadline passed before it was sent.
     pub(crate) fn unsent() -> Self {
-        Self::new(ErrorKind::NoAnswer, "the call could not be sent to tallykeep in time")
+        Self::new(ErrorKind::NoResponse, "the call could not be sent to tallykeep in time")
     }
 
     /// Returns the error for a response whose status is not 200.
@@ -108,24 +108,24 @@ impl Error {
 
     /// Marks that the request may have been executed: its response was lost, or reports an unknown outcome.
     pub(crate) fn with_unknown_outcome(mut self, is_unknown: bool) -> Self {
-        self.may_be_carried_out |= is_unknown;
+        self.may_be_applied |= is_unknown;
         self
     }
 
     /// Returns a copy of the error for another call, which was not sent.
     pub(crate) fn to_unsent(&self) -> Self {
-        Self { may_be_carried_out: false, ..self.clone() }
+        Self { may_be_applied: false, ..self.clone() }
     }
 
-    pub(crate) fn with_attempts(mut self, said: Vec<String>, key: Option<String>) -> Self {
-        self.attempts = Some(Arc::new(Attempts { said, key }));
+    pub(crate) fn with_attempts(mut self, errors: Vec<String>, key: Option<String>) -> Self {
+        self.attempts = Some(Arc::new(Attempts { errors, key }));
         self
     }
 
     /// Removes the key, for a call of a batch: the key belongs to the whole batch.
     pub(crate) fn without_key(self) -> Self {
-        let said = self.nodes().to_vec();
-        self.with_attempts(said, None)
+        let errors = self.node_errors().to_vec();
+        self.with_attempts(errors, None)
     }
 
     pub(crate) fn with_source(
@@ -146,7 +146,7 @@ impl Error {
     /// [`Fallback`](crate::Fallback). Every other error is a mistake in the program or its configuration, and persists
     /// until it is fixed.
     pub fn is_outage(&self) -> bool {
-        matches!(self.kind, ErrorKind::NoAnswer | ErrorKind::Server)
+        matches!(self.kind, ErrorKind::NoResponse | ErrorKind::Server)
             || self.is_quota()
             || self.is_retryable
     }
@@ -178,8 +178,8 @@ impl Error {
 
     /// Returns true if the call may have been executed, or still may be, because a response was lost. If false, nothing
     /// was changed.
-    pub fn may_be_carried_out(&self) -> bool {
-        self.may_be_carried_out
+    pub fn may_be_applied(&self) -> bool {
+        self.may_be_applied
     }
 
     /// Returns the call's idempotency key, if it has one. If you retry with this key within a minute
@@ -189,8 +189,8 @@ impl Error {
     }
 
     /// Returns the last error of each node that was tried, one line each.
-    pub fn nodes(&self) -> &[String] {
-        self.attempts.as_ref().map_or(&[], |attempts| &attempts.said)
+    pub fn node_errors(&self) -> &[String] {
+        self.attempts.as_ref().map_or(&[], |attempts| &attempts.errors)
     }
 }
 

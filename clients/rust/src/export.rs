@@ -117,11 +117,11 @@ impl Export {
     /// Returns the next chunk, or `None` at the end of a complete export.
     ///
     /// # Errors
-    /// [`ErrorKind::NoAnswer`] if the export was interrupted, or no chunk arrived within the client's `timeout`. The
+    /// [`ErrorKind::NoResponse`] if the export was interrupted, or no chunk arrived within the client's `timeout`. The
     /// client does not restart the export, because the rest would come from another snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         let broke_off = |why: &str| {
-            Error::new(ErrorKind::NoAnswer, format!("the export was interrupted: {why}"))
+            Error::new(ErrorKind::NoResponse, format!("the export was interrupted: {why}"))
         };
         if !self.stream.is_framed() {
             return Err(broke_off("it has no length, so truncation cannot be detected"));

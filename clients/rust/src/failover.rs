@@ -135,7 +135,7 @@ impl Nodes {
                 },
             };
             hedge_at = Instant::now();
-            is_unknown |= error.may_be_carried_out();
+            is_unknown |= error.may_be_applied();
             candidates[index].node.avoid();
             candidates[index].fail(error.clone(), retry);
             // An unusable address that the cluster has announced is not an error in the caller's configuration.
@@ -258,7 +258,7 @@ impl Nodes {
 fn timeout_error(endpoint: &str, sent_at: Instant) -> Error {
     let waited_ms = sent_at.elapsed().as_millis();
     let message = format!("tallykeep at {endpoint} sent no response within {waited_ms} ms");
-    Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true)
+    Error::new(ErrorKind::NoResponse, message).with_unknown_outcome(true)
 }
 
 impl Candidate {

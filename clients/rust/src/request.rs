@@ -95,7 +95,7 @@ impl Request {
     }
 
     /// Removes the idempotency key, and disables retries once the request may have been executed: see
-    /// [`Error::may_be_carried_out`](crate::Error::may_be_carried_out).
+    /// [`Error::may_be_applied`](crate::Error::may_be_applied).
     pub fn once(self) -> Self {
         Self { hedge: Hedge::Never, ..self.repeatable() }
     }

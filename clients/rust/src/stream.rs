@@ -29,16 +29,16 @@ impl Stream {
     /// Returns the next chunk, or `None` at the end.
     ///
     /// # Errors
-    /// [`ErrorKind::NoAnswer`] if the response was interrupted, or no chunk arrived in time.
+    /// [`ErrorKind::NoResponse`] if the response was interrupted, or no chunk arrived in time.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match timeout(self.stall_timeout, self.response.chunk()).await {
             Ok(Ok(part)) => Ok(part),
             Ok(Err(error)) => {
-                Err(Error::new(ErrorKind::NoAnswer, root_cause(&error)).with_source(error))
+                Err(Error::new(ErrorKind::NoResponse, root_cause(&error)).with_source(error))
             }
             Err(_) => {
                 let message = format!("no data within {} ms", self.stall_timeout.as_millis());
-                Err(Error::new(ErrorKind::NoAnswer, message))
+                Err(Error::new(ErrorKind::NoResponse, message))
             }
         }
     }

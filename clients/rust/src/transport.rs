@@ -78,7 +78,7 @@ impl Transport {
         response.body = body.freeze();
         if response.status == 200 && is_truncated(raw.headers(), &response.body) {
             let message = format!("the response from tallykeep at {endpoint} was interrupted");
-            let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true);
+            let error = Error::new(ErrorKind::NoResponse, message).with_unknown_outcome(true);
             return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
         }
         let is_failure = match response.status {
@@ -137,7 +137,7 @@ fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
     }
     let is_sent = !cause.is_connect();
     let message = format!("tallykeep at {endpoint} cannot be reached: {why}");
-    let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(is_sent);
+    let error = Error::new(ErrorKind::NoResponse, message).with_unknown_outcome(is_sent);
     let retry = if is_sent { Retry::After(Duration::ZERO) } else { Retry::Unreachable };
     Failure { error: error.with_source(cause), retry }
 }

@@ -206,7 +206,7 @@ async fn send_change(client: &Client, change: &Change) -> tallykeep_client::Resu
 }
 
 fn to_command_error(error: tallykeep_client::Error) -> Error {
-    let what = match error.may_be_carried_out() {
+    let what = match error.may_be_applied() {
         true => {
             "the change is not confirmed, and may still be applied once a majority of the nodes responds: \
              check with `tallykeep members list`"

@@ -12,7 +12,7 @@ from ._client import Client, Reservation
 from ._network import network_of
 from ._reservation import AsyncReservation
 from .errors import (
-    NoAnswerError,
+    NoResponseError,
     OutageError,
     ProtocolError,
     RequestError,
@@ -32,7 +32,7 @@ __all__ = [
     "Filters",
     "Limit",
     "LimitDecision",
-    "NoAnswerError",
+    "NoResponseError",
     "OutageError",
     "Page",
     "ProtocolError",

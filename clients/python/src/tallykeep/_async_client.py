@@ -363,7 +363,7 @@ class AsyncClient:
 
         Raises:
             TallykeepError: see :meth:`charge`. Raised when the export starts.
-            NoAnswerError: the export is interrupted, or no chunk arrives for ``timeout_s``. It is
+            NoResponseError: the export is interrupted, or no chunk arrives for ``timeout_s``. It is
                 not retried, because a retry would read a different snapshot.
         """
         stream = await self._session.execute(_api.export(filters, format, csv_escape))

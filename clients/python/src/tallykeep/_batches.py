@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from .errors import NoAnswerError
+from .errors import NoResponseError
 
 IN_FLIGHT_MAX = 4
 WAITING_MAX = 100
@@ -52,7 +52,7 @@ class Batches(Generic[Item, Result]):
         if not batch or len(batch.items) == ITEMS_MAX or batch.size_bytes + size_bytes > BYTES_MAX:
             if len(self._waiting) == WAITING_MAX:
                 message = "not sent: too many calls are queued in this process"
-                result.set_result(NoAnswerError(message, code="too_many_calls", retryable=True))
+                result.set_result(NoResponseError(message, code="too_many_calls", retryable=True))
                 return result
             batch = self._start_batch()
         batch.size_bytes += size_bytes

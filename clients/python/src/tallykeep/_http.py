@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 import httptools
 
-from .errors import NoAnswerError, ProtocolError, TallykeepError
+from .errors import NoResponseError, ProtocolError, TallykeepError
 
 # Import now what the first call would import. If one thread forks while another is importing, the
 # child waits forever for that import.
@@ -49,7 +49,7 @@ class Response:
     """The connection from which to read the body, if the body is streamed."""
 
 
-class UnreachableError(NoAnswerError):
+class UnreachableError(NoResponseError):
     """The client could not connect to the node."""
 
 
@@ -105,7 +105,7 @@ class Pool:
                     raise ConnectionError("it closed the connection")
                 connection.data_received(data)
         except (OSError, ValueError) as error:
-            failure = NoAnswerError(f"no response from {self.endpoint}: {error}", retryable=True)
+            failure = NoResponseError(f"no response from {self.endpoint}: {error}", retryable=True)
             failure._in_doubt = connection.is_sent()
             return failure
         finally:
@@ -189,7 +189,7 @@ class Connection(asyncio.Protocol):
         """Returns the next chunk of a streamed body, or empty bytes at its end.
 
         Raises:
-            NoAnswerError: the body was truncated, or no chunk arrived within ``timeout_s``.
+            NoResponseError: the body was truncated, or no chunk arrived within ``timeout_s``.
         """
         if not self._body and self.transport is not None:
             self.transport.resume_reading()
@@ -198,7 +198,7 @@ class Connection(asyncio.Protocol):
             await self._has_progress.wait()
             timer.cancel()
         if not self._body and not self._is_complete:
-            raise NoAnswerError("the export was interrupted", retryable=True)
+            raise NoResponseError("the export was interrupted", retryable=True)
         part, self._body = bytes(self._body), bytearray()
         return part
 
@@ -231,7 +231,7 @@ class Connection(asyncio.Protocol):
         has_length = b"content-length" in self._headers or b"transfer-encoding" in self._headers
         if self._status and not has_length and error is None:
             self._complete(keep_alive=False)
-        self._fail(NoAnswerError, error or ConnectionError("it closed the connection"))
+        self._fail(NoResponseError, error or ConnectionError("it closed the connection"))
 
     def on_message_begin(self) -> None:
         if self._report is None:

@@ -16,7 +16,7 @@ from ._api import Request, parse_error
 from ._http import Connection, Pool, Response, UnreachableError
 from ._retry_after import retry_after_s
 from ._settings import Settings, parse_endpoints
-from .errors import NoAnswerError, OutageError, ProtocolError, TallykeepError
+from .errors import NoResponseError, OutageError, ProtocolError, TallykeepError
 
 # How long an attempt may take before the next node is tried too. Queries and exports get longer.
 HEDGE_S = 0.2
@@ -103,7 +103,7 @@ class Nodes:
         """
         if request.failed is None and time.monotonic() >= deadline_s:
             message = "not sent: the call was queued in this process for its whole timeout"
-            raise NoAnswerError(message, code="too_many_calls", retryable=True)
+            raise NoResponseError(message, code="too_many_calls", retryable=True)
         path, tail = self._build_path(request), self._build_tail(request)
         hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
         targets = self._order_nodes()
@@ -144,7 +144,7 @@ class Nodes:
                 if now_s >= deadline_s or (is_over and not in_flight):
                     late = f"no tallykeep node responded within {self._settings.timeout_s:g} s"
                     error = _config_error(targets, self._configured) or last
-                    raise error or NoAnswerError(late, retryable=True)
+                    raise error or NoResponseError(late, retryable=True)
                 if start_s <= now_s:
                     sent = target.node.pool.send(request.method, path, tail, report, request.stream)
                     in_flight[sent] = target
@@ -254,7 +254,7 @@ def _retryable_error(response: Response) -> OutageError | None:
         json.loads(response.body, parse_int=str)
     except ValueError:
         if response.headers.get(b"content-type", b"").lower().startswith(b"application/json"):
-            return NoAnswerError(
+            return NoResponseError(
                 f"the response of {response.endpoint} was truncated", retryable=True
             )
     return None

@@ -39,10 +39,10 @@ class TallykeepError(Exception):
 
 
 class OutageError(TallykeepError):
-    """The cluster returned no result: a :class:`NoAnswerError` or a :class:`ServerError`."""
+    """The cluster returned no result: a :class:`NoResponseError` or a :class:`ServerError`."""
 
 
-class NoAnswerError(OutageError):
+class NoResponseError(OutageError):
     """No node was reachable, none responded in time, an export was interrupted, or too many calls
     are queued in this process (``too_many_calls``). Its ``status`` is None.
     """

@@ -129,7 +129,7 @@ async fn a_response_that_trickles_is_bounded_as_a_whole() {
         node(|_, _| Reply::Parts(&[" "; 2_000], Duration::from_millis(50), End::Whole)).await;
     let client = client(&[&trickling.endpoint], Duration::from_millis(300));
     let error = client.check("a", None, LIMIT).await.unwrap_err();
-    assert_eq!((error.kind(), error.status()), (ErrorKind::NoAnswer, None));
+    assert_eq!((error.kind(), error.status()), (ErrorKind::NoResponse, None));
     assert!(error.is_retryable());
 }
 
@@ -139,7 +139,7 @@ async fn if_all_nodes_refuse_the_connection_only_calls_that_are_to_wait_go_on() 
     let hasty = client(&[&one, &other], Duration::from_secs(600));
     let call = tokio::time::timeout(LONG, hasty.check("a", None, LIMIT));
     let error = call.await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("refused") && error.nodes().len() == 2, "{error}");
+    assert!(error.to_string().contains("refused") && error.node_errors().len() == 2, "{error}");
 
     let (builder, began) = (builder(&[&one, &other], Duration::from_secs(1)), Instant::now());
     let client = builder.clone().build().unwrap();
@@ -535,7 +535,7 @@ async fn an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader() {
         let mut export = client.export(Format::Json, &Filter::default()).await.unwrap();
         assert_eq!(export.next().await.unwrap().as_deref(), Some(b"first\n".as_slice()));
         let error = export.next().await.unwrap_err();
-        assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::NoAnswer, true));
+        assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::NoResponse, true));
         assert!(error.to_string().starts_with("the export was interrupted: "), "{error}");
         assert_eq!(cut.requests().len(), 1);
     }
@@ -559,7 +559,7 @@ async fn an_export_without_its_end_is_not_taken_for_a_whole_one() {
             }
         };
         assert!(error.to_string().contains(why), "{error}");
-        assert_eq!(error.kind(), ErrorKind::NoAnswer);
+        assert_eq!(error.kind(), ErrorKind::NoResponse);
     }
 }
 
@@ -585,8 +585,8 @@ async fn what_must_not_be_done_twice_is_sent_on_only_while_nothing_was_changed()
     assert_eq!(one.call(&request).await.unwrap().status(), 200);
     let one = client(&[&busy.endpoint, &lossy.endpoint, &other.endpoint], LONG);
     let error = one.call(&request).await.unwrap_err();
-    assert!(error.may_be_carried_out());
-    assert_eq!((other.requests().len(), error.nodes().len()), (1, 2), "{:?}", error.nodes());
+    assert!(error.may_be_applied());
+    assert_eq!((other.requests().len(), error.node_errors().len()), (1, 2), "{:?}", error.node_errors());
     assert!(other.requests()[0].key().is_none());
     assert_eq!(error.idempotency_key(), None);
 }
@@ -602,13 +602,13 @@ async fn an_error_says_whether_the_call_may_have_been_carried_out_and_its_key() 
     ] {
         let node = node(move |_, _| reply.clone()).await;
         let error = client(&[&node.endpoint], timeout).reset("a", None).await.unwrap_err();
-        assert_eq!(error.may_be_carried_out(), expected, "{error}");
+        assert_eq!(error.may_be_applied(), expected, "{error}");
         let key = error.idempotency_key().expect("it was sent with a key");
         assert!(node.requests()[0].key().unwrap().starts_with(&format!("\"{key}\";ttl=")));
     }
     let dead = dead_endpoint().await;
     let error = client(&[&dead], timeout).reset("a", None).await.unwrap_err();
-    assert!(!error.may_be_carried_out() && error.nodes()[0].contains(&dead));
+    assert!(!error.may_be_applied() && error.node_errors()[0].contains(&dead));
 }
 
 #[tokio::test]
