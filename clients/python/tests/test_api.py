@@ -448,7 +448,7 @@ def test_entries_are_read_with_exact_integers_and_all_members() -> None:
     assert (entry.user_id, entry.ip) == ("u", "1")
     assert (entry.client_time, entry.client_id) == ([1], "c")
     assert entry.details == {"n": 9007199254740993, "long": Decimal(long), "half": 0.5}
-    assert entry.members == {"further": True}
+    assert entry.extra_fields == {"further": True}
     assert page.cursor == "c2"
 
 

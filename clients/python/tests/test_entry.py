@@ -11,16 +11,16 @@ import pytest
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 
 
-def written(details: Any, members: dict[str, Any] | None = None, user_id: Any = None) -> Any:
+def written(details: Any, extra_fields: dict[str, Any] | None = None, user_id: Any = None) -> Any:
     """An entry, as the server reads it."""
-    data = serialize_entry("t", "a", user_id, None, details, members)
+    data = serialize_entry("t", "a", user_id, None, details, extra_fields)
     assert len(data) <= ENTRY_BYTES_MAX
     return json.loads(data)
 
 
 def test_an_entry_is_sent_as_it_is_given() -> None:
-    members = {"requestId": "r", "timestamp": 1}
-    data = serialize_entry("t", "a", "u", "1.2.3.4", {"é": [2**70, None]}, members)
+    extra_fields = {"requestId": "r", "timestamp": 1}
+    data = serialize_entry("t", "a", "u", "1.2.3.4", {"é": [2**70, None]}, extra_fields)
     assert data.decode() == (
         '{"type":"t","action":"a","userId":"u","ip":"1.2.3.4",'
         '"details":{"é":[1180591620717411303424,null]},"requestId":"r","timestamp":1}'
@@ -75,7 +75,7 @@ def test_details_with_a_name_that_is_too_large_are_cut_as_a_whole() -> None:
         ((None, "a"), TypeError, "type must be a string, not NoneType"),
         (("t", 7), TypeError, "action must be a string, not int"),
         (("", "a"), ValueError, "type must not be empty"),
-        (("t", "a", None, None, None, {"userId": 1}), ValueError, "members must not have userId"),
+        (("t", "a", None, None, None, {"userId": 1}), ValueError, "extra_fields must not have userId"),
     ],
 )
 def test_a_mistake_of_the_program_is_named(

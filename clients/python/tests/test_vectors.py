@@ -18,9 +18,9 @@ from tallykeep._retry_after import retry_after_s
 from test_cluster import some
 
 
-def expanded(members: dict[str, Any]) -> Any:
+def expanded(fields: dict[str, Any]) -> Any:
     """What an object of the file stands for."""
-    match members:
+    match fields:
         case {"$text": parts}:
             texts = [chr(one) if isinstance(one, int) else one for one in parts]
             return "".join(one if isinstance(one, str) else one[0] * one[1] for one in texts)
@@ -30,7 +30,7 @@ def expanded(members: dict[str, Any]) -> Any:
             return {f"m{index:06}": value for index in range(count)}
         case {"$number": text}:
             return float(text)
-    return members
+    return fields
 
 
 VECTORS = json.loads((ROOT / "tests/vectors.json").read_text(), object_hook=expanded)
@@ -43,17 +43,17 @@ def cases(section: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("case", each, ids=ids)
 
 
-def limit_of(members: dict[str, Any]) -> Limit:
+def limit_of(fields: dict[str, Any]) -> Limit:
     names = {"windowMs": "window_ms", "timeZone": "time_zone", "anchorDay": "anchor_day"}
-    return Limit(**{names.get(name, name): value for name, value in members.items()})
+    return Limit(**{names.get(name, name): value for name, value in fields.items()})
 
 
-def arguments_of(members: dict[str, Any]) -> dict[str, Any]:
+def arguments_of(fields: dict[str, Any]) -> dict[str, Any]:
     """The arguments of ``log`` for an entry."""
-    rest = dict(members)
+    rest = dict(fields)
     names = {"type": "type", "action": "action", "user_id": "userId", "ip": "ip"}
     given = {argument: rest.pop(name, None) for argument, name in names.items()}
-    return {**given, "details": rest.pop("details", None), "members": rest}
+    return {**given, "details": rest.pop("details", None), "extra_fields": rest}
 
 
 def test_every_section_is_tested() -> None:

@@ -98,8 +98,8 @@ impl Api {
     /// Builds a request about one identifier. Null fields of the object `body` are omitted.
     pub(crate) fn post(&self, path: &[&str], identifier: &str, mut body: Value) -> Result<Request> {
         body["identifier"] = limiter_identifier(identifier, body["type"].as_str())?.into();
-        if let Some(members) = body.as_object_mut() {
-            members.retain(|_, value| !value.is_null());
+        if let Some(fields) = body.as_object_mut() {
+            fields.retain(|_, value| !value.is_null());
         }
         Ok(self.limiter_request(path, json(&body)))
     }

@@ -15,55 +15,55 @@ use crate::fit::{ENTRY_BYTES_MAX, shrink_to_limit};
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct NewEntry {
-    members: RawFields,
+    fields: RawFields,
 }
 
 impl NewEntry {
     /// Creates an entry. `type` and `action` are names that you choose, and must not be empty.
     pub fn new(type_: impl Into<String>, action: impl Into<String>) -> Self {
-        let entry = Self { members: RawFields::default() };
-        entry.member("type", &type_.into()).member("action", &action.into())
+        let entry = Self { fields: RawFields::default() };
+        entry.field("type", &type_.into()).field("action", &action.into())
     }
 
     /// Sets the user who performed the action.
     pub fn user_id(self, user_id: impl Into<String>) -> Self {
-        self.member("userId", &user_id.into())
+        self.field("userId", &user_id.into())
     }
 
     /// Sets the user's IP address.
     pub fn ip(self, ip: impl Into<String>) -> Self {
-        self.member("ip", &ip.into())
+        self.field("ip", &ip.into())
     }
 
     /// Sets the tenant that the entry belongs to. The cluster rejects the entry unless the tenant has 1 to 512 bytes
     /// and no control characters.
     pub fn tenant(self, tenant: impl Into<String>) -> Self {
-        self.member("tenant", &tenant.into())
+        self.field("tenant", &tenant.into())
     }
 
     /// Sets the entry's details, which must serialize to a JSON object.
     pub fn details(self, details: &impl Serialize) -> Self {
-        self.member("details", details)
+        self.field("details", details)
     }
 
     /// Sets a custom top-level field. The log renames `timestamp`, `id` and `altered` to `clientTime`, `clientId` and
     /// `clientAltered`.
-    pub fn member(mut self, name: &str, value: &impl Serialize) -> Self {
-        self.members.set(name, value);
+    pub fn field(mut self, name: &str, value: &impl Serialize) -> Self {
+        self.fields.set(name, value);
         self
     }
 
     /// Serializes the entry. If it is too large, its largest values are truncated.
     pub(crate) fn to_json(&self) -> Vec<u8> {
         let json =
-            |members: &RawFields| serde_json::to_vec(members).expect("values are already JSON");
-        let whole = json(&self.members);
+            |fields: &RawFields| serde_json::to_vec(fields).expect("values are already JSON");
+        let whole = json(&self.fields);
         if whole.len() <= ENTRY_BYTES_MAX {
             return whole;
         }
-        let mut members = self.members.clone();
-        shrink_to_limit(&mut members);
-        json(&members)
+        let mut fields = self.fields.clone();
+        shrink_to_limit(&mut fields);
+        json(&fields)
     }
 }
 
@@ -89,7 +89,7 @@ pub struct Entry {
     /// The changes that the log made to store the entry: a JSON array.
     pub altered: Option<Box<RawValue>>,
     /// All other fields, such as `clientTime`, in the order in which the log stores them.
-    pub members: Vec<(String, Box<RawValue>)>,
+    pub extra_fields: Vec<(String, Box<RawValue>)>,
 }
 
 impl Entry {
@@ -105,18 +105,18 @@ impl Entry {
 /// Not derived, because serde's `flatten` cannot keep the original text of a value.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        let mut members = RawFields::deserialize(deserializer)?;
+        let mut fields = RawFields::deserialize(deserializer)?;
         Ok(Self {
-            id: members.take("id")?,
-            timestamp_ms: members.take("timestamp")?,
-            type_: members.take("type")?,
-            action: members.take("action")?,
-            user_id: members.take("userId")?,
-            ip: members.take("ip")?,
-            details: members.take("details")?,
-            client_id: members.take("clientId")?,
-            altered: members.take("altered")?,
-            members: members.0,
+            id: fields.take("id")?,
+            timestamp_ms: fields.take("timestamp")?,
+            type_: fields.take("type")?,
+            action: fields.take("action")?,
+            user_id: fields.take("userId")?,
+            ip: fields.take("ip")?,
+            details: fields.take("details")?,
+            client_id: fields.take("clientId")?,
+            altered: fields.take("altered")?,
+            extra_fields: fields.0,
         })
     }
 }
@@ -145,7 +145,7 @@ mod tests {
             .ip("first")
             .ip("1.2.3.4")
             .details(&serde_json::json!({"n": [1, null]}))
-            .member("requestId", &"r");
+            .field("requestId", &"r");
         let expected = concat!(
             r#"{"type":"t","action":"a","userId":"u","ip":"1.2.3.4","#,
             r#""details":{"n":[1,null]},"requestId":"r"}"#
@@ -165,7 +165,7 @@ mod tests {
     fn a_value_that_does_not_become_json_does_not_keep_the_rest_out_of_the_log() {
         use std::os::unix::ffi::OsStrExt;
         let path = std::path::Path::new(std::ffi::OsStr::from_bytes(b"\xff"));
-        let entry = NewEntry::new("upload", "refused").user_id("u").member("path", &path);
+        let entry = NewEntry::new("upload", "rejected").user_id("u").field("path", &path);
         let json: serde_json::Value = serde_json::to_value(&entry).unwrap();
         assert_eq!(json["userId"], "u");
         assert!(json["path"].as_str().unwrap().starts_with("not logged, because"));
@@ -183,9 +183,9 @@ mod tests {
         assert_eq!(entry.details.get(), r#"{"n":1.50}"#);
         assert_eq!(entry.client_id.unwrap().get(), "7");
         assert_eq!(entry.altered.unwrap().get(), "[]");
-        let members: Vec<_> =
-            entry.members.iter().map(|(name, value)| (name.as_str(), value.get())).collect();
-        assert_eq!(members, [("clientTime", "[1]"), ("further", "1e400")]);
+        let fields: Vec<_> =
+            entry.extra_fields.iter().map(|(name, value)| (name.as_str(), value.get())).collect();
+        assert_eq!(fields, [("clientTime", "[1]"), ("further", "1e400")]);
         assert!(serde_json::from_str::<Entry>(r#"{"id":"i"}"#).is_err());
     }
 }

@@ -17,8 +17,8 @@ impl RawFields {
 
     /// Removes the field `name` and parses its value. A missing field is parsed as `null`.
     pub(crate) fn take<T: DeserializeOwned, E: de::Error>(&mut self, name: &str) -> Result<T, E> {
-        let member = self.0.extract_if(.., |(other, _)| other == name).next();
-        let json = member.as_ref().map_or("null", |(_, value)| value.get());
+        let field = self.0.extract_if(.., |(other, _)| other == name).next();
+        let json = field.as_ref().map_or("null", |(_, value)| value.get());
         serde_json::from_str(json).map_err(|error| E::custom(format!("{name}: {error}")))
     }
 
@@ -54,11 +54,11 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<RawFields, A::Error> {
-        let mut members = Vec::new();
-        while let Some(member) = map.next_entry()? {
-            members.push(member);
+        let mut fields = Vec::new();
+        while let Some(field) = map.next_entry()? {
+            fields.push(field);
         }
-        Ok(RawFields(members))
+        Ok(RawFields(fields))
     }
 }
 

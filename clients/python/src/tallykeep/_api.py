@@ -452,5 +452,5 @@ def _parse_entry(fields: dict[str, Any]) -> Entry:
         client_time=fields.pop("clientTime", None),
         client_id=fields.pop("clientId", None),
         written_by=fields.pop("writtenBy", None),
-        members=fields,
+        extra_fields=fields,
     )

@@ -308,7 +308,7 @@ class AsyncClient:
         user_id: str | None = None,
         ip: str | None = None,
         details: Mapping[str, Any] | None = None,
-        members: Mapping[str, Any] | None = None,
+        extra_fields: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Logs an entry, and returns its id once it is durable on a majority of the nodes.
@@ -319,19 +319,19 @@ class AsyncClient:
             user_id: who did it.
             ip: the address from which it was done.
             details: any other data. Values that JSON cannot represent become strings.
-            members: additional top-level fields. ``timestamp`` and ``id`` are stored as
+            extra_fields: additional top-level fields. ``timestamp`` and ``id`` are stored as
                 ``client_time`` and ``client_id``.
             idempotency_key: see :meth:`check`.
 
-        No text in ``user_id``, ``ip``, ``details`` and ``members`` can keep the entry from being
+        No text in ``user_id``, ``ip``, ``details`` and ``extra_fields`` can keep the entry from being
         logged. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
 
         Raises:
             TallykeepError: see :meth:`charge`.
             TypeError: ``type`` or ``action`` is not a string.
-            ValueError: ``type`` or ``action`` is empty, or ``members`` duplicates an argument.
+            ValueError: ``type`` or ``action`` is empty, or ``extra_fields`` duplicates an argument.
         """
-        json = serialize_entry(type, action, user_id, ip, details, members)
+        json = serialize_entry(type, action, user_id, ip, details, extra_fields)
         return await self._session.log(json, idempotency_key)
 
     async def query(

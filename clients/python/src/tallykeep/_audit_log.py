@@ -74,7 +74,7 @@ class AuditLog:
         user_id: str | None = None,
         ip: str | None = None,
         details: Mapping[str, Any] | None = None,
-        members: Mapping[str, Any] | None = None,
+        extra_fields: Mapping[str, Any] | None = None,
     ) -> Future[str | None]:
         """Enqueues an entry, and returns immediately. Arguments as for :meth:`AsyncClient.log`.
 
@@ -85,7 +85,7 @@ class AuditLog:
         Raises:
             TypeError, ValueError: see :meth:`AsyncClient.log`. Cluster failures never raise.
         """
-        pending = _PendingEntry(serialize_entry(type, action, user_id, ip, details, members))
+        pending = _PendingEntry(serialize_entry(type, action, user_id, ip, details, extra_fields))
         # The future must not be cancellable, because the entry may already be in flight.
         pending.logged.set_running_or_notify_cancel()
         with self._lock:

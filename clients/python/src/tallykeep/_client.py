@@ -122,12 +122,12 @@ class Client:
         user_id: str | None = None,
         ip: str | None = None,
         details: Mapping[str, Any] | None = None,
-        members: Mapping[str, Any] | None = None,
+        extra_fields: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Logs an entry, and returns its id. See :meth:`tallykeep.AsyncClient.log`."""
         # Serialize in the caller's thread, because that may run arbitrary application code.
-        json = serialize_entry(type, action, user_id, ip, details, members)
+        json = serialize_entry(type, action, user_id, ip, details, extra_fields)
         return _loop.run(self._session.log(json, idempotency_key))
 
     @contextmanager

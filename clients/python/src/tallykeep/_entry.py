@@ -25,7 +25,7 @@ def serialize_entry(
     user_id: str | None,
     ip: str | None,
     details: Mapping[str, Any] | None,
-    members: Mapping[str, Any] | None,
+    extra_fields: Mapping[str, Any] | None,
 ) -> bytes:
     """Returns the request body for ``POST /log``.
 
@@ -34,17 +34,17 @@ def serialize_entry(
 
     Raises:
         TypeError: ``type`` or ``action`` is not a string.
-        ValueError: ``type`` or ``action`` is empty, or ``members`` duplicates an argument.
+        ValueError: ``type`` or ``action`` is empty, or ``extra_fields`` duplicates an argument.
     """
     for argument, value in (("type", type), ("action", action)):
         if not isinstance(value, str):
             raise TypeError(f"{argument} must be a string, not {value.__class__.__name__}")
         if not value:
             raise ValueError(f"{argument} must not be empty")
-    extra = dict(members or {})
+    extra = dict(extra_fields or {})
     duplicate = next((key for key in extra if key in _ARGUMENTS), None)
     if duplicate is not None:
-        raise ValueError(f"members must not have {duplicate}: log has an argument for it")
+        raise ValueError(f"extra_fields must not have {duplicate}: log has an argument for it")
     given = {"userId": user_id, "ip": ip, "details": details}
     present = {key: value for key, value in given.items() if value is not None}
     whole = {"type": type, "action": action, **present, **extra}

@@ -99,7 +99,7 @@ class Decision:
 class Entry:
     """An entry of the audit log.
 
-    Numbers in ``details``, ``client_time``, ``client_id`` and ``members`` are parsed by
+    Numbers in ``details``, ``client_time``, ``client_id`` and ``extra_fields`` are parsed by
     ``json.loads``: integers are exact, and other numbers are ``float``. An integer of more than
     4,300 digits is a ``decimal.Decimal``. An export preserves the original notation.
     """
@@ -117,7 +117,7 @@ class Entry:
     """The ``timestamp`` field that the client submitted, which never replaces the log's own."""
     client_id: Any = None
     """The ``id`` field that the client submitted, which never replaces the log's own."""
-    members: Mapping[str, Any] = field(default_factory=dict)
+    extra_fields: Mapping[str, Any] = field(default_factory=dict)
     """The additional top-level fields, in the order in which the client sent them."""
     written_by: str | None = None
     """The id of the token that wrote the entry, if the cluster requires tokens."""

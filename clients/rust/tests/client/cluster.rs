@@ -153,9 +153,9 @@ async fn entries(client: &Client) {
         .user_id("u")
         .ip("1.2.3.4")
         .details(&details)
-        .member("timestamp", &7)
-        .member("id", &"mine")
-        .member("requestId", &"r-1");
+        .field("timestamp", &7)
+        .field("id", &"mine")
+        .field("requestId", &"r-1");
     let id = client.log(&entry).await.unwrap();
     let query = Query { filter: of_type("entries"), ..Query::default() };
     let page = client.query(&query).await.unwrap();
@@ -163,11 +163,11 @@ async fn entries(client: &Client) {
     assert_eq!((&entry.id, entry.action.as_str()), (&id, "a"));
     assert_eq!((entry.user_id.as_deref(), entry.ip.as_deref()), (Some("u"), Some("1.2.3.4")));
     assert_eq!(entry.details::<Value>().unwrap(), details);
-    let members: Vec<_> =
-        entry.members.iter().map(|(name, value)| (&**name, value.get())).collect();
-    assert!(members.contains(&("clientTime", "7")));
+    let fields: Vec<_> =
+        entry.extra_fields.iter().map(|(name, value)| (&**name, value.get())).collect();
+    assert!(fields.contains(&("clientTime", "7")));
     assert_eq!(entry.client_id.as_ref().unwrap().get(), r#""mine""#);
-    assert!(members.iter().any(|(name, _)| *name == "requestId"));
+    assert!(fields.iter().any(|(name, _)| *name == "requestId"));
 
     // The log keeps the original text of numbers.
     let raw: Box<serde_json::value::RawValue> =

@@ -26,9 +26,9 @@ fn an_identifier_has_the_name_that_all_clients_give_it() {
 #[test]
 fn a_large_entry_is_shortened_as_all_clients_do() {
     for case in vectors::cases("shortened_entries") {
-        let Some(Value::Object(members)) = vectors::value(&case["entry"]) else { panic!("{case}") };
-        let add = |entry: NewEntry, (name, value): (&String, _)| entry.member(name, value);
-        let sent = members.iter().fold(NewEntry::new("", ""), add).to_json();
+        let Some(Value::Object(fields)) = vectors::value(&case["entry"]) else { panic!("{case}") };
+        let add = |entry: NewEntry, (name, value): (&String, _)| entry.field(name, value);
+        let sent = fields.iter().fold(NewEntry::new("", ""), add).to_json();
         assert!(sent.len() <= 1_000_000);
         assert!(serde_json::from_slice(&sent).ok() == vectors::value(&case["sent"]), "{case}");
     }
