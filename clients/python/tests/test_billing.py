@@ -77,11 +77,11 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     assert [one["balance"] for one in client.list_grants(name, plan)] == [80]
     assert client.revoke_grant(name, plan, id="paid")["state"] == "revoked"
     client.charge(name, plan, cost=5, time_ms=start_ms)
-    (period,) = client.usage(name, plan, start_date="2020-01-01", min_percent=50)["periods"]
+    (period,) = client.query_usage(name, plan, start_date="2020-01-01", min_percent=50)["periods"]
     assert (period["total"], period["overage"], [*period["days"].values()]) == (35, 5, [5, 30])
     client.check("other", plan)
-    first = client.usage(type=plan, limit=1)
-    rest = client.usage(type=plan, cursor=first["cursor"])
+    first = client.query_usage(type=plan, limit=1)
+    rest = client.query_usage(type=plan, cursor=first["cursor"])
     assert sorted(one["total"] for one in first["periods"] + rest["periods"]) == [1, 35]
     own = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
     assert own.reset_time_ms == period["endTime"]
@@ -312,7 +312,7 @@ class Customer:
             await asyncio.sleep(1)
 
     def verify(self, client: Client) -> bool:
-        periods = client.usage(self.name, self.plan)["periods"]
+        periods = client.query_usage(self.name, self.plan)["periods"]
         first, second = periods = sorted(periods, key=lambda one: one["startTime"])
         assert first["status"] == "closed"
         assert first["endTime"] == self.end_ms == second["startTime"]

@@ -17,13 +17,13 @@ from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import AsyncClient, Client, Limit
-from tallykeep.litellm import TokenBudget, most_tokens, payer
+from tallykeep.litellm import TokenBudget, estimate_max_tokens, identify_payer
 from test_cluster import HOUR_MS, some
 
 MESSAGES = [{"role": "user", "content": "What is the capital of France?"}]
 CALL = {"model": "gpt-4o-mini", "messages": MESSAGES, "max_tokens": 100, "mock_response": "Paris"}
 WITH_USAGE = {"include_usage": True}
-RESERVED = most_tokens(CALL) or 0
+RESERVED = estimate_max_tokens(CALL) or 0
 
 
 class User:
@@ -178,13 +178,13 @@ def test_in_an_outage_the_process_keeps_the_budget() -> None:
 
 
 def test_who_pays() -> None:
-    assert payer({"user": "u"}) == "u"
+    assert identify_payer({"user": "u"}) == "u"
     # A user of the proxy cannot choose another payer.
-    assert payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
-    assert payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
-    assert payer({"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}) == "k"
+    assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
+    assert identify_payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
+    assert identify_payer({"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}) == "k"
     with pytest.raises(litellm.BadRequestError, match="needs the argument user"):
-        payer(CALL)
+        identify_payer(CALL)
 
 
 WORDS = " word" * 1_000
@@ -214,14 +214,14 @@ TEXT = {"call_type": "atext_completion", "messages": None}
     ],
 )
 def test_the_most_tokens_of_a_call(more: dict[str, Any], tokens: int) -> None:
-    assert most_tokens({**CALL, **more}) in range(tokens, tokens + 40)
+    assert estimate_max_tokens({**CALL, **more}) in range(tokens, tokens + 40)
 
 
 def test_calls_that_cost_no_tokens_and_calls_without_a_bound() -> None:
-    assert most_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
-    assert most_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
-    assert most_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None
+    assert estimate_max_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
+    assert estimate_max_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
+    assert estimate_max_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None
     with pytest.raises(litellm.BadRequestError, match="set max_tokens"):
-        most_tokens({"model": "hosted_vllm/own", "messages": MESSAGES})
+        estimate_max_tokens({"model": "hosted_vllm/own", "messages": MESSAGES})
     with pytest.raises(litellm.BadRequestError, match="not allow batches"):
-        most_tokens({"call_type": "acreate_batch"})
+        estimate_max_tokens({"call_type": "acreate_batch"})

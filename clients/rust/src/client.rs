@@ -295,7 +295,7 @@ impl Client {
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
-    pub async fn usage(&self, parameters: &[(&str, &str)]) -> Result<Value> {
+    pub async fn query_usage(&self, parameters: &[(&str, &str)]) -> Result<Value> {
         self.call(&self.calls.api.get("usage", parameters)).await?.json()
     }
 

@@ -19,7 +19,7 @@ from .errors import (
     ServerError,
     TallykeepError,
 )
-from .results import Check, Decision, Entry, Filters, Limit, LimitDecision, Page
+from .results import Check, Decision, Entry, Filter, Limit, LimitDecision, Page
 
 __all__ = [
     "AsyncClient",
@@ -29,7 +29,7 @@ __all__ = [
     "Client",
     "Decision",
     "Entry",
-    "Filters",
+    "Filter",
     "Limit",
     "LimitDecision",
     "NoResponseError",

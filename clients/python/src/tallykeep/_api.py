@@ -26,7 +26,7 @@ from ._entry import lossy_json, to_json
 from ._http import Connection, Response
 from ._names import normalize_identifier, normalize_name
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
-from .results import Decision, Entry, Filters, LimitDecision, OnExpiry, Page
+from .results import Decision, Entry, Filter, LimitDecision, OnExpiry, Page
 
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's limit on the number of digits when it parses an int.
@@ -221,7 +221,7 @@ def list_grants(identifier: object, type: str) -> Operation[list[Json]]:
     return Operation(Request(path, method="GET", is_read=True), _read_field("grants", list))
 
 
-def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
+def query_usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
     """Builds a ``GET /usage``."""
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
     fields["identifier"] = None if identifier is None else normalize_identifier(identifier)
@@ -244,13 +244,13 @@ def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | 
     return Operation(Request("/log/batch", body, _encode_key(key), is_audit=True), read)
 
 
-def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
+def query(filters: Filter, limit: int | None, cursor: str | None) -> Operation[Page]:
     """Builds a ``POST /query``."""
     body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
     return Operation(Request("/query", lossy_json(body), is_audit=True, is_read=True), _parse_page)
 
 
-def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Connection]:
+def export(filters: Filter, format: Format, csv_escape: bool) -> Operation[Connection]:
     """Builds a ``GET /export``. The caller must read and then abort the resulting connection."""
     escape = None if csv_escape else "none"
     parameters = _drop_none({"format": format, "csvEscape": escape, **_filter_fields(filters)})
@@ -303,8 +303,8 @@ def _limiter_fields(identifier: object, type: str | None, **more: object) -> Jso
     return _drop_none({"identifier": normalize_identifier(identifier), "type": own, **more})
 
 
-def _filter_fields(filters: Filters) -> dict[str, Any]:
-    if unknown := filters.keys() - Filters.__annotations__:
+def _filter_fields(filters: Filter) -> dict[str, Any]:
+    if unknown := filters.keys() - Filter.__annotations__:
         raise TypeError(f"unknown filter {unknown.pop()}")
     return {_FILTERS.get(name, name): value for name, value in filters.items()}
 

@@ -14,7 +14,7 @@ from ._entry import serialize_entry
 from ._names import normalize_identifier
 from ._reservation import AsyncReservation
 from ._session import Session
-from .results import Check, Decision, Fallback, Filters, Limit, OnExpiry, Page
+from .results import Check, Decision, Fallback, Filter, Limit, OnExpiry, Page
 
 
 class AsyncClient:
@@ -271,11 +271,11 @@ class AsyncClient:
         self._session.fallback.reset(type, normalize_identifier(identifier), limit)
         await self._session.execute(operation)
 
-    async def usage(
+    async def query_usage(
         self, /, identifier: object = None, type: str | None = None, **query: Any
     ) -> Json:
         """Returns one page of ``GET /usage``. The README lists the names in ``query``."""
-        return await self._session.execute(_api.usage(identifier, type, query))
+        return await self._session.execute(_api.query_usage(identifier, type, query))
 
     async def grant(
         self,
@@ -335,14 +335,14 @@ class AsyncClient:
         return await self._session.log(json, idempotency_key)
 
     async def query(
-        self, *, limit: int | None = None, cursor: str | None = None, **filters: Unpack[Filters]
+        self, *, limit: int | None = None, cursor: str | None = None, **filters: Unpack[Filter]
     ) -> Page:
         """Returns one page of the entries that match all filters.
 
         Args:
             limit: maximum number of entries in the page: 0 to 10,000, 100 by default.
             cursor: the cursor of the previous page, which must have used the same filters.
-            **filters: see :class:`Filters`.
+            **filters: see :class:`Filter`.
 
         Raises:
             TallykeepError: see :meth:`charge`. An invalid filter raises a RequestError.
@@ -351,7 +351,7 @@ class AsyncClient:
 
     @asynccontextmanager
     async def export(
-        self, format: Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filters]
+        self, format: Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filter]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Streams all entries that match all filters, exactly as stored, in chunks of any size:
         ``async with client.export("csv") as parts``.
@@ -359,7 +359,7 @@ class AsyncClient:
         Args:
             format: ``"json"``, one object; ``"ndjson"``, one entry per line; ``"csv"`` (RFC 4180).
             csv_escape: whether to prefix cells that a spreadsheet would execute with ``'``.
-            **filters: see :class:`Filters`.
+            **filters: see :class:`Filter`.
 
         Raises:
             TallykeepError: see :meth:`charge`. Raised when the export starts.

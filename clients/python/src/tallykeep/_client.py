@@ -12,7 +12,7 @@ from ._async_client import AsyncClient
 from ._checks import validate_check
 from ._entry import serialize_entry
 from ._reservation import AsyncReservation
-from .results import Decision, Filters, Limit
+from .results import Decision, Filter, Limit
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -79,7 +79,7 @@ class Client:
     reserve = _blocking_reserve(AsyncClient.reserve)
     reserve_all = _blocking_reserve(AsyncClient.reserve_all)
     reset = _blocking(AsyncClient.reset)
-    usage = _blocking(AsyncClient.usage)
+    query_usage = _blocking(AsyncClient.query_usage)
     grant = _blocking(AsyncClient.grant)
     revoke_grant = _blocking(AsyncClient.revoke_grant)
     list_grants = _blocking(AsyncClient.list_grants)
@@ -132,7 +132,7 @@ class Client:
 
     @contextmanager
     def export(
-        self, format: _api.Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filters]
+        self, format: _api.Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filter]
     ) -> Iterator[Iterator[bytes]]:
         """Streams matching entries in chunks. See :meth:`tallykeep.AsyncClient.export`."""
         stream = _loop.run(self._session.execute(_api.export(filters, format, csv_escape)))

@@ -81,7 +81,7 @@ _FILE = re.compile(r"(data:[^,]{0,200},)?[A-Za-z0-9+/=_-]{200,}")
 _FILE_TOKENS = 1_600
 
 
-def most_tokens(call: Call) -> int | None:
+def estimate_max_tokens(call: Call) -> int | None:
     """Returns the maximum number of tokens that a call can use, for its prompt and its longest
     possible outputs. Returns ``None`` if the call costs no tokens.
 

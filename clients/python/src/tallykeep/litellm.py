@@ -15,11 +15,11 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
 from ._reservation import AsyncReservation
-from ._tokens import PASS_THROUGH, Call, bad_request, hides_usage, most_tokens, used_tokens
+from ._tokens import PASS_THROUGH, Call, bad_request, hides_usage, estimate_max_tokens, used_tokens
 from .errors import TallykeepError
 from .results import Limit
 
-__all__ = ["Call", "TokenBudget", "most_tokens", "payer"]
+__all__ = ["Call", "TokenBudget", "estimate_max_tokens", "identify_payer"]
 
 Details = dict[str, Any]
 """The state that LiteLLM keeps across all attempts of a request, and passes to logging hooks."""
@@ -39,7 +39,7 @@ _REJECTIONS = ("RateLimitError", "InternalServerError", "ServiceUnavailableError
 _latest: ContextVar[Details | None] = ContextVar("latest", default=None)
 
 
-def payer(call: Call) -> str:
+def identify_payer(call: Call) -> str:
     """Returns who pays for a call: the hash of the API key that was sent to LiteLLM's proxy or,
     without a proxy, the ``user`` argument.
 
@@ -102,8 +102,8 @@ class TokenBudget(CustomLogger):
         type: str,
         *,
         limits: Sequence[Limit] | None = None,
-        identifier: Callable[[Call], str] = payer,
-        tokens: Callable[[Call], int | None] = most_tokens,
+        identifier: Callable[[Call], str] = identify_payer,
+        tokens: Callable[[Call], int | None] = estimate_max_tokens,
         ttl_ms: int = 600_000,
     ) -> None:
         """Creates a budget. Does no I/O.
@@ -154,7 +154,7 @@ class TokenBudget(CustomLogger):
         Raises:
             litellm.BudgetExceededError: too few tokens are left. LiteLLM's router does not treat
                 this as a failure of the model.
-            litellm.BadRequestError: see :func:`most_tokens` and :func:`payer`.
+            litellm.BadRequestError: see :func:`estimate_max_tokens` and :func:`identify_payer`.
             TallykeepError: see :meth:`tallykeep.AsyncClient.reserve`.
         """
         log, before = kwargs["litellm_logging_obj"], _latest.get() or {}

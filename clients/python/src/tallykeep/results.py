@@ -123,7 +123,7 @@ class Entry:
     """The id of the token that wrote the entry, if the cluster requires tokens."""
 
 
-class Filters(TypedDict, total=False):
+class Filter(TypedDict, total=False):
     """Selects the entries of a query or an export. Strings must match exactly. A list contains 1 to
     100 alternatives, of which an entry must match one.
     """

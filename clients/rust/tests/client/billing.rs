@@ -16,7 +16,7 @@ const ACME: &str = "acme\n";
 
 /// Returns the totals of the limits `a` and `b`.
 async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
-    let page = client.usage(&[("type", "api"), ("identifier", identifier)]).await.unwrap();
+    let page = client.query_usage(&[("type", "api"), ("identifier", identifier)]).await.unwrap();
     ["a", "b"].map(|name| {
         let periods = page["periods"].as_array().unwrap().iter();
         periods.filter(|one| one["limit"] == name).map(|one| one["total"].as_u64().unwrap()).sum()
@@ -50,7 +50,7 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
     assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"][0]["balance"], 300);
     assert_eq!(local.revoke_grant(ACME, "api", "pi_1").await.unwrap()["state"], "revoked");
     local.charge_at(ACME, "api", [("b", 7)], start_ms - 1).await.unwrap();
-    let before = local.usage(&[("endTime", &start_ms.to_string())]).await.unwrap();
+    let before = local.query_usage(&[("endTime", &start_ms.to_string())]).await.unwrap();
     assert_eq!(before["periods"][0]["total"], 7);
     local.reset_limit(ACME, "api", "b").await.unwrap();
     assert!(!local.check(ACME, "api", None).await.unwrap().allowed);
