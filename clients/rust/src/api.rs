@@ -79,7 +79,7 @@ pub(crate) enum Kind {
     Entries,
     /// Entries that no caller waits for, and that are resent during an outage.
     BackgroundEntries,
-    /// The usage that the fallback has admitted. It is resent too.
+    /// The usage that the fallback has allowed. It is resent too.
     Charges,
 }
 

@@ -191,7 +191,7 @@ impl Client {
     async fn decide(&self, check: &Check<'_>) -> Result<Reserved> {
         self.calls.check_process()?;
         let local = &self.calls.local;
-        // A cost may be untrusted input, so one that can never be admitted is a denial, not an error.
+        // A cost may be untrusted input, so one that can never be allowed is a denial, not an error.
         let deny_name = |error| match local.fallback {
             Fallback::Fail => Err(error),
             _ => Ok(local.deny_cost(&error)),
@@ -283,7 +283,7 @@ impl Client {
         self.call(&self.calls.api.post(&["charge"], identifier, body)?).await?.decision()
     }
 
-    /// Sends the usage that the [`Fallback`] has admitted, and waits for up to the client's timeout. Returns false if
+    /// Sends the usage that the [`Fallback`] has allowed, and waits for up to the client's timeout. Returns false if
     /// some is still waiting. Call this before the program exits.
     pub async fn flush_usage(&self) -> bool {
         self.calls.reports.pending.send_replace(());

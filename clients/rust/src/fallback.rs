@@ -109,7 +109,7 @@ impl FallbackLimiter {
         update_cache(&mut memory.exceptions, exception_key, exceptions);
     }
 
-    /// Denies a check or a reservation whose cost can never be admitted.
+    /// Denies a check or a reservation whose cost can never be allowed.
     pub(crate) fn deny_cost(&self, reason: &Error) -> Reserved {
         let now_ms = self.now_ms();
         if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
@@ -149,7 +149,7 @@ impl FallbackLimiter {
         Ok(Reserved { reservation: id.filter(|_| decision.allowed), decision })
     }
 
-    /// Returns the usage to report for a request that the fallback has admitted, unless it is known to be unmetered.
+    /// Returns the usage to report for a request that the fallback has allowed, unless it is known to be unmetered.
     /// That of a reservation is kept until it is settled.
     pub(crate) fn bill(&self, check: &Check<'_>, reservation: Option<&str>) -> Option<Usage> {
         let type_ = check.type_.filter(|_| check.limits.is_empty())?.to_owned();

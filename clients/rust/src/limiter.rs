@@ -15,11 +15,11 @@ const LIMITS_MAX: usize = 8;
 /// Maximum size of a limit's name.
 const LIMIT_NAME_BYTES_MAX: usize = 64;
 
-/// A rate limit: how many requests are admitted in a time window.
+/// A rate limit: how many requests are allowed in a time window.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limit {
-    /// Requests that are admitted in `window_ms`: 0 to 2^53-1; 0 admits none.
+    /// Requests that are allowed in `window_ms`: 0 to 2^53-1; 0 allows none.
     pub requests: u64,
     /// 1 to 34,560,000,000 (400 days); 0 with a `period`, and for [`Algorithm::Concurrency`].
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
@@ -43,7 +43,7 @@ pub struct Limit {
     /// How requests are counted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
-    /// Maximum number of requests that a token bucket admits at once: 1 to 2^53-1, and by default `requests`.
+    /// Maximum number of requests that a token bucket allows at once: 1 to 2^53-1, and by default `requests`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
     /// The limit's name, of 1 to 64 bytes. Each name has its own count.
@@ -55,7 +55,7 @@ pub struct Limit {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Algorithm {
-    /// A window starts at its first admitted request. When it ends, the next one starts from 0.
+    /// A window starts at its first allowed request. When it ends, the next one starts from 0.
     #[default]
     FixedWindow,
     /// Counts the current window, plus the share of the previous window that overlaps the last `window_ms`.
@@ -117,7 +117,7 @@ impl Limit {
         (self.algorithm, self.window_ms, self.period, zone, anchor)
     }
 
-    /// Returns the maximum number of requests that are admitted at once.
+    /// Returns the maximum number of requests that are allowed at once.
     pub(crate) fn capacity(&self) -> u64 {
         self.burst.filter(|_| self.requests > 0).unwrap_or(self.requests)
     }
@@ -303,7 +303,7 @@ pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>)
 pub struct Decision {
     /// Whether the request is within the limit.
     pub allowed: bool,
-    /// How many more requests are admitted now.
+    /// How many more requests are allowed now.
     pub remaining: u64,
     /// The credits that are neither used nor reserved, which `remaining` includes; with several limits, the smallest
     /// balance. `None` without a metered calendar limit, or if the fallback decided.
@@ -322,7 +322,7 @@ pub struct Decision {
     #[serde(default)]
     pub would_deny: bool,
     /// Whether the decision is based on the cluster's count. It is false if the [`Fallback`](crate::Fallback) decided,
-    /// or if the cost can never be admitted.
+    /// or if the cost can never be allowed.
     #[serde(skip, default = "yes")]
     pub counted: bool,
 }
@@ -346,7 +346,7 @@ impl Decision {
         }
     }
 
-    /// Creates an admission that is not based on the cluster's count.
+    /// Creates an allowing decision that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
         let denied = Self::deny(now_ms);
@@ -370,7 +370,7 @@ pub struct Reserved {
 pub struct LimitDecision {
     /// The limit's name, if it has one.
     pub name: Option<String>,
-    /// Maximum number of requests that are admitted at once.
+    /// Maximum number of requests that are allowed at once.
     pub limit: u64,
     /// Whether the request is within this limit.
     pub allowed: bool,

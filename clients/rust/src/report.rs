@@ -1,4 +1,4 @@
-//! Reports the usage that the fallback has admitted, as charges with a time.
+//! Reports the usage that the fallback has allowed, as charges with a time.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -65,7 +65,7 @@ export async function listGrants(env: RateLimiterEnv, identifier: string, type: 
 }
 
 /**
- * Waits until the usage that the fallback has admitted is reported. Call it before the program exits. If the cluster
+ * Waits until the usage that the fallback has allowed is reported. Call it before the program exits. If the cluster
  * acknowledges nothing for a timeout, the remaining charges are written to the console.
  */
 export async function flushUsage(env: RateLimiterEnv): Promise<void> {

@@ -26,7 +26,7 @@ Decided = TypeVar("Decided", Decision, LimitDecision)
 
 
 class Usage(NamedTuple):
-    """An admitted check to bill, and the names of its metered limits if they are known."""
+    """An allowed check to bill, and the names of its metered limits if they are known."""
 
     check: ValidCheck
     names: list[str]

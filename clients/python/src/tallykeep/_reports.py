@@ -59,7 +59,7 @@ class Reports:
         self._log = ThrottledLog(logger, "charges that were not reported")
 
     def charge(self, type: str | None, identifier: str, cost: Cost, time_ms: int) -> None:
-        """Enqueues a cost that the fallback has admitted."""
+        """Enqueues a cost that the fallback has allowed."""
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
             charge = {"type": type, "identifier": identifier, "cost": cost, "time": second_ms}

@@ -203,7 +203,7 @@ def _output_tokens(call: Call, bounds: tuple[str, ...]) -> int:
     longest = max(asked) if asked and min(asked) > 0 and not is_lifted else _max_output_tokens(call)
     if longest is None:
         name = bounds[0] if bounds else "max_output_tokens in the model's model_info"
-        raise bad_request(call, f"the model's longest answer is not known: set {name}")
+        raise bad_request(call, f"the model's longest response is not known: set {name}")
     # Each prompt in a list gets its own outputs.
     lists = [value for value in _get_values(call, ("prompt",)) if isinstance(value, list)]
     prompts = [sum(not isinstance(one, int) for one in value) for value in lists]
