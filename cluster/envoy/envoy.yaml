@@ -1,7 +1,7 @@
 # Envoy with exact limits, by its rate limit service. limits.yaml has the limits. scripts/suite.sh proxies tests
 # both files. docs/guide/envoy.md says what to change.
 #
-# A request is counted in all limits, or refused with a 429 and counted in none. The nodes answer within a few
+# A request is counted in all limits, or denied with a 429 and counted in none. The nodes respond within a few
 # milliseconds. After the death of a leader they need about a second, so the timeout is longer than Envoy's 20 ms.
 
 bootstrap_extensions:
@@ -58,7 +58,7 @@ static_resources:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: web
                       timeout: 5s
-                      # Without an answer from any node, requests are refused with a 500. `false` lets them through.
+                      # Without a response from any node, requests are denied with a 500. `false` lets them through.
                       failure_mode_deny: true
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
                       # Only to a 429. A page of another site may read it and its Retry-After.

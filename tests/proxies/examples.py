@@ -69,7 +69,7 @@ EXAMPLES = {
         port=8080,
         refusal=rb'{"error":"Too Many Requests","retryAfter":\d+}',
         is_open=True,
-        change=("@unknown {\n        return 204;", "@unknown {\n        return 503;"),
+        change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
         type="nginx",
     ),
     "caddy": Example(
@@ -85,7 +85,7 @@ EXAMPLES = {
         port=8088,
         refusal=rb'{"allowed":false,.+}',
         is_open=True,
-        change=("@unknown {\n        return 204;", "@unknown {\n        return 503;"),
+        change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
         type="proxy",
         shows_remaining=False,
     ),
