@@ -162,7 +162,7 @@ test("a long page that breaks off, or does not go on, is asked of the next node"
   }
 });
 
-test("what is no answer is an error", async (t) => {
+test("an invalid response is an error", async (t) => {
   const answering = async (answer) => durableObjects({ endpoints: [(await fakeNode(t, answer)).endpoint] });
   const refusing = await answering((_, response) => problem(response, 403, "scope_missing"));
   const foreign = await answering((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));

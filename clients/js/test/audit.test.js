@@ -45,7 +45,7 @@ function batchNode(t, statusOf = () => 200) {
 const today = () => new Date().toISOString().slice(0, 10);
 const entry = (action, more) => ({ type: "t", action, ...more });
 
-test("entries of one moment go in one batch, and each gets its own answer", async (t) => {
+test("entries of one moment go in one batch, and each gets its own response", async (t) => {
   const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
   const env = durableObjects({ endpoints: [node.endpoint] });
   const shown = silence(t);

@@ -78,7 +78,7 @@ test("single requests wait while 64 are in flight, and a signal ends the wait", 
   assert.equal(node.requests.length, 70);
 });
 
-test("requests go from node to node until the leader answers, and then stay there", async (t) => {
+test("requests go from node to node until the leader responds, and then stay there", async (t) => {
   stopClock(t);
   let leader = 2;
   const asked = [];
@@ -180,7 +180,7 @@ test("neither an idle connection nor a timer keeps a program alive", async (t) =
   assert.equal(stdout, "\n");
 });
 
-test("an answer that has come while the program was busy is not late", async (t) => {
+test("a response that has come while the program was busy is not late", async (t) => {
   // A node in a separate thread, which answers while this thread is blocked.
   const node = new Worker(
     `const { parentPort } = require("node:worker_threads");

@@ -10,7 +10,7 @@ import { explain, Report } from "../conformance/report.js";
 import { RULES } from "../conformance/rules.js";
 import { Runner } from "../conformance/runner.js";
 
-test("300 calls are answered as the guide's objects answer them, but for what the rows say", async (t) => {
+test("300 calls get the same responses as from the guide's objects, but for what the rows say", async (t) => {
   const report = await conformance(t, { seed: 1, calls: 300 });
   assert.ok(report.calls >= 300);
   assert.deepEqual(report.unexplained.map(explain), []);
@@ -41,7 +41,7 @@ const without = (answer, name) => ({
   headers: Object.fromEntries(Object.entries(answer.headers).filter(([own]) => own !== name)),
 });
 
-test("an answer that was altered is reported: of a check", async (t) => {
+test("a response that was altered is reported: of a check", async (t) => {
   // The clock stands still, so that the window does not move while the test runs.
   const nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
@@ -74,8 +74,8 @@ test("an answer that was altered is reported: of a check", async (t) => {
       }),
       ["body.resetTime"],
     ],
-    "a member more": [body({ allowed: true, remaining: 9, resetTime, limit: 10 }), ["body.limit"]],
-    "a member less": [body({ allowed: true, resetTime }), ["body.remaining"]],
+    "a field more": [body({ allowed: true, remaining: 9, resetTime, limit: 10 }), ["body.limit"]],
+    "a field less": [body({ allowed: true, resetTime }), ["body.remaining"]],
     "another order": [body({ remaining: 9, allowed: true, resetTime }), ["body order"]],
     "no JSON": [{ ...ours, body: "OK" }, ["body", "header x-ratelimit-reset"]],
   };
@@ -84,7 +84,7 @@ test("an answer that was altered is reported: of a check", async (t) => {
   }
 });
 
-test("an answer that was altered is reported: a window that is not the one before", async () => {
+test("a response that was altered is reported: a window that is not the one before", async () => {
   const answer = (resetTime, remaining) =>
     json(
       200,
@@ -100,7 +100,7 @@ test("an answer that was altered is reported: a window that is not the one befor
   ]);
 });
 
-test("an answer that was altered is reported: of a log and a query", async (t) => {
+test("a response that was altered is reported: of a log and a query", async (t) => {
   const ids = ["0".repeat(32), "01a21a24-1a3e-7000-8000-bbe8cacb8fcd"];
   const calls = () => [
     log(logger("a"), { type: "t", action: "a" }),
@@ -122,7 +122,7 @@ test("an answer that was altered is reported: of a log and a query", async (t) =
     "another id": [page({ ...ours, id: "x" }), ["body.entries[0].id", "body.entries[0].timestamp"]],
     "another time": [page({ ...ours, timestamp: timestamp + 1 }), ["body.entries[0].timestamp"]],
     "another text": [page({ ...ours, action: "b" }), ["body.entries[0].action"]],
-    "another member of details": [page({ ...ours, details: { n: 2, e: "é" } }), ["body.entries[0].details.n"]],
+    "another field of details": [page({ ...ours, details: { n: 2, e: "é" } }), ["body.entries[0].details.n"]],
     "an escape": [{ ...page(ours), body: page(ours).body.replace("é", "\\u00e9") }, ["body.entries[0].details.e"]],
     "an entry less": [page(), ["body.entries", "body.count"]],
     "an entry twice": [page(ours, ours), ["body.entries", "body.count"]],
@@ -133,7 +133,7 @@ test("an answer that was altered is reported: of a log and a query", async (t) =
   }
 });
 
-test("a row excuses no other answer than its own", async () => {
+test("a row excuses no other response than its own", async () => {
   const problem = (status, code, requestId = "0".repeat(32)) =>
     json(
       status,

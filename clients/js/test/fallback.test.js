@@ -275,7 +275,7 @@ test("a flood of identifiers takes bounded memory, evicts no count, and gets nob
   assert.equal(await passing(50_000, (index) => checkRateLimit(env, `c${index}`, "flood", short)), 50_000);
 });
 
-test("a cost with a name that no limit has is refused", async (t) => {
+test("a cost with a name that no limit has is denied", async (t) => {
   errorLines(t);
   const unknown = { status: 400, code: "unknown_limit" };
   const tokens = { ...CONFIG, name: "tokens" };
@@ -339,7 +339,7 @@ test("a reservation that has ended before its retry is no decision, and no outag
   assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
 });
 
-test("the first exception that has not expired applies, of those in the last answer", async (t) => {
+test("the first exception that has not expired applies, of those in the last response", async (t) => {
   errorLines(t);
   let nowMs = 0;
   t.mock.method(Date, "now", () => nowMs);

@@ -128,7 +128,7 @@ for (const [name, start] of Object.entries(servers)) {
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
-  test(`${name}: in an outage the fallback decides, and a refusal says when to come back`, async (t) => {
+  test(`${name}: in an outage the fallback decides, and a denial says when to come back`, async (t) => {
     errorLines(t);
     const endpoints = [await deadEndpoint()];
     for (const [fallback, statuses] of [
@@ -182,7 +182,7 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: a refused request gets a body of one's own, and a skipped one is not counted`, async (t) => {
+  test(`${name}: a denied request gets a body of one's own, and a skipped one is not counted`, async (t) => {
     const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
     const node = await checkingNode(t, () => denied);
     const env = durableObjects({ endpoints: [node.endpoint] });

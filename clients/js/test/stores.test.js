@@ -161,7 +161,7 @@ test("what the limiters ask of their stores", async (t) => {
     assert.deepEqual(await statuses(get, 3), [200, 200, 429]);
   });
 
-  await t.test("express-rate-limit: failed requests are given back, and refused ones too", async (t) => {
+  await t.test("express-rate-limit: failed requests are given back, and denied ones too", async (t) => {
     const get = await servers["express-rate-limit"](t, { env, type: "skip" }, two, { skipFailedRequests: true });
     const hits = async () => (await get.limiter.getKey("127.0.0.1"))?.totalHits ?? 0;
     for (const _ of [1, 2, 3]) {
@@ -261,7 +261,7 @@ test("what the limiters ask of their stores", async (t) => {
     ]);
   });
 
-  await t.test("@fastify/rate-limit: settings that the store cannot honour are refused", async () => {
+  await t.test("@fastify/rate-limit: settings that the store cannot honour are rejected", async () => {
     for (const setting of ["continueExceeding", "exponentialBackoff"]) {
       const options = { [setting]: true, store: tallykeepStore({ env, type: "refused" }) };
       await assert.rejects(async () => fastify().register(fastifyRateLimit, options), {

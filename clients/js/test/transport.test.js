@@ -139,7 +139,7 @@ test("a streamed body is read once and sent to both nodes", async (t) => {
   assert.deepEqual([broken.requests[0].body, node.requests[0].body], ["one two", "one two"]);
 });
 
-test("a body over 2 MiB is refused and not sent, and its stream is cancelled", async (t) => {
+test("a body over 2 MiB is rejected and not sent, and its stream is cancelled", async (t) => {
   const node = await fakeNode(t, allow);
   const stub = stubOn([node.endpoint]);
   const just = await stub.fetch("https://any/check", { method: "POST", body: "x".repeat(2 ** 21) });
@@ -254,7 +254,7 @@ test("a token that asks a node too often asks the others, with the same key", as
   assert.deepEqual(streamed, [undefined, undefined]);
 });
 
-test("a token that asks every node too often until the deadline is an error, and no answer", async (t) => {
+test("a token that asks every node too often until the deadline is an error, not a response", async (t) => {
   const headers = { "Retry-After": "1", "X-Request-Id": "r-1" };
   const often = (_, response) => problem(response, 429, "token_rate_limited", headers);
   const [one, two] = [await fakeNode(t, often), await fakeNode(t, often)];
@@ -272,7 +272,7 @@ test("a token that asks every node too often until the deadline is an error, and
   assert.deepEqual([one.requests.length, two.requests.length], [1, 1]);
 });
 
-test("a 429 that is not of the token is the answer, whatever it is", async (t) => {
+test("a 429 that is not of the token is the response, whatever it is", async (t) => {
   const denied = JSON.stringify({ allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 });
   const long = `${denied}${" ".repeat(2_000_000)}`;
   for (const body of [denied, long, '{"code":"slow_down"}', "null", "<h1>", ""]) {
@@ -387,7 +387,7 @@ test("a signal that aborts ends the call with its reason, at any moment", async 
   await assert.rejects(stub.fetch(request), { name: "TimeoutError" });
 });
 
-test("an answer to a GET is streamed, and can be aborted while it is read", async (t) => {
+test("a response to a GET is streamed, and can be aborted while it is read", async (t) => {
   const parts = [];
   const node = await fakeNode(t, (_, response) => {
     response.writeHead(200, { "Content-Type": "application/x-ndjson" });
@@ -407,7 +407,7 @@ test("an answer to a GET is streamed, and can be aborted while it is read", asyn
   await assert.rejects(reader.read(), { name: "AbortError" });
 });
 
-test("an answer that is read late is whole, though nobody holds what the platform gave", async (t) => {
+test("a response that is read late is whole, though nobody holds what the platform gave", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
   const node = await fakeNode(t, (_, response) => json(response, 200, ALLOWED));
@@ -426,14 +426,14 @@ test("an answer that is read late is whole, though nobody holds what the platfor
   for (const answer of answers) assert.deepEqual(await answer.json(), ALLOWED);
 });
 
-test("a long answer to a POST comes whole", async (t) => {
+test("a long response to a POST comes whole", async (t) => {
   const long = "x".repeat(5_000_000);
   const node = await fakeNode(t, (_, response) => response.end(long));
   const answer = await stubOn([node.endpoint]).fetch("https://any/query", { method: "POST", body: "{}" });
   assert.equal(await answer.text(), long);
 });
 
-test("an answer without an end is not read beyond a bound", async (t) => {
+test("a response without an end is not read beyond a bound", async (t) => {
   const endless = await fakeNode(t, (_, response) => {
     const more = () => {
       while (!response.destroyed && response.write("x".repeat(2 ** 20)));
@@ -450,7 +450,7 @@ test("an answer without an end is not read beyond a bound", async (t) => {
   await Promise.all([queryAudit(env), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
 });
 
-test("a compressed answer is given plain, and does not say otherwise", async (t) => {
+test("a compressed response is given plain, and does not say otherwise", async (t) => {
   const { gzipSync } = await import("node:zlib");
   const node = await fakeNode(t, (_, response) => {
     response.writeHead(200, { "Content-Encoding": "gzip" });
@@ -464,12 +464,12 @@ test("a compressed answer is given plain, and does not say otherwise", async (t)
   }
 });
 
-test("connect is refused", () => {
+test("connect is rejected", () => {
   const stub = durableObjects({ endpoints: ["http://127.0.0.1:1"] }).RATE_LIMITER.getByName("a");
   assert.throws(() => stub.connect("h:1"), /do not accept socket/);
 });
 
-test("a request or an answer that was cut in transit is sent again", async (t) => {
+test("a request or a response that was cut in transit is sent again", async (t) => {
   const cut =
     (body) =>
     ({ socket }) =>

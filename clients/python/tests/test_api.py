@@ -376,7 +376,7 @@ def test_what_is_no_decision_is_none(status: int, body: bytes) -> None:
     assert (caught.value.status, caught.value.retryable) == (status, False)
 
 
-def test_a_429_that_is_a_problem_is_no_refused_check() -> None:
+def test_a_429_that_is_a_problem_is_no_denied_check() -> None:
     body = b'{"detail":"wait a second","code":"slow_down"}'
     with pytest.raises(ServerError, match="wait a second") as caught:
         decision(answer(body, 429))
@@ -393,7 +393,7 @@ def test_a_4xx_is_told_in_the_clusters_words() -> None:
         assert (error.status, error.code, error.retryable) == (400, "invalid_field", False)
 
 
-def test_each_check_of_a_batch_has_its_own_answer() -> None:
+def test_each_check_of_a_batch_has_its_own_result() -> None:
     def read(answer: Response) -> list[Any]:
         return _api.parse_decisions(answer, 4)[0]
 
@@ -425,7 +425,7 @@ def test_each_check_of_a_batch_has_its_own_answer() -> None:
     assert isinstance(read(answer({"results": [{"status": 200}] * 4}))[0], ProtocolError)
 
 
-def test_answers_of_log_and_reset_are_read() -> None:
+def test_responses_of_log_and_reset_are_read() -> None:
     log = _api.log_batch([b"{}", b"{}"], None)
     logged, other = log.read(answer({"results": [{"status": 200, "id": "x"}, {"status": 200}]}))
     assert (logged, type(other)) == ("x", ProtocolError)
@@ -435,7 +435,7 @@ def test_answers_of_log_and_reset_are_read() -> None:
         reset.read(answer({}))
 
 
-def test_entries_are_read_with_exact_integers_and_all_members() -> None:
+def test_entries_are_read_with_exact_integers_and_all_fields() -> None:
     long = "9" * 5_000
     text = (
         '{"entries":[{"id":"i","timestamp":5,"type":"t","action":"a","userId":"u","ip":"1",'

@@ -88,7 +88,7 @@ def test_entries_that_wait_go_together_in_their_order(nodes: Nodes) -> None:
     assert sizes(node.requests) == [1, 1_000, 101, 1]
 
 
-def test_an_entry_that_is_refused_does_not_hold_the_others_back(
+def test_an_entry_that_is_rejected_does_not_hold_the_others_back(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(answer)
@@ -181,7 +181,7 @@ def test_a_flush_in_an_outage_waits_for_one_batch_only(
     assert entries == [f'{{"type":"t","action":"{index}"}}' for index in range(9)]
 
 
-def test_an_answer_that_is_none_of_tallykeeps_logs_nothing(
+def test_a_response_that_is_not_from_tallykeep_logs_nothing(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.json(200, {"results": []}))

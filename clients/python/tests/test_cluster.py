@@ -221,7 +221,7 @@ def test_exports_are_whole_in_every_format(connect: Connect, cluster: InstalledC
     assert whole("ndjson", action="none") == ""
 
 
-def test_what_the_cluster_refuses_is_a_request_error(
+def test_what_the_cluster_rejects_is_a_request_error(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client = connect(cluster.url)

@@ -206,7 +206,7 @@ def test_a_foreign_endpoint_does_not_turn_overload_into_an_error(
         assert not connect(order).check("a", **LIMIT).counted
 
 
-def test_a_cost_with_a_name_that_no_limit_has_is_refused(connect: Connect, nodes: Nodes) -> None:
+def test_a_cost_with_a_name_that_no_limit_has_is_denied(connect: Connect, nodes: Nodes) -> None:
     def decide(reply: Reply, asked: Asked) -> None:
         unknown = {"status": 400, "code": "unknown_limit"}
         if asked.path != "/check/batch":
@@ -384,7 +384,7 @@ def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_out
     assert client.check("a", **LIMIT).counted
 
 
-def test_the_first_exception_of_the_last_answer_that_has_not_expired_applies(
+def test_the_first_exception_of_the_last_response_that_has_not_expired_applies(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def policy(requests: int, **more: object) -> dict[str, Any]:

@@ -105,7 +105,7 @@ def test_a_window_ends(limiter: Any) -> None:
     assert limiter.hit(limit, user)
 
 
-def test_other_strategies_are_refused() -> None:
+def test_other_strategies_are_rejected() -> None:
     storage = storage_from_string("tallykeep://127.0.0.1:7001")
     for strategy in (
         strategies.MovingWindowRateLimiter,

@@ -114,7 +114,7 @@ def test_a_stream_that_nobody_reads_stays_counted(cluster: InstalledCluster) -> 
     asyncio.run(main())
 
 
-def test_an_answer_from_litellms_cache_costs_nothing(
+def test_a_response_from_litellms_cache_costs_nothing(
     cluster: InstalledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -141,7 +141,7 @@ def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: InstalledC
     asyncio.run(main())
 
 
-def test_what_one_budget_refuses_costs_the_other_nothing(cluster: InstalledCluster) -> None:
+def test_what_one_budget_denies_costs_the_other_nothing(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, month=1_000, day=200) as one:
             used = (await one.ask()).usage.total_tokens
@@ -213,7 +213,7 @@ TEXT = {"call_type": "atext_completion", "messages": None}
         ({"call_type": "pass_through_endpoint"}, 100),
     ],
 )
-def test_the_most_tokens_of_a_call(more: dict[str, Any], tokens: int) -> None:
+def test_the_maximum_tokens_of_a_call(more: dict[str, Any], tokens: int) -> None:
     assert estimate_max_tokens({**CALL, **more}) in range(tokens, tokens + 40)
 
 

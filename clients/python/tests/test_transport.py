@@ -143,7 +143,7 @@ def test_while_a_node_is_slow_another_is_asked_and_then_first(
     assert {asked.key for asked in slow.requests} == {good.requests[0].key}
 
 
-def test_the_answer_of_a_slow_node_counts_after_others_were_asked(
+def test_the_response_of_a_slow_node_counts_after_others_were_asked(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def late(reply: Reply, _: Asked) -> None:
@@ -400,7 +400,7 @@ def settle(reply: Reply, asked: Asked) -> None:
     reply.json(200, {**ALLOWED, "reservation": "r-1", "state": state})
 
 
-def test_a_commit_is_repeated_on_every_node_until_it_is_answered(
+def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
     connect: Connect, nodes: Nodes
 ) -> None:
     def internal(reply: Reply, _: Asked) -> None:
@@ -599,7 +599,7 @@ def test_another_server_at_the_endpoint_is_no_outage(connect: Connect, nodes: No
             connect([endpoint], fallback="allow").check("a", **LIMIT)
 
 
-def test_an_answer_may_be_chunked_or_end_with_its_connection(
+def test_a_response_may_be_chunked_or_end_with_its_connection(
     connect: Connect, nodes: Nodes
 ) -> None:
     def chunked(reply: Reply, _: Asked) -> None:
@@ -646,7 +646,7 @@ def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None
     assert [type(error) for error in raised] == [RuntimeError]
 
 
-def test_a_request_or_an_answer_that_was_cut_is_sent_again(connect: Connect, nodes: Nodes) -> None:
+def test_a_request_or_response_that_was_cut_is_sent_again(connect: Connect, nodes: Nodes) -> None:
     def answer(reply: Reply, _: Asked) -> None:
         if (body := bodies.pop(0)) is None:
             reply.problem(400, "broken_body")

@@ -592,7 +592,7 @@ async fn what_must_not_be_done_twice_is_sent_on_only_while_nothing_was_changed()
 }
 
 #[tokio::test]
-async fn an_error_says_whether_the_call_may_have_been_carried_out_and_its_key() {
+async fn an_error_says_whether_the_call_may_have_been_applied_and_its_key() {
     let timeout = Duration::from_millis(300);
     for (reply, expected) in [
         (Reply::Drop, true),
