@@ -199,7 +199,7 @@ def test_entries_that_wait_are_bounded(nodes: Nodes, caplog: pytest.LogCaptureFi
         answer(reply, asked)
 
     (node,) = nodes(slow)
-    with audit_log(node.endpoint, queue_bytes_max=60) as audit:
+    with audit_log(node.endpoint, queue_max_bytes=60) as audit:
         first = audit.log("t", "a")
         wait_for("the entry is under way", lambda: node.requests)
         second, third = audit.log("t", "b"), audit.log("t", "c")
@@ -285,7 +285,7 @@ def test_a_program_that_ends_in_an_outage_waits_for_one_batch_only(
 
 def test_the_bound_is_checked() -> None:
     with Client(["http://127.0.0.1:1"]) as client, pytest.raises(ValueError, match="queue_bytes"):
-        AuditLog(client, queue_bytes_max=0)
+        AuditLog(client, queue_max_bytes=0)
 
 
 def test_a_batch_that_the_token_does_not_allow_is_not_resent(

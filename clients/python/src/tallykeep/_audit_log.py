@@ -43,15 +43,15 @@ class AuditLog:
     child starts with an empty queue.
     """
 
-    def __init__(self, client: Client, *, queue_bytes_max: int = 16_000_000) -> None:
+    def __init__(self, client: Client, *, queue_max_bytes: int = 16_000_000) -> None:
         """Creates an empty queue. Does no I/O, and starts no thread.
 
         Args:
             client: sends the entries. Flush this log before you close the client.
-            queue_bytes_max: maximum total size of the queued entries' JSON: 1 to 2^40.
+            queue_max_bytes: maximum total size of the queued entries' JSON: 1 to 2^40.
         """
         self._execute = client._session.execute
-        self._queue_bytes_max = validate_int("queue_bytes_max", queue_bytes_max, 1, 2**40)
+        self._queue_max_bytes = validate_int("queue_max_bytes", queue_max_bytes, 1, 2**40)
         self._reset_state()
         _loop.reset_after_fork(self)
 
@@ -89,7 +89,7 @@ class AuditLog:
         # The future must not be cancellable, because the entry may already be in flight.
         pending.logged.set_running_or_notify_cancel()
         with self._lock:
-            has_room = self._queue_bytes + len(pending.json) <= self._queue_bytes_max
+            has_room = self._queue_bytes + len(pending.json) <= self._queue_max_bytes
             was_idle = not self._is_working
             if has_room:
                 self._queue.append(pending)
