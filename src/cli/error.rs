@@ -54,7 +54,9 @@ impl Error {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
-            ErrorKind::Protocol if error.node_errors().is_empty() => Self::Cluster(format_error(error)),
+            ErrorKind::Protocol if error.node_errors().is_empty() => {
+                Self::Cluster(format_error(error))
+            }
             _ => {
                 let mut message = format!("{context}:");
                 let said = match error.node_errors() {
@@ -75,11 +77,7 @@ impl Error {
 
     /// Converts the error of a request that is sent only once. `context` is reported if the request may have been applied.
     pub(super) fn from_single_attempt(error: tallykeep_client::Error, context: &str) -> Self {
-        if error.may_be_applied() {
-            Self::from_client_error(&error, context)
-        } else {
-            error.into()
-        }
+        if error.may_be_applied() { Self::from_client_error(&error, context) } else { error.into() }
     }
 }
 

@@ -155,8 +155,8 @@ def test_what_the_cluster_would_not_take_is_limited_all_the_same(
 def test_an_entry_comes_back_as_it_was_logged(connect: Connect, cluster: InstalledCluster) -> None:
     client, type = connect(cluster.url), some()
     details = {"big": 2**70, "ключ": ["a,b", '"', None, 0.5], "nested": {"a": {}}}
-    extra_fields = {"timestamp": 7, "id": "mine", "requestId": "r-1"}
-    id = client.log(type, "a", user_id="u", ip="1.2.3.4", details=details, extra_fields=extra_fields)
+    fields = {"timestamp": 7, "id": "mine", "requestId": "r-1"}
+    id = client.log(type, "a", user_id="u", ip="1.2.3.4", details=details, extra_fields=fields)
     (entry,) = client.query(type=type).entries
     assert (entry.id, entry.type, entry.action) == (id, type, "a")
     assert (entry.user_id, entry.ip, entry.details) == ("u", "1.2.3.4", details)

@@ -75,7 +75,11 @@ def test_details_with_a_name_that_is_too_large_are_cut_as_a_whole() -> None:
         ((None, "a"), TypeError, "type must be a string, not NoneType"),
         (("t", 7), TypeError, "action must be a string, not int"),
         (("", "a"), ValueError, "type must not be empty"),
-        (("t", "a", None, None, None, {"userId": 1}), ValueError, "extra_fields must not have userId"),
+        (
+            ("t", "a", None, None, None, {"userId": 1}),
+            ValueError,
+            "extra_fields must not have userId",
+        ),
     ],
 )
 def test_a_mistake_of_the_program_is_named(

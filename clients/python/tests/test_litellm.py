@@ -182,7 +182,8 @@ def test_who_pays() -> None:
     # A user of the proxy cannot choose another payer.
     assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
     assert identify_payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
-    assert identify_payer({"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}) == "k"
+    both = {"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}
+    assert identify_payer(both) == "k"
     with pytest.raises(litellm.BadRequestError, match="needs the argument user"):
         identify_payer(CALL)
 

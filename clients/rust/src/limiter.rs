@@ -346,7 +346,7 @@ impl Decision {
         }
     }
 
-    /// Creates an allowing decision that is not based on the cluster's count.
+    /// Creates a decision to allow that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
         let denied = Self::deny(now_ms);

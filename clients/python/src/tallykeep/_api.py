@@ -221,7 +221,7 @@ def list_grants(identifier: object, type: str) -> Operation[list[Json]]:
     return Operation(Request(path, method="GET", is_read=True), _read_field("grants", list))
 
 
-def query_usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
+def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
     """Builds a ``GET /usage``."""
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
     fields["identifier"] = None if identifier is None else normalize_identifier(identifier)

@@ -275,7 +275,7 @@ class AsyncClient:
         self, /, identifier: object = None, type: str | None = None, **query: Any
     ) -> Json:
         """Returns one page of ``GET /usage``. The README lists the names in ``query``."""
-        return await self._session.execute(_api.query_usage(identifier, type, query))
+        return await self._session.execute(_api.usage(identifier, type, query))
 
     async def grant(
         self,
@@ -323,8 +323,8 @@ class AsyncClient:
                 ``client_time`` and ``client_id``.
             idempotency_key: see :meth:`check`.
 
-        No text in ``user_id``, ``ip``, ``details`` and ``extra_fields`` can keep the entry from being
-        logged. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
+        No text in ``user_id``, ``ip``, ``details`` and ``extra_fields`` can keep the entry out of
+        the log. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
 
         Raises:
             TallykeepError: see :meth:`charge`.

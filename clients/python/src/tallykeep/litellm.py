@@ -15,7 +15,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
 from ._reservation import AsyncReservation
-from ._tokens import PASS_THROUGH, Call, bad_request, hides_usage, estimate_max_tokens, used_tokens
+from ._tokens import PASS_THROUGH, Call, bad_request, estimate_max_tokens, hides_usage, used_tokens
 from .errors import TallykeepError
 from .results import Limit
 

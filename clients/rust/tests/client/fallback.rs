@@ -46,8 +46,7 @@ async fn the_fallback_decides_whatever_the_cause() {
         Reply::Whole(200, String::new(), full.to_string()),
     ] {
         let node = FakeNode::start(move |_, _| cause.clone()).await;
-        for (fallback, passed) in
-            [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Deny, 0)]
+        for (fallback, passed) in [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Deny, 0)]
         {
             let client = Client::builder([&node.endpoint]).timeout(Duration::from_millis(50));
             let client = client.fallback(fallback).build().unwrap();

@@ -586,7 +586,12 @@ async fn what_must_not_be_done_twice_is_sent_on_only_while_nothing_was_changed()
     let one = client(&[&busy.endpoint, &lossy.endpoint, &other.endpoint], LONG);
     let error = one.call(&request).await.unwrap_err();
     assert!(error.may_be_applied());
-    assert_eq!((other.requests().len(), error.node_errors().len()), (1, 2), "{:?}", error.node_errors());
+    assert_eq!(
+        (other.requests().len(), error.node_errors().len()),
+        (1, 2),
+        "{:?}",
+        error.node_errors()
+    );
     assert!(other.requests()[0].key().is_none());
     assert_eq!(error.idempotency_key(), None);
 }
