@@ -284,7 +284,7 @@ def test_a_program_that_ends_in_an_outage_waits_for_one_batch_only(
 
 
 def test_the_bound_is_checked() -> None:
-    with Client(["http://127.0.0.1:1"]) as client, pytest.raises(ValueError, match="queue_bytes"):
+    with Client(["http://127.0.0.1:1"]) as client, pytest.raises(ValueError, match="max_bytes"):
         AuditLog(client, queue_max_bytes=0)
 
 
