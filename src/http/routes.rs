@@ -233,13 +233,13 @@ fn build_route_table() -> Vec<Entry> {
         post("/admin/clock/confirm", ADMIN, clock::confirm)
             .openapi_doc("confirmClock", "Confirm the cluster's clock, so that deletion resumes",
                 |it| it.strict_request_body::<api::ConfirmClock>().response_body::<api::Clock>()),
-        get("/admin/holds", READ_OR_ADMIN, legal_holds::list)
-            .openapi_doc("holds", "List the legal holds in force", |it| it.response_body::<api::LegalHolds>()),
-        put("/admin/holds/{name}", ADMIN, legal_holds::put)
-            .openapi_doc("putHold", "Keep the audit entries of a time range until the hold is ended",
+        get("/admin/legal-holds", READ_OR_ADMIN, legal_holds::list)
+            .openapi_doc("legalHolds", "List the legal holds in force", |it| it.response_body::<api::LegalHolds>()),
+        put("/admin/legal-holds/{name}", ADMIN, legal_holds::put)
+            .openapi_doc("putLegalHold", "Keep the audit entries of a time range until the hold is released",
                 |it| operations::add_hold_name_param(it).strict_request_body::<api::NewLegalHold>().response_body::<api::SuccessResponse>()),
-        delete("/admin/holds/{name}", ADMIN, legal_holds::delete)
-            .openapi_doc("releaseHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
+        delete("/admin/legal-holds/{name}", ADMIN, legal_holds::delete)
+            .openapi_doc("releaseLegalHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
         get("/admin/redactions", READ_OR_ADMIN, redactions::erasure_status)
             .openapi_doc("erasure", "List the nodes whose files may still contain redacted text", operations::describe_erasure_status),
         post("/admin/redactions", ADMIN, redactions::redact_matching)

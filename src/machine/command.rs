@@ -134,7 +134,7 @@ pub enum Operation {
     SetException(SetException),
     /// Records an archiving step that the leader has completed.
     Archive(ArchiveReport),
-    /// Creates or ends a legal hold (`PUT` and `DELETE /admin/holds/{name}`).
+    /// Creates or ends a legal hold (`PUT` and `DELETE /admin/legal-holds/{name}`).
     SetLegalHold(SetLegalHold),
     /// Removes the texts of audit entries (`POST /admin/redactions`).
     Redact(Redact),

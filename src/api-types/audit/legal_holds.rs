@@ -1,4 +1,4 @@
-//! Request and response bodies of `/admin/holds`.
+//! Request and response bodies of `/admin/legal-holds`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -77,7 +77,7 @@ impl ClusterLogs {
         let confirmed_ms = clock.time.saturating_sub(clock.unconfirmed_ms);
         let until_ms = until_ms.max(confirmed_ms.saturating_sub(retention_ms));
         let api::LegalHolds { holds } =
-            self.client.call(&Request::get(["admin", "holds"])).await?.json()?;
+            self.client.call(&Request::get(["admin", "legal-holds"])).await?.json()?;
         Ok(move |at_ms| {
             at_ms <= until_ms
                 && !holds.iter().any(|hold| (hold.start_time..=hold.end_time).contains(&at_ms))

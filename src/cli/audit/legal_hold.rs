@@ -11,7 +11,7 @@ use crate::target::parse_segment;
 use crate::terminal::{format_table, sanitize, to_json};
 use crate::{Endpoints, Error, time};
 
-const PATH: [&str; 2] = ["admin", "holds"];
+const PATH: [&str; 2] = ["admin", "legal-holds"];
 
 /// Arguments of `tallykeep legal-hold`.
 #[derive(Clone, Debug, clap::Args)]

@@ -195,7 +195,7 @@ async fn the_examples_are_what_the_readers_take() {
             "members" => parse_strict::<Change>(body).err(),
             "changeSettings" => parse_strict::<api::SettingsChange>(body).err(),
             "confirmClock" => parse_strict::<api::ConfirmClock>(body).err(),
-            "putHold" => parse_strict::<NewLegalHold>(body).err(),
+            "putLegalHold" => parse_strict::<NewLegalHold>(body).err(),
             "redact" => parse_strict::<NewRedaction>(body).err(),
             "redactMatching" => parse_strict::<api::FilteredRedaction<'_>>(body).err(),
             "repeatRedactions" => parse_strict::<api::RepeatedRedactions>(body).err(),

@@ -259,7 +259,7 @@ async fn missing_and_corrupt_files_are_written_again_before_entries_expire() {
     erase(&cluster, "--type old --yes", 1, &expected).await;
     assert_eq!(having(&folder, "secret-"), wait_having(&folder, "secret-lost", 1).await);
     fs::write(&cut, bytes).unwrap();
-    assert_eq!(api.delete(1, "/admin/holds/case").await.status, 200);
+    assert_eq!(api.delete(1, "/admin/legal-holds/case").await.status, 200);
     for _ in 0..2 {
         redact(&api, "lost", first_ms).await;
     }

@@ -54,7 +54,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     let held_ms = now_ms() - 3 * DAY_MS;
     import(api, "held", held_ms).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
-    api.put(1, "/admin/holds/case", &hold).await;
+    api.put(1, "/admin/legal-holds/case", &hold).await;
 
     for filter in [
         json!({}),
@@ -91,7 +91,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     assert!(code == Some(1) && said.contains("251 entries were redacted"), "{said}");
     assert_eq!((count(api, TENANT, USER).await, count(api, "", USER).await), (json!(0), json!(1)));
     assert_eq!(count(api, TENANT, "bob").await, 250);
-    assert_eq!(api.delete(1, "/admin/holds/case").await.status, 200);
+    assert_eq!(api.delete(1, "/admin/legal-holds/case").await.status, 200);
     let (code, said) = redact(&cluster, &format!("--user {USER} --yes")).await;
     assert!(
         code == Some(0) && said.starts_with("LOG") && said.contains("1 entries were"),

@@ -144,7 +144,7 @@ async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     })
     .await;
     let hold = json!({"reason": "a case", "startTime": 0, "endTime": 1});
-    api.put(node, &format!("/admin/holds/{name}"), &hold).await;
+    api.put(node, &format!("/admin/legal-holds/{name}"), &hold).await;
     send("POST /log", entry(0)).await;
     vec![
         Exchange::new("POST /query", json!({"type": name})),

@@ -209,7 +209,7 @@ async fn write_samples_to(release: &Path) {
     // The first samples end up in table files, and most of the second only in the Raft log.
     let mut exchanges = store_samples(&api, 1, "first").await;
     exchanges.extend(store_samples(&api, 1, "second").await);
-    exchanges.push(Exchange::get("/admin/holds").record(&api, 1).await);
+    exchanges.push(Exchange::get("/admin/legal-holds").record(&api, 1).await);
 
     let log = "/do/AUDIT_LOGGER/name/proven";
     let id =

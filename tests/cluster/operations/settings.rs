@@ -179,8 +179,8 @@ async fn an_operator_can_act_while_the_disk_is_too_low_for_checks() {
     .await;
     let api = cluster.api();
     // Entries still expire, so a legal hold cannot wait. One that has filled the disk must be ended.
-    api.put(1, "/admin/holds/case", &json!({"reason": "a subpoena"})).await;
-    let end = api.request(Method::DELETE, 1, "/admin/holds/case");
+    api.put(1, "/admin/legal-holds/case", &json!({"reason": "a subpoena"})).await;
+    let end = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
     assert_eq!(Response::fetch(end).await.unwrap().json()["existed"], true);
     // A commit reaches the state machine, which does not know this reservation.
     let commit = format!("/reservations/{}/commit", uuid::Uuid::now_v7());

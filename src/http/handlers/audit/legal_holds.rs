@@ -1,4 +1,4 @@
-//! `/admin/holds`: legal holds, which keep audit entries beyond their retention.
+//! `/admin/legal-holds`: legal holds, which keep audit entries beyond their retention.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -20,7 +20,7 @@ use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::with_audit_details;
 
-/// `GET /admin/holds`: lists the active legal holds.
+/// `GET /admin/legal-holds`: lists the active legal holds.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
     let holds = api.cluster.read(legal_hold::list).await?;
     let holds = holds.into_iter().map(|(name, hold)| {
@@ -30,7 +30,7 @@ pub(crate) async fn list(State(api): ApiState) -> HttpResult {
     Ok(json_response(&api::LegalHolds { holds: holds.collect() }))
 }
 
-/// `PUT /admin/holds/{name}`: creates or replaces a legal hold.
+/// `PUT /admin/legal-holds/{name}`: creates or replaces a legal hold.
 pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
     let new: NewLegalHold = body.parse_strict()?;
     let what = json!(&new);
@@ -45,7 +45,7 @@ pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpRe
     Ok(with_audit_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
 }
 
-/// `DELETE /admin/holds/{name}`: ends a legal hold.
+/// `DELETE /admin/legal-holds/{name}`: ends a legal hold.
 pub(crate) async fn delete(State(api): ApiState, uri: Uri) -> HttpResult {
     let existed = set_hold(&api, &uri, None).await?;
     Ok(json_response(&DeleteResponse { success: true, existed }))
