@@ -21,7 +21,7 @@ usage: scripts/cluster.sh COMMAND
   resume N     continue node N: SIGCONT
   status       the nodes, and what is wrong; fails if a finding is critical
   logs [N]     the logs of all nodes (or node N); with -f, follow them
-  wipe         delete the data, logs and certificates of all nodes; refused while one runs
+  wipe         delete the data, logs and certificates of all nodes; fails while one runs
   help         show this text
 
 Clients reach the nodes at http://127.0.0.1:7001, 7002, 7003 (https with --tls). cluster/node<N>.toml configures node N.

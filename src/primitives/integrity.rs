@@ -16,7 +16,7 @@ impl IntegrityFault {
     /// Returns the kind of fault as one word, for logs.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Corrupt(_) => "damaged",
+            Self::Corrupt(_) => "corrupt",
             Self::Diverged(_) => "diverged",
         }
     }

@@ -187,7 +187,7 @@ impl Ledger {
                 Err(why) => findings.push(prefix_with_path(path, why)),
             }
         }
-        // A damaged bundle of a trusted ledger is reported, even if it is the only one.
+        // A corrupt bundle of a trusted ledger is reported, even if it is the only one.
         let mut own = inputs.iter().filter_map(ledger_header).map(|header| &header.signed);
         own.find(|it| it.checkpoint.origin == name && valid_cosignatures(&policy, it).is_ok())?;
         // Receipts of the ledger have cosignatures too. Those of an earlier incarnation only show the times of events.

@@ -374,9 +374,9 @@ impl Inner {
     /// Executes the supervisor's membership change `step`, unless another change is in progress.
     pub(crate) async fn change_if_idle(&self, step: impl Future<Output = StepResult>) {
         if let Ok(_changing) = self.changing.try_lock()
-            && let Err(refused) = step.await
+            && let Err(error) = step.await
         {
-            tracing::warn!(?refused, "cannot update the membership yet: retrying");
+            tracing::warn!(?error, "cannot update the membership yet: retrying");
         }
     }
 }

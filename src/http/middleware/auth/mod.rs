@@ -637,7 +637,7 @@ mod tests {
             assert_eq!(post(&named, path), Some("name_not_allowed"), "{path}");
         }
         assert_eq!(post(&named, "/admin/tokens"), Some("binding_not_allowed"));
-        // The path is badly encoded. The route itself refuses it.
+        // The path is badly encoded. The route itself rejects it.
         assert_eq!(post(&named, "/do/RATE_LIMITER/name/%zz/check"), None);
     }
 }

@@ -63,7 +63,7 @@ mod tests {
             let began = pace.began;
             let rate = usize::try_from(rate).unwrap();
             assert_eq!(taken(&pace, began, rate + 10), rate);
-            // Refused requests do not count.
+            // Rejected requests do not count.
             let later = began + Duration::from_secs(1);
             assert_eq!(taken(&pace, later, rate + 10), rate, "{rate}");
             // Even after a long pause, only one second's worth is accepted at once.

@@ -176,7 +176,7 @@ mod tests {
         ] {
             let rejected = Some("host_not_allowed");
             assert_eq!(rejection("/check", &[("host", foreign)]), rejected, "{foreign}");
-            // HTTP/2 has the host in the URI. A foreign one is refused whatever `Host` says.
+            // HTTP/2 has the host in the URI. A foreign one is rejected whatever `Host` says.
             let uri = format!("http://{foreign}/check");
             if !foreign.starts_with('[') {
                 assert_eq!(rejection(&uri, &[("host", "localhost")]), rejected, "{foreign}");
