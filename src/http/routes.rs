@@ -8,6 +8,7 @@
 //! every request, in their order.
 
 mod entry;
+mod extractors;
 
 use std::sync::{Arc, LazyLock};
 
@@ -114,7 +115,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
         get("/grants", READ_OR_BILLING, grants::list).object_class(RateLimiter).handler_checks_prefixes()
-            .openapi_doc("grants", "List the prepaid credits of an identifier", operations::describe_grants),
+            .openapi_doc("grants", "List the prepaid credits of an identifier", |it| it.response_body::<api::Grants>()),
         post("/grants", BILLING, grants::create).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("createGrant", "Grant prepaid credits",
                 |it| it.strict_request_body::<api::NewGrant>().response_body::<Grant>().error_statuses(&[409])),
@@ -189,13 +190,13 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("bindings", "List the bindings, with the number and size of their objects",
                 |it| it.response_body::<api::Bindings>()),
         get("/admin/objects", READ_OR_ADMIN, inspect::list_objects)
-            .openapi_doc("objects", "List the objects of a binding", operations::describe_list_objects),
+            .openapi_doc("objects", "List the objects of a binding", |it| it.response_body::<api::Objects>()),
         get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show_object).mark_audit_read()
-            .openapi_doc("object", "Show the contents of an object", operations::describe_show_object),
+            .openapi_doc("object", "Show the contents of an object", |it| it.response_body::<api::ObjectDetails>()),
         get("/admin/limiters/top", READ_OR_ADMIN, limiters::list_most_denied).mark_node_local()
             .openapi_doc("topLimiters", "List the limiters that deny the most requests on this node", operations::describe_top_limiters),
         get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).object_class(RateLimiter)
-            .openapi_doc("limiter", "Show a limiter, without counting a request", operations::describe_show_limiter),
+            .openapi_doc("limiter", "Show a limiter, without counting a request", |it| it.response_body::<api::Limiter>()),
         get("/admin/tail", READ_OR_ADMIN, tail::tail_requests).mark_node_local()
             .openapi_doc("tail", "Stream this node's requests, as they are served", operations::describe_tail),
         get("/admin/cluster", READ_OR_ADMIN, status::show_cluster).mark_node_local()
@@ -241,7 +242,8 @@ fn build_route_table() -> Vec<Entry> {
         delete("/admin/legal-holds/{name}", ADMIN, legal_holds::delete)
             .openapi_doc("releaseLegalHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
         get("/admin/redactions", READ_OR_ADMIN, redactions::erasure_status)
-            .openapi_doc("erasure", "List the nodes whose files may still contain redacted text", operations::describe_erasure_status),
+            .openapi_doc("erasure", "List the nodes whose files may still contain redacted text",
+                |it| it.response_body::<api::Erasure>()),
         post("/admin/redactions", ADMIN, redactions::redact_matching)
             .openapi_doc("redactMatching", "Remove the texts of all audit entries that match a filter",
                 |it| it.strict_request_body::<api::FilteredRedaction<'_>>().response_body::<api::Redactions>().error_statuses(&[404])),
@@ -252,10 +254,10 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("redact", "Remove the text of an audit entry",
                 |it| it.strict_request_body::<api::NewRedaction>().response_body::<api::Redaction>()),
         get("/admin/policies", READ_OR_ADMIN, policies::list)
-            .openapi_doc("policies", "List the policies", |it| operations::add_binding_param(it).response_body::<api::Policies>()),
+            .openapi_doc("policies", "List the policies", |it| it.response_body::<api::Policies>()),
         post("/admin/policies", ADMIN, domains::import_policies)
             .openapi_doc("importPolicies", "Replace all policies of some of Envoy's domains, in one step",
-                |it| operations::add_binding_param(it).strict_request_body::<api::Domains>().response_body::<api::PolicyChanges>().error_statuses(&[409])),
+                |it| it.strict_request_body::<api::Domains>().response_body::<api::PolicyChanges>().error_statuses(&[409])),
         get("/admin/policies/{type}", READ_OR_ADMIN, policies::show)
             .openapi_doc("policy", "Show the policy of a type",
                 |it| operations::add_policy_params(it).response_body::<api::Policy>()
@@ -268,7 +270,7 @@ fn build_route_table() -> Vec<Entry> {
                 |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>()),
         get("/admin/policies/{type}/identifiers", READ_OR_ADMIN, policies::list_exceptions)
             .openapi_doc("exceptions", "List the identifiers with an exception from the policy",
-                operations::describe_list_exceptions),
+                |it| operations::add_policy_params(it).response_body::<api::Exceptions>()),
         get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain_limits)
             .openapi_doc("rule", "Show which limits apply to an identifier, and why",
                 |it| operations::add_exception_params(it).response_body::<api::Rule>()),
@@ -277,8 +279,7 @@ fn build_route_table() -> Vec<Entry> {
                 |it| operations::describe_store_limits(operations::describe_exception_change(it)).strict_request_body::<api::Exception>()),
         delete("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::delete_exception)
             .openapi_doc("deleteException", "Delete the exception that applies to an identifier",
-                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()
-                    .query_param("confirm", "Whether a metered period may end.", serde_json::json!({"type": "boolean"}))),
+                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()),
         get("/admin/tokens", ADMIN, tokens::list)
             .openapi_doc("tokens", "List the API tokens", |it| it.response_body::<api::Tokens>()),
         post("/admin/tokens", ADMIN, tokens::create)

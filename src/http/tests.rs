@@ -20,10 +20,10 @@ use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 
 use crate::base::client_budget::ClientBudget;
-use crate::bindings::Bindings;
+use crate::bindings::{Bindings, Class};
 use crate::context::api::Api;
 use crate::middleware::auth::HostNames;
-use crate::routes::ROUTER;
+use crate::routes::{ROUTER, documented_routes};
 use crate::serve::dispatcher;
 
 /// Returns a response's header, or an empty string.
@@ -72,6 +72,11 @@ pub(super) async fn isolated_node(dir: &Path) -> Node {
 }
 
 pub(super) async fn send_request(method: Method, path: &str, body: impl Into<Body>) -> Response {
+    with_api(async |api| send_to(api, method, path, body.into()).await).await
+}
+
+/// Calls `test` with the API of an isolated node.
+async fn with_api<T>(test: impl AsyncFnOnce(Arc<Api>) -> T) -> T {
     let dir = tempfile::tempdir().unwrap();
     let node = isolated_node(dir.path()).await;
     let proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());
@@ -92,7 +97,11 @@ pub(super) async fn send_request(method: Method, path: &str, body: impl Into<Bod
         None,
         crate::Budgets::default(),
     );
-    let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
+    test(api).await
+}
+
+async fn send_to(api: Arc<Api>, method: Method, path: &str, body: Body) -> Response {
+    let mut request = Request::builder().method(method).uri(path).body(body).unwrap();
     request.extensions_mut().insert(ClientBudget::unlimited());
     let target = ROUTER.find(request.method(), request.uri().path());
     dispatcher(api)(target, request).await
@@ -165,6 +174,94 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
         let path = format!("/do/RATE_LIMITER/{which}/check");
         assert_problem(send_request(Method::POST, &path, "{}").await, 400, code).await;
     }
+}
+
+/// Sends a request with this query string, and returns the `detail` of its 400.
+async fn rejection(api: &Arc<Api>, method: &Method, path: &str, query: &str) -> String {
+    let uri = format!("{path}?{query}");
+    let response = send_to(api.clone(), method.clone(), &uri, Body::empty()).await;
+    assert_eq!(response.status(), 400, "{method} {uri}");
+    let problem: Value = serde_json::from_str(&text(response).await).unwrap();
+    problem["detail"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecodable_ones() {
+    with_api(async |api| {
+        let document =
+            text(send_to(api.clone(), Method::GET, "/openapi.json", Body::empty()).await);
+        let document: Value = serde_json::from_str(&document.await).unwrap();
+        let mut tested = 0;
+        for (route, _) in documented_routes() {
+            let (path, _) = route.paths().remove(0);
+            let operation = &document["paths"][&path][route.method.as_str().to_lowercase()];
+            let mut parameters = operation["parameters"].as_array().unwrap().clone();
+            // For the routes of objects, the router reads `binding`.
+            let has_own_binding = route.object_class().is_none();
+            parameters
+                .retain(|it| it["in"] == "query" && (has_own_binding || it["name"] != "binding"));
+            let is_log = route.class == Some(Class::AuditLogger);
+            let binding = if is_log { "AUDIT_LOGGER" } else { "RATE_LIMITER" };
+            let path = path.replace("{binding}", binding).replace(['{', '}'], "");
+            let send = async |query: &str| rejection(&api, &route.method, &path, query).await;
+            for parameter in &parameters {
+                let (name, schema) = (parameter["name"].as_str().unwrap(), &parameter["schema"]);
+                assert!(parameter["description"].is_string(), "{path} {parameter}");
+                assert!(
+                    schema["type"].is_string() && !schema.to_string().contains("null"),
+                    "{path} {parameter}"
+                );
+                // The filters of an export may be repeated, and need not be UTF-8.
+                if schema["type"] == "array" {
+                    continue;
+                }
+                let unknown = send("other=1").await;
+                assert!(unknown.starts_with("unknown parameter `other`"), "{path}: {unknown}");
+                assert!(unknown.contains(&format!("`{name}`")), "{path}: {unknown}");
+                assert_eq!(
+                    send(&format!("{name}=1&{name}=1")).await,
+                    format!("{name} appears twice")
+                );
+                assert_eq!(
+                    send(&format!("{name}=%FF")).await,
+                    format!("{name} is not percent-encoded UTF-8")
+                );
+                let is_bounded =
+                    ["enum", "minLength", "format"].iter().any(|it| !schema[it].is_null());
+                if name != "binding" && (is_bounded || schema["type"] != "string") {
+                    let empty = send(&format!("{name}=")).await;
+                    assert!(empty.starts_with(name), "{path} {name}: {empty}");
+                }
+                tested += 1;
+            }
+        }
+        assert!(tested > 60, "{tested}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_route_that_could_be_mistaken_to_have_parameters_rejects_them() {
+    with_api(async |api| {
+        for (method, path) in [
+            (Method::POST, "/query"),
+            (Method::POST, "/count"),
+            (Method::POST, "/feed"),
+            (Method::GET, "/ledger"),
+            (Method::GET, "/admin/bindings"),
+            (Method::GET, "/admin/settings"),
+            (Method::POST, "/admin/settings"),
+            (Method::POST, "/admin/redactions"),
+            (Method::POST, "/admin/redactions/repeat"),
+            (Method::POST, "/admin/redactions/AUDIT_LOGGER/name/a"),
+        ] {
+            let detail = rejection(&api, &method, path, "dryRun=true").await;
+            assert_eq!(detail, "unknown parameter `dryRun`, there are none", "{path}");
+        }
+        let ignored = send_to(api, Method::GET, "/healthz?a=%FF&a=1", Body::empty()).await;
+        assert_eq!(ignored.status(), 200);
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -46,12 +46,12 @@ public class More {
     }
 
     var entries = List.of(new LogEntry().type("t").action("a"), new LogEntry().type("t"));
-    for (var result : audit.logBatch(new LogBatch().entries(entries), null, null).getResults()) {
+    for (var result : audit.logBatch(new LogBatch().entries(entries), null, null, null, null, null, null, null, null).getResults()) {
       print("log", result.getStatus(), result.getCode());
     }
     print("query", audit.query(new Query().userId("alice"), null).getEntries().get(0).getUserId());
 
-    print("object", admin.objects("RATE_LIMITER", "llm:", null, null).getObjects().get(0).getName());
+    print("object", admin.objects("RATE_LIMITER", null, null, "llm:").getObjects().get(0).getName());
     print("cluster", admin.cluster().getNodes().get(0).getRole());
     print("token", admin.createToken(new TokenRequest().name("more").addScopesItem(TokenRequest.ScopesEnum.CHECK), null).getScopes().get(0));
   }

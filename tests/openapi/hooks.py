@@ -69,6 +69,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "ascending integers",
     "the limit needs a name",
     "open with minPercent",
+    "not allowed with limit or cursor",
     "not allowed with a period",
     "not allowed with concurrency",
     "missing field `windowMs`",

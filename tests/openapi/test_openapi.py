@@ -54,6 +54,19 @@ def test_every_node_serves_the_same_document(cluster: Cluster, document: Any) ->
     assert (again.status_code, again.content) == (304, b"")
 
 
+def without_mappings(document: Any) -> Any:
+    """A copy without the mapping rules of `/log`, which change which bodies are valid."""
+    document = json.loads(json.dumps(document))
+    for path, item in document["paths"].items():
+        if path.endswith(("/log", "/log/batch")):
+            item["post"]["parameters"] = [
+                parameter
+                for parameter in item["post"]["parameters"]
+                if parameter["in"] != "query" or parameter["name"] == "binding"
+            ]
+    return document
+
+
 def test_the_nodes_do_what_the_document_says(
     cluster: Cluster, document: Any, tmp_path: Path
 ) -> None:
@@ -61,7 +74,7 @@ def test_the_nodes_do_what_the_document_says(
     schemathesis = Path(sys.executable).with_name("schemathesis")
     # From a file: where it loads a document from it does not test.
     described_in = tmp_path / "openapi.json"
-    described_in.write_text(json.dumps(document))
+    described_in.write_text(json.dumps(without_mappings(document)))
     run = [schemathesis, "--config-file", HERE / "schemathesis.toml", "run", described_in]
     options = ["--url", cluster.endpoints[0], "--report", "junit", "--report-junit-path", report]
     environment = os.environ | {"PYTHONPATH": str(HERE), "NO_PROXY": "127.0.0.1"}

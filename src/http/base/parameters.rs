@@ -1,18 +1,334 @@
-//! Parses the query strings of `GET /export` and of the admin routes.
+//! The query strings of all routes, and their parser.
+//!
+//! A route's parameters are the fields of a struct, which is an argument of its handler. `/openapi.json` describes the
+//! fields with their doc comments. A handler without such an argument ignores the query string.
+//!
+//! Two things do not work in these structs: `flatten`, and an `Option` of a primitive number or of `bool`, for which
+//! the parser reads an empty value as `None`. Use [`Integer`], or a default.
 
-use std::str::FromStr;
+use std::collections::BTreeSet;
 
-use axum::http::Uri;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
+use tallykeep_api_types as api;
 use tallykeep_machine::Field;
-use tallykeep_primitives::altered::Name;
-use tallykeep_primitives::bounded;
-use tallykeep_primitives::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
+use tallykeep_primitives::altered;
+use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
+use tallykeep_primitives::bounds::{
+    ALERT_PERCENT_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX,
+    TOP_LIMIT_MAX, USAGE_LIMIT_MAX,
+};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::{Filter, Order};
 
+use super::error::Problem;
 use super::json;
 use super::percent::{percent_decode, percent_decode_bytes};
+use crate::bounds::EXCEPTIONS_LIMIT_MAX;
+
+/// The parameters of a route.
+pub(crate) trait Parameters: JsonSchema {}
+
+/// Defines structs of parameters. Each is an extractor, and rejects unknown parameters.
+macro_rules! parameters {
+    ($($(#[$doc:meta])* struct $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Deserialize, JsonSchema)]
+        #[serde(deny_unknown_fields, rename_all = "camelCase")]
+        pub(crate) struct $name { $($(#[$attribute])* pub(crate) $field: $type,)* }
+
+        impl Parameters for $name {}
+
+        impl<S: Send + Sync> FromRequestParts<S> for $name {
+            type Rejection = Problem;
+
+            async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+                Ok(parse_query(parts.uri.query().unwrap_or_default())?)
+            }
+        }
+    )*};
+}
+
+parameters! {
+    /// The parameters of a route that has none.
+    struct NoParameters {}
+
+    /// The parameters of an export, except for the filters on the [`Field`]s.
+    struct ExportOptions {
+        /// The default is `json`.
+        format: Option<ExportFormat>,
+        /// In CSV, cells that a spreadsheet would run get an apostrophe, unless this is `none`.
+        csv_escape: Option<CsvEscape>,
+        /// CSV begins with a byte order mark, for Excel.
+        csv_bom: Option<CsvBom>,
+        /// The default is newest first.
+        order: Option<api::Order>,
+        /// From this time on, in ms since the Unix epoch.
+        start_time: Option<TimeMs>,
+        /// Up to this time, in ms; not before `startTime`.
+        end_time: Option<TimeMs>,
+        /// The filter `details` of a query, as JSON.
+        #[schemars(extend("contentMediaType" = "application/json", "examples" = [r#"{"order.id":17}"#]))]
+        details: Option<String>,
+        /// Only entries with a string value that contains this text. Case matters.
+        #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
+        contains: Option<String>,
+    }
+
+    /// The parameters of `GET /usage`.
+    struct UsageParameters {
+        /// Only the policy of this type.
+        r#type: Option<Name>,
+        /// Only this identifier.
+        identifier: Option<Name>,
+        /// Only open periods, or only closed ones.
+        status: Option<api::UsageStatus>,
+        /// Only open periods that have reached this share of their limit.
+        min_percent: Option<Integer<0, { ALERT_PERCENT_MAX as u64 }>>,
+        /// Only periods whose last millisecond is this one or later.
+        start_time: Option<TimeMs>,
+        /// Only periods whose last millisecond is this one or earlier.
+        end_time: Option<TimeMs>,
+        /// Only periods whose last day, in their time zone, is this one or later.
+        #[schemars(extend("format" = "date"))]
+        start_date: Option<String>,
+        /// Only periods whose last day, in their time zone, is this one or earlier.
+        #[schemars(extend("format" = "date"))]
+        end_date: Option<String>,
+        /// The default is `json`. `csv` returns all periods, and is not allowed with `limit` or `cursor`.
+        format: Option<UsageFormat>,
+        /// The maximum number of periods. An identifier's open periods are never split.
+        limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+
+    /// The parameters of `GET /grants`.
+    struct GrantsParameters {
+        /// As in `/check`.
+        #[schemars(example = &"api")]
+        r#type: Name,
+        /// As in `/check`.
+        #[schemars(example = &"acme")]
+        identifier: Name,
+    }
+
+    /// The parameters of `/log`.
+    struct LogParameters {
+        /// The `type` of an entry that has none.
+        r#type: Option<Name>,
+        /// The `action` of an entry that has none.
+        action: Option<Name>,
+        /// The `userId` of an entry that has none.
+        user_id: Option<Name>,
+        /// The `ip` of an entry that has none.
+        ip: Option<Name>,
+        /// The `tenant`, which overrides the entry's own.
+        tenant: Option<Name>,
+    }
+
+    /// The parameters of `/log/batch`.
+    struct LogBatchParameters {
+        /// The `type` of an entry that has none.
+        r#type: Option<Name>,
+        /// The `action` of an entry that has none.
+        action: Option<Name>,
+        /// The `userId` of an entry that has none.
+        user_id: Option<Name>,
+        /// The `ip` of an entry that has none.
+        ip: Option<Name>,
+        /// The `tenant`, which overrides the entry's own.
+        tenant: Option<Name>,
+        /// A JSON Pointer to the array of entries in the body, such as `/Records`.
+        #[schemars(pattern("^/"))]
+        entries: Option<String>,
+    }
+
+    /// The parameters of the routes for proofs.
+    struct ProofParameters {
+        /// The entry's id.
+        #[schemars(example = api::EXAMPLE_RESERVATION)]
+        id: String,
+        /// The entry's time in ms, if the id was not generated by tallykeep.
+        timestamp: Option<TimeMs>,
+    }
+
+    /// The parameters of `GET /admin/objects`.
+    struct ObjectsParameters {
+        /// The objects' binding.
+        #[schemars(extend("anyClass" = true))]
+        binding: String,
+        /// Only objects whose names start with this prefix.
+        #[schemars(length(max = OBJECT_NAME_BYTES_MAX))]
+        prefix: Option<String>,
+        /// The maximum number of objects.
+        limit: Option<Integer<1, { OBJECTS_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+
+    /// The parameters of `GET /admin/objects/{object}`.
+    struct ObjectParameters {
+        /// The maximum number of keys.
+        limit: Option<Integer<1, { OBJECTS_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+
+    /// The parameters of `GET /admin/limiters/{object}`.
+    struct LimiterParameters {
+        /// The identifier; by default the one in the object's name.
+        identifier: Option<Name>,
+        /// The policy's type; by default the one in the object's name.
+        r#type: Option<Name>,
+    }
+
+    /// The parameters of `GET /admin/limiters/top`.
+    struct TopParameters {
+        /// Only limiters of this binding.
+        binding: Option<String>,
+        /// The maximum number of limiters.
+        limit: Option<Integer<1, { TOP_LIMIT_MAX as u64 }>>,
+    }
+
+    /// The parameters of `/admin/tail`.
+    struct TailParameters {
+        /// Requests for objects of this binding.
+        #[schemars(extend("anyClass" = true))]
+        binding: Option<String>,
+        /// Requests for objects of this name; `*` stands for any characters.
+        name: Option<String>,
+        /// Requests at this endpoint, such as `/check`, and its batches.
+        endpoint: Option<String>,
+        /// Responses with these statuses, such as `429,5xx`.
+        #[schemars(pattern("^([1-5]xx|[1-5][0-9][0-9])(,([1-5]xx|[1-5][0-9][0-9]))*$"))]
+        status: Option<String>,
+        /// The fraction of requests to send.
+        #[serde(default = "sample_all")]
+        #[schemars(extend("exclusiveMinimum" = 0, "maximum" = 1))]
+        sample: f64,
+    }
+
+    /// The parameters of `POST /admin/import`.
+    struct ImportParameters {
+        /// Also import entries that are past the retention.
+        #[serde(default)]
+        keep_expired: bool,
+        /// Change nothing.
+        #[serde(default)]
+        dry_run: bool,
+    }
+
+    /// The parameters of `GET /admin/redactions`.
+    struct ErasureParameters {
+        /// The `erasure` in the response to a redaction; by default the newest.
+        erasure: Option<Integer<0, { i64::MAX as u64 }>>,
+    }
+
+    /// The parameters of most policy routes.
+    struct BindingParameters {
+        /// The binding. By default the one that `/check` uses, or all in a list.
+        binding: Option<String>,
+    }
+
+    /// The parameters of the routes that store limits.
+    struct StoreParameters {
+        /// The binding. By default the one that `/check` uses.
+        binding: Option<String>,
+        /// Change nothing.
+        #[serde(default)]
+        dry_run: bool,
+        /// Proceed even if a limit replaces a similar one and starts from zero.
+        #[serde(default)]
+        confirm: bool,
+    }
+
+    /// The parameters of the deletion of an exception.
+    struct DeleteExceptionParameters {
+        /// The binding. By default the one that `/check` uses.
+        binding: Option<String>,
+        /// Whether a metered period may end.
+        #[serde(default)]
+        confirm: bool,
+    }
+
+    /// The parameters of the list of exceptions.
+    struct ListExceptionsParameters {
+        /// The binding. By default the one that `/check` uses.
+        binding: Option<String>,
+        /// The maximum number of identifiers.
+        limit: Option<Integer<1, { EXCEPTIONS_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+}
+
+fn sample_all() -> f64 {
+    1.0
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum UsageFormat {
+    Json,
+    Csv,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ExportFormat {
+    Json,
+    Ndjson,
+    Csv,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum CsvEscape {
+    None,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum CsvBom {
+    True,
+}
+
+/// Parses a query string, form-encoded as browsers and `URLSearchParams` do.
+///
+/// # Errors
+/// `invalid_parameter` if a parameter is unknown, repeated, missing or invalid.
+pub(crate) fn parse_query<T: DeserializeOwned>(text: &str) -> Result<T> {
+    // The parser would accept malformed escapes, replace invalid UTF-8, and call a repetition an "unsupported value".
+    let mut names = BTreeSet::new();
+    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = split_pair(pair)?;
+        percent_decode(value, &name)?;
+        if let Some(name) = names.replace(name) {
+            return Err(invalid_parameter(format!("{name} appears twice")));
+        }
+    }
+    let parser = serde_html_form::Deserializer::from_bytes(text.as_bytes());
+    serde_path_to_error::deserialize(parser).map_err(|error| {
+        let why = error.inner().to_string();
+        invalid_parameter(match why.split_once(" field ") {
+            Some((problem @ ("unknown" | "missing"), rest)) => {
+                format!("{problem} parameter {}", rest.replace("no fields", "none"))
+            }
+            _ => format!("{}: {why}", error.path()),
+        })
+    })
+}
+
+/// Splits `name=value` into the decoded name and the encoded value.
+pub(crate) fn split_pair(pair: &str) -> Result<(String, &str)> {
+    let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+    Ok((percent_decode(name, "a parameter's name")?, value))
+}
 
 /// The format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,147 +348,65 @@ pub(crate) struct ExportParameters {
     pub(crate) filter: Filter,
 }
 
-/// Parses the query string of an export, form-encoded as browsers and `URLSearchParams` do.
+/// Parses the query string of an export.
 ///
-/// A filter field may be repeated, to match several values. Other repeated parameters, and unknown ones, are rejected.
-/// Otherwise an auditor who mistypes a filter could mistake the whole log for the filtered result.
+/// A filter on a [`Field`] may be repeated, to match several values, and need not be UTF-8, so [`parse_query`] gets only
+/// the other parameters. It rejects unknown ones. Otherwise an auditor who mistypes a filter could mistake the whole log
+/// for the filtered result.
 pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
-    let mut filter = Filter::default();
-    let names =
-        ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details", "contains"];
-    let fields = Field::ALL.map(Field::name);
-    let mut counts = fields.map(|_| 0);
-    let [format, csv_escape, csv_bom, order, start_ms, end_ms, details, contains] =
-        parse_with_repeated(text, names, &fields, |index, value| {
-            let field = Field::ALL[index];
-            counts[index] += 1;
-            if counts[index] > FILTER_VALUES_MAX {
-                let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
-                return Err(Error::invalid_field(message));
-            }
-            let text = if field == Field::Tenant {
-                let tenant =
-                    str::from_utf8(value).map_err(|_| invalid_parameter("tenant must be UTF-8"))?;
-                check_name("tenant", tenant)?;
-                tenant.to_owned()
-            } else {
-                // Altered like the texts of a logged entry.
-                Name::from_bytes(value).text.into_owned()
-            };
-            filter.texts.entry(field).or_default().insert(text);
-            Ok(())
-        })?;
+    let (mut filter, mut others) = (Filter::default(), Vec::new());
+    let mut counts = Field::ALL.map(|_| 0);
+    for pair in text.split('&') {
+        let (name, value) = split_pair(pair)?;
+        let Some(index) = Field::ALL.iter().position(|field| field.name() == name) else {
+            others.push(pair);
+            continue;
+        };
+        counts[index] += 1;
+        if counts[index] > FILTER_VALUES_MAX {
+            return Err(Error::invalid_field(format!(
+                "{name}: at most {FILTER_VALUES_MAX} values"
+            )));
+        }
+        let (field, value) =
+            (Field::ALL[index], percent_decode_bytes(&value.replace('+', " "), &name)?);
+        let text = if field == Field::Tenant {
+            let tenant =
+                String::from_utf8(value).map_err(|_| invalid_parameter("tenant must be UTF-8"))?;
+            check_name("tenant", &tenant)?;
+            tenant
+        } else {
+            // Altered like the texts of a logged entry.
+            altered::Name::from_bytes(&value).text.into_owned()
+        };
+        filter.texts.entry(field).or_default().insert(text);
+    }
 
-    let escape = match csv_escape.as_deref() {
-        None => true,
-        Some("none") => false,
-        Some(_) => return Err(invalid_parameter("csvEscape must be none, or left out")),
+    let options: ExportOptions = parse_query(&others.join("&"))?;
+    let format = match options.format {
+        None | Some(ExportFormat::Json) => Format::Json,
+        Some(ExportFormat::Ndjson) => Format::Ndjson,
+        Some(ExportFormat::Csv) => {
+            Format::Csv { escape: options.csv_escape.is_none(), bom: options.csv_bom.is_some() }
+        }
     };
-    let bom = match csv_bom.as_deref() {
-        None => false,
-        Some("true") => true,
-        Some(_) => return Err(invalid_parameter("csvBom must be true, or left out")),
+    filter.order = match options.order {
+        None | Some(api::Order::Desc) => Order::Desc,
+        Some(api::Order::Asc) => Order::Asc,
     };
-    let format = match format.as_deref() {
-        None | Some("json") => Format::Json,
-        Some("ndjson") => Format::Ndjson,
-        Some("csv") => Format::Csv { escape, bom },
-        Some(_) => return Err(invalid_parameter("format must be json, csv or ndjson")),
-    };
-    filter.order = match order.as_deref() {
-        None | Some("desc") => Order::Desc,
-        Some("asc") => Order::Asc,
-        Some(_) => return Err(invalid_parameter("order must be desc or asc")),
-    };
-    filter.start_ms = start_ms.map(|value| parse_time_ms("startTime", &value)).transpose()?;
-    filter.end_ms = end_ms.map(|value| parse_time_ms("endTime", &value)).transpose()?;
-    if let Some(details) = details {
+    filter.start_ms = options.start_time.map(TimeMs::get);
+    filter.end_ms = options.end_time.map(TimeMs::get);
+    if let Some(details) = options.details {
         filter.details = json::parse_details_filter(details.as_bytes())?;
     }
-    filter.contains = contains;
+    filter.contains = options.contains;
     filter.validate()?;
     Ok(ExportParameters { format, filter })
 }
 
-/// Returns the values of the parameters `names` in a form-encoded query string. Unknown and repeated parameters are
-/// rejected.
-pub(crate) fn parse_params<const N: usize>(
-    text: &str,
-    names: [&str; N],
-) -> Result<[Option<String>; N]> {
-    parse_with_repeated(text, names, &[], |_, _| Ok(()))
-}
-
-/// Parses the query string of `uri` with [`parse_params`].
-pub(crate) fn parse_query<const N: usize>(
-    uri: &Uri,
-    names: [&str; N],
-) -> Result<[Option<String>; N]> {
-    parse_params(uri.query().unwrap_or_default(), names)
-}
-
-/// Parses a query string like [`parse_params`], but also accepts the parameters in `repeated` any number of times.
-/// Calls `add` with the index in `repeated` and the value of each occurrence.
-fn parse_with_repeated<const N: usize>(
-    text: &str,
-    names: [&str; N],
-    repeated: &[&str],
-    mut add: impl FnMut(usize, &[u8]) -> Result<()>,
-) -> Result<[Option<String>; N]> {
-    let mut values: [Option<String>; N] = [const { None }; N];
-    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let name = percent_decode(&name.replace('+', " "), "a parameter's name")?;
-        let value = value.replace('+', " ");
-        if let Some(index) = repeated.iter().position(|known| *known == name) {
-            add(index, &percent_decode_bytes(&value, &name)?)?;
-            continue;
-        }
-        let value = percent_decode(&value, &name)?;
-        let index = names.iter().position(|known| *known == name);
-        let index =
-            index.ok_or_else(|| match [&names[..], repeated].concat().join(", ").as_str() {
-                "" => invalid_parameter(format!("unknown parameter {name:?}")),
-                known => invalid_parameter(format!(
-                    "unknown parameter {name:?}; expected one of: {known}"
-                )),
-            })?;
-        if values[index].replace(value).is_some() {
-            return Err(invalid_parameter(format!("{name} appears twice")));
-        }
-    }
-    Ok(values)
-}
-
-/// Parses a parameter that is `true` or `false`. The default is `false`.
-pub(crate) fn parse_flag(name: &str, text: Option<&str>) -> Result<bool> {
-    text.map_or(Ok(false), str::parse)
-        .map_err(|_| invalid_parameter(format!("{name} must be true or false")))
-}
-
-/// Parses the parameter `limit`, an integer from 1 to `max`.
-pub(crate) fn parse_limit(text: Option<&str>, default: usize, max: usize) -> Result<usize> {
-    let Some(text) = text else { return Ok(default) };
-    parse_digits::<usize>(text)
-        .filter(|limit| (1..=max).contains(limit))
-        .ok_or_else(|| invalid_parameter(format!("limit must be an integer from 1 to {max}")))
-}
-
-/// Parses a parameter that is a time in ms since the Unix epoch.
-pub(crate) fn parse_time_ms(name: &str, value: &str) -> Result<u64> {
-    parse_digits::<u64>(value).filter(|ms| *ms <= TIME_MS_MAX).ok_or_else(|| {
-        invalid_parameter(format!("{name} must be an integer from 0 to {TIME_MS_MAX}, in ms"))
-    })
-}
-
-/// Parses a decimal integer without a sign.
-fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
-}
-
-/// Checks that a text from a path or a query string is a valid [`bounded::Name`].
+/// Checks that a text from a path or a query string is a valid [`Name`].
 pub(crate) fn check_name(label: &str, text: &str) -> Result<()> {
-    bounded::Name::check(text).map_err(|why| Error::invalid_field(format!("{label}: {why}")))
+    Name::check(text).map_err(|why| Error::invalid_field(format!("{label}: {why}")))
 }
 
 pub(crate) fn invalid_parameter(message: impl Into<String>) -> Error {
@@ -213,15 +447,32 @@ mod tests {
 
     #[test]
     fn named_parameters_are_known_and_there_once() {
-        let [a, b] = parse_params("b=%25+c&", ["a", "b"]).unwrap();
-        assert_eq!((a, b.as_deref()), (None, Some("% c")));
-        for text in ["c=1", "a=1&a=1", "a=%", "%zz=1"] {
-            assert!(parse_params(text, ["a", "b"]).is_err(), "{text}");
+        #[derive(Debug, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Sample {
+            a: String,
+            b: Option<String>,
+            limit: Option<Integer<1, 9>>,
         }
-        assert_eq!(parse_limit(None, 7, 9).unwrap(), 7);
-        assert_eq!(parse_limit(Some("9"), 7, 9).unwrap(), 9);
-        for text in ["", "0", "10", "-1", "+1", "1.0", "99999999999999999999999"] {
-            assert!(parse_limit(Some(text), 7, 9).is_err(), "{text}");
+        let Sample { a, b, limit } = parse_query("a=%25+c&&b=&limit=9&").unwrap();
+        assert_eq!((&*a, b.as_deref(), limit.unwrap().get()), ("% c", Some(""), 9));
+        for (text, code, message) in [
+            (
+                "a=1&c=1",
+                Code::InvalidParameter,
+                "unknown parameter `c`, expected one of `a`, `b`, `limit`",
+            ),
+            ("b=1", Code::InvalidParameter, "missing parameter `a`"),
+            ("a=1&%61=1", Code::InvalidParameter, "a appears twice"),
+            ("a=%", Code::InvalidParameter, "a is not percent-encoded UTF-8"),
+            ("a=%FF", Code::InvalidParameter, "a is not percent-encoded UTF-8"),
+            ("%zz=1", Code::InvalidParameter, "a parameter's name is not percent-encoded UTF-8"),
+        ] {
+            assert_eq!(parse_query::<Sample>(text).unwrap_err(), Error::new(code, message));
+        }
+        for limit in ["", "0", "10", "-1", "+1", "1.0", "99999999999999999999999"] {
+            let error = parse_query::<Sample>(&format!("a=1&limit={limit}")).unwrap_err();
+            assert!(error.message.starts_with("limit: "), "{limit}: {error}");
         }
     }
 

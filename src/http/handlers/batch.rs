@@ -8,7 +8,6 @@
 //! With `atomic`, either all checks are counted or none.
 
 use axum::extract::State;
-use axum::http::Uri;
 use axum::response::IntoResponse;
 
 use tallykeep_api_types as api;
@@ -29,6 +28,7 @@ use crate::base::body::{Payload, too_large};
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
+use crate::base::parameters::LogBatchParameters;
 use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
 use crate::context::api::{Api, ApiState};
@@ -118,12 +118,12 @@ pub(crate) async fn append_batch(
     scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
-    uri: Uri,
+    rules: LogBatchParameters,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
-    let mapping = json::Mapping::parse_for_batch(uri.query().unwrap_or_default())?;
+    let mapping = json::Mapping::for_batch(rules)?;
     let (shard, tenants) = (scope.shard(), scope.tenant_rule());
     let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::split_entries(mapping.select_events(body)?)?;

@@ -1,7 +1,8 @@
 //! `GET /openapi.json`: describes the whole HTTP API in OpenAPI 3.1.
 //!
 //! The document is generated from the table of routes ([`crate::routes`]), in which a route and its description are one
-//! entry, and from the structs of the bodies ([`tallykeep_api_types`]). The names of bindings come from the node's own configuration.
+//! entry, and from the structs of the query strings and the bodies ([`tallykeep_api_types`]).
+//! The names of bindings come from the node's own configuration.
 //! Schemathesis tests the document against real nodes.
 
 mod names;
@@ -49,7 +50,9 @@ pub(crate) struct Doc {
     /// The `operationId`, without the suffix `ByName` or `ById` that is added for paths that address an object.
     pub(crate) id: &'static str,
     pub(crate) summary: &'static str,
-    /// Adds the route's own parameters, request body and responses.
+    /// Adds the query parameters that the route's handler extracts.
+    pub(crate) describe_query: fn(Operation<'_>) -> Operation<'_>,
+    /// Adds the route's other parameters, its request body and its responses.
     pub(crate) describe: fn(Operation<'_>) -> Operation<'_>,
 }
 
@@ -124,7 +127,7 @@ fn build_operation(
     operation: Operation<'_>,
 ) -> Value {
     let names = operation.names;
-    let mut operation = (doc.describe)(operation);
+    let mut operation = (doc.describe)((doc.describe_query)(operation));
     let mut statuses = match route.access {
         Access::Open => vec![503],
         _ => vec![400, 500, 503],

@@ -6,6 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use super::names::Names;
+use crate::bindings::Class;
 
 /// Builds the route-specific part of an OpenAPI operation. [`super::build_document`] adds the parts that all routes
 /// share.
@@ -45,8 +46,28 @@ impl<'a> Operation<'a> {
         self
     }
 
-    /// Adds an optional query parameter.
-    pub(crate) fn query_param(mut self, name: &str, description: &str, schema: Value) -> Self {
+    /// Adds the fields of `T` as query parameters. The schema of `binding` lists this node's bindings of rate limiters,
+    /// or all its bindings if the field's schema has the keyword `anyClass`.
+    pub(crate) fn query_params<T: JsonSchema>(mut self) -> Self {
+        let settings = SchemaSettings::draft2020_12().with(|it| it.inline_subschemas = true);
+        let all = T::json_schema(&mut settings.into_generator()).to_value();
+        for (name, field) in all["properties"].as_object().into_iter().flatten() {
+            let schema = match (name.as_str(), field.get("anyClass")) {
+                ("binding", Some(_)) => self.names.all_classes().binding_schema(),
+                ("binding", None) => self.names.for_class(Class::RateLimiter).binding_schema(),
+                _ => parameter_schema(field),
+            };
+            let required =
+                all["required"].as_array().is_some_and(|names| names.contains(&json!(name)));
+            self.add_parameter(json!({
+                "name": name, "in": "query", "required": required, "description": field["description"], "schema": schema,
+            }));
+        }
+        self
+    }
+
+    /// Adds an optional query parameter that is not the field of a struct.
+    pub(super) fn query_param(mut self, name: &str, description: &str, schema: Value) -> Self {
         self.add_parameter(
             json!({"name": name, "in": "query", "description": description, "schema": schema}),
         );
@@ -135,6 +156,18 @@ impl<'a> Operation<'a> {
         self.json["responses"][status.to_string()]["headers"][name] = header;
         self
     }
+}
+
+/// Converts the schema of a field to that of a query parameter, which may be left out, but cannot be `null`.
+fn parameter_schema(field: &Value) -> Value {
+    let mut schema = field.pointer("/anyOf/0").unwrap_or(field).clone();
+    if let Some(not_null) = schema.pointer("/type/0") {
+        schema["type"] = not_null.clone();
+    }
+    if let Some(Value::Array(values)) = schema.get_mut("enum") {
+        values.retain(|value| !value.is_null());
+    }
+    schema
 }
 
 /// The schemas of bodies, which refer to each other by their names.

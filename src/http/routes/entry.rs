@@ -8,6 +8,7 @@ use axum::http::Method;
 
 use tallykeep_primitives::scopes::Scopes;
 
+use super::extractors::Extractor;
 use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::request::ResponseFuture;
@@ -24,11 +25,13 @@ pub(super) struct Entry {
 }
 
 /// A route builder. It becomes a table entry only when it is documented, or explicitly marked as undocumented.
-pub(super) struct RouteBuilder(Entry);
+///
+/// The second field is [`Doc::describe_query`].
+pub(super) struct RouteBuilder(Entry, fn(Operation<'_>) -> Operation<'_>);
 
 macro_rules! methods {
     ($($name:ident: $method:ident,)*) => {$(
-        pub(super) fn $name<H: Handler<T, Arc<Api>>, T: 'static>(
+        pub(super) fn $name<H: Handler<T, Arc<Api>>, T: Extractor + 'static>(
             path: &'static str,
             access: Access,
             handler: H,
@@ -40,7 +43,7 @@ macro_rules! methods {
 
 methods! { get: GET, post: POST, put: PUT, delete: DELETE, }
 
-fn new_route<H: Handler<T, Arc<Api>>, T: 'static>(
+fn new_route<H: Handler<T, Arc<Api>>, T: Extractor + 'static>(
     method: Method,
     path: &'static str,
     access: Access,
@@ -60,13 +63,14 @@ fn new_route<H: Handler<T, Arc<Api>>, T: 'static>(
         returns_entries: false,
         tenant_scopes: Scopes(0),
     };
-    RouteBuilder(Entry {
+    let entry = Entry {
         route,
         doc: None,
         handler: Box::new(move |request: Request, api: Arc<Api>| -> ResponseFuture {
             Box::pin(handler.clone().call(request, api))
         }),
-    })
+    };
+    RouteBuilder(entry, T::describe)
 }
 
 impl RouteBuilder {
@@ -128,7 +132,7 @@ impl RouteBuilder {
         summary: &'static str,
         describe: fn(Operation<'_>) -> Operation<'_>,
     ) -> Entry {
-        self.0.doc = Some(Doc { id, summary, describe });
+        self.0.doc = Some(Doc { id, summary, describe_query: self.1, describe });
         self.0
     }
 

@@ -8,6 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 
 use tallykeep_machine::ObjectRef;
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
@@ -15,7 +16,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::route::{AddressedBy, Route};
 use crate::base::error::{self, Problem};
-use crate::base::parameters::parse_params;
+use crate::base::parameters::{parse_query, split_pair};
 use crate::base::percent::percent_decode;
 use crate::bindings::{Binding, Bindings};
 
@@ -29,6 +30,12 @@ pub(crate) struct Target {
     object: Option<PathObject>,
     /// The query parameter `binding`, which overrides the default binding if the path names none.
     chosen: Option<Result<String>>,
+}
+
+/// The parameter that the router reads for all routes that access objects.
+#[derive(Deserialize)]
+struct Chosen {
+    binding: Option<String>,
 }
 
 /// The routes of one path, one for each method.
@@ -109,7 +116,7 @@ impl Router {
         {
             let pairs = request.uri().query().unwrap_or_default().split('&');
             let pairs = pairs.filter(|pair| is_binding_param(pair)).collect::<Vec<_>>().join("&");
-            target.chosen = parse_params(&pairs, ["binding"]).map(|[name]| name).transpose();
+            target.chosen = parse_query(&pairs).map(|Chosen { binding }| binding).transpose();
         }
         target
     }
@@ -237,8 +244,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
 }
 
 fn is_binding_param(pair: &str) -> bool {
-    let name = percent_decode(pair.split('=').next().unwrap_or_default(), "a parameter's name");
-    name.is_ok_and(|name| name == "binding")
+    split_pair(pair).is_ok_and(|(name, _)| name == "binding")
 }
 
 fn object_by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {

@@ -89,7 +89,7 @@ async fn what_log_shippers_send_is_logged_whole_or_rejected(api: &Api) {
     api.post(1, path, "{} 7").await.problem(400, "malformed_json");
     api.post(1, "/log?typ=a", "{}").await.problem(400, "invalid_parameter");
     api.post(1, "/log?entries=/a", "{}").await.problem(400, "invalid_parameter");
-    api.post(1, "/log?type=", "{}").await.problem(400, "invalid_field");
+    api.post(1, "/log?type=", "{}").await.problem(400, "invalid_parameter");
     let whole = gzip(r#"{"type":"shipped","action":"a"}"#);
     send("gzip", path, whole[..whole.len() - 9].to_vec()).await.problem(400, "broken_body");
     send("gzip", path, gzip(&" ".repeat(9 << 20))).await.problem(413, "body_too_large");

@@ -10,10 +10,10 @@ use serde_json::value::RawValue;
 
 use tallykeep_machine::Field;
 use tallykeep_primitives::altered::{Source, is_nonempty_string};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 
 use super::entry::{LogEntry, TenantRule, parse_entry};
-use crate::base::parameters::{check_name, parse_params};
+use crate::base::parameters::{LogBatchParameters, LogParameters, invalid_parameter};
 use crate::bounds::POINTER_STEPS_MAX;
 
 /// The entry fields that rules in the query string can add to an event from a log shipper.
@@ -34,34 +34,25 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Parses the parameters of `/log`.
+    /// Creates the mapping for `/log`.
     ///
     /// # Errors
-    /// `invalid_parameter`; `invalid_field` if a value is not a valid name.
-    pub(crate) fn parse(query: &str) -> Result<Self> {
-        match Self::parse_for_batch(query)? {
-            Self { entries: Some(_), .. } => {
-                let why = "entries is a parameter of /log/batch";
-                Err(Error::new(Code::InvalidParameter, why))
-            }
-            mapping => Ok(mapping),
-        }
+    /// See [`Self::for_batch`].
+    pub(crate) fn for_entry(rules: LogParameters) -> Result<Self> {
+        let LogParameters { r#type, action, user_id, ip, tenant } = rules;
+        Self::for_batch(LogBatchParameters { r#type, action, user_id, ip, tenant, entries: None })
     }
 
-    /// Parses the parameters of `/log/batch`.
+    /// Creates the mapping for `/log/batch`.
     ///
     /// # Errors
-    /// See [`Self::parse`].
-    pub(crate) fn parse_for_batch(query: &str) -> Result<Self> {
-        let [type_, action, user_id, ip, tenant, entries] =
-            parse_params(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
-        let members = [type_, action, user_id, ip];
-        for (name, text) in MAPPED_FIELDS.into_iter().zip(&members).chain([("tenant", &tenant)]) {
-            text.as_deref().map_or(Ok(()), |text| check_name(name, text))?;
-        }
-        let invalid = |why: String| Err(Error::new(Code::InvalidParameter, why));
+    /// `invalid_parameter` if a JSON Pointer is invalid.
+    pub(crate) fn for_batch(rules: LogBatchParameters) -> Result<Self> {
+        let members = [rules.r#type, rules.action, rules.user_id, rules.ip]
+            .map(|rule| rule.map(String::from));
+        let (tenant, entries) = (rules.tenant.map(String::from), rules.entries);
         if entries.as_ref().is_some_and(|pointer| !pointer.starts_with('/')) {
-            return invalid("entries must be a JSON Pointer, such as /Records".into());
+            return Err(invalid_parameter("entries must be a JSON Pointer, such as /Records"));
         }
         let is_long = |text: &String| text.matches('/').count() > POINTER_STEPS_MAX;
         let has_long = members
@@ -70,7 +61,8 @@ impl Mapping {
             .flatten()
             .any(|text| text.starts_with('/') && is_long(text));
         if has_long {
-            return invalid(format!("a JSON Pointer may have at most {POINTER_STEPS_MAX} steps"));
+            let why = format!("a JSON Pointer may have at most {POINTER_STEPS_MAX} steps");
+            return Err(invalid_parameter(why));
         }
         Ok(Self { members, tenant, entries })
     }
@@ -186,12 +178,15 @@ fn value_at<'a>(mut value: &'a [u8], pointer: &str) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::parameters::parse_query;
+
+    fn parse(query: &str) -> Result<Mapping> {
+        Mapping::for_batch(parse_query(query)?)
+    }
 
     fn mapped(query: &str, event: &str) -> String {
-        let entry = Mapping::parse_for_batch(query)
-            .unwrap()
-            .map_event(event.as_bytes(), TenantRule::Any, None)
-            .unwrap();
+        let entry =
+            parse(query).unwrap().map_event(event.as_bytes(), TenantRule::Any, None).unwrap();
         String::from_utf8(entry.members.to_vec()).unwrap()
     }
 
@@ -215,7 +210,7 @@ mod tests {
             mapped("type=t&action=/a~1b/c", r#"{"a/b":{"c":{"d":7}}}"#),
             r#""type":"t","action":"{\"d\":7}","details":{},"a/b":{"c":{"d":7}}"#
         );
-        let latin1 = Mapping::parse_for_batch("type=t&action=/a")
+        let latin1 = parse("type=t&action=/a")
             .unwrap()
             .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any, None)
             .unwrap();
@@ -229,11 +224,8 @@ mod tests {
             assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
         }
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
-        let entry = Mapping::parse("tenant=/none").unwrap().map_event(
-            event.as_bytes(),
-            TenantRule::Any,
-            None,
-        );
+        let entry =
+            parse("tenant=/none").unwrap().map_event(event.as_bytes(), TenantRule::Any, None);
         assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
@@ -294,20 +286,12 @@ mod tests {
             "ip=%0a",
             "entries=/1/2/3/4/5/6/7/8/9",
         ] {
-            assert!(Mapping::parse_for_batch(query).is_err(), "{query}");
+            assert!(parse(query).is_err(), "{query}");
         }
         assert!(
-            Mapping::parse_for_batch("type=a")
-                .unwrap()
-                .map_event(b"{}", TenantRule::Any, None)
-                .is_err(),
+            parse("type=a").unwrap().map_event(b"{}", TenantRule::Any, None).is_err(),
             "there is no action"
         );
-        assert!(
-            Mapping::parse_for_batch("type=a&action=b")
-                .unwrap()
-                .map_event(b"7", TenantRule::Any, None)
-                .is_err()
-        );
+        assert!(parse("type=a&action=b").unwrap().map_event(b"7", TenantRule::Any, None).is_err());
     }
 }

@@ -3,7 +3,6 @@
 use std::io;
 
 use axum::extract::State;
-use axum::http::Uri;
 use axum::response::Response;
 use serde_json::value::RawValue;
 
@@ -16,7 +15,7 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::json::{self, CountBody};
-use crate::base::parameters::parse_query;
+use crate::base::parameters::NoParameters;
 use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::{Api, ApiState};
@@ -28,10 +27,9 @@ pub(crate) async fn handle_count(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
     let mut body = body.parse(json::parse_count_body)?;
     let scope = scope.query_scope(&mut body.filter)?;
     let what = describe_filter(&body.filter);

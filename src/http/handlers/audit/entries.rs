@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
-use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
@@ -24,7 +23,7 @@ use crate::base::budget::Permit;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::parse_query;
+use crate::base::parameters::{LogParameters, NoParameters};
 use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::{Api, ApiState};
@@ -41,12 +40,12 @@ pub(crate) async fn append_entry(
     scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
-    uri: Uri,
+    rules: LogParameters,
     body: Payload,
 ) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
-    let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
+    let mapping = json::Mapping::for_entry(rules)?;
     let tenants = scope.tenant_rule();
     let read = |body: &[u8]| mapping.map_event(body, tenants, scope.restrictions.token_id());
     let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
@@ -63,10 +62,9 @@ pub(crate) async fn query_entries(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
     let mut query = body.parse(json::parse_query_body)?;
     let scope = scope.query_scope(&mut query.filter)?;
     let what = describe_filter(&query.filter);

@@ -4,7 +4,7 @@
 //! entries on this node, and reads again.
 
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use serde::Deserialize;
@@ -22,7 +22,7 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::json::{self, FeedBody};
-use crate::base::parameters::parse_query;
+use crate::base::parameters::NoParameters;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
@@ -37,11 +37,10 @@ pub(crate) async fn read_feed(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
     let mut body = body.parse(json::parse_feed_body)?;
     let namespace = scope.namespace.clone();
     scope.query_scope(&mut body.filter)?;

@@ -6,7 +6,6 @@
 use std::io;
 
 use axum::extract::State;
-use axum::http::Uri;
 
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
@@ -22,7 +21,7 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult};
 use crate::base::json;
-use crate::base::parameters::{parse_flag, parse_query};
+use crate::base::parameters::ImportParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
@@ -31,13 +30,10 @@ use crate::context::api::{Api, ApiState};
 pub(crate) async fn import_entries(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    ImportParameters { keep_expired, dry_run }: ImportParameters,
     body: Payload,
 ) -> HttpResult {
     let namespace = &api.bindings.resolve(Class::AuditLogger, None)?.namespace;
-    let [keep_expired, dry_run] = parse_query(&uri, ["keepExpired", "dryRun"])?;
-    let keep_expired = parse_flag("keepExpired", keep_expired.as_deref())?;
-    let dry_run = parse_flag("dryRun", dry_run.as_deref())?;
     let mut cursor = None;
     let items = body.parse(|body| {
         let items = json::split_items(body, |text| {

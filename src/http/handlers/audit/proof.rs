@@ -14,6 +14,7 @@ use uuid::Uuid;
 use tallykeep_api_types::{Endorsement, SuccessResponse};
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::{ObjectRef, Settings, Shard};
+use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_query::{Filter, Scope};
@@ -22,7 +23,7 @@ use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH, Tile};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
-use crate::base::parameters::{invalid_parameter, parse_query, parse_time_ms};
+use crate::base::parameters::{ProofParameters, invalid_parameter};
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
@@ -37,20 +38,20 @@ pub(crate) async fn get_entry_proof(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    uri: Uri,
+    entry: ProofParameters,
 ) -> HttpResult {
     let mut filter = Filter::default();
     let scope = scope.query_scope(&mut filter)?;
-    prove(&api, &client_budget, scope, filter, &uri).await
+    prove(&api, &client_budget, scope, filter, entry).await
 }
 
 /// `GET /ledger/proof`: returns an inclusion proof for an event of the ledger.
 pub(crate) async fn get_ledger_proof(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    entry: ProofParameters,
 ) -> HttpResult {
-    prove(&api, &client_budget, Scope::Object(ledger::object_ref()), Filter::default(), &uri).await
+    prove(&api, &client_budget, Scope::Object(ledger::object_ref()), Filter::default(), entry).await
 }
 
 async fn prove(
@@ -58,12 +59,10 @@ async fn prove(
     client_budget: &ClientBudget,
     scope: Scope,
     filter: Filter,
-    uri: &Uri,
+    ProofParameters { id, timestamp }: ProofParameters,
 ) -> HttpResult {
-    let [id, at_ms] = parse_query(uri, ["id", "timestamp"])?;
-    let id = id.ok_or_else(|| invalid_parameter("id is required"))?;
-    let at_ms = at_ms.map(|text| parse_time_ms("timestamp", &text)).transpose()?;
-    let found = find_entry(api, client_budget, scope, filter, &id, at_ms).await?;
+    let found =
+        find_entry(api, client_budget, scope, filter, &id, timestamp.map(TimeMs::get)).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file_response(TEXT, proof.to_text().into()))
 }

@@ -5,7 +5,6 @@
 //! nodes then erase the text from their files, and clients poll for completion with a request that is not recorded.
 
 use axum::extract::State;
-use axum::http::Uri;
 use axum::response::Response;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -36,7 +35,7 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::{invalid_parameter, parse_query};
+use crate::base::parameters::{ErasureParameters, NoParameters};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
@@ -50,11 +49,10 @@ pub(crate) async fn redact(
     State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
     api.guard.record.check_writable(None, Some(&object))?;
-    let [] = parse_query(&uri, [])?;
     let new: NewRedaction = body.parse_strict()?;
     let what = json!(&new);
     let redaction = async {
@@ -97,10 +95,9 @@ pub(crate) async fn redact(
 pub(crate) async fn redact_matching(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
     let source = Source::new(body.bytes());
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::build_filter(&source, new.filter())?;
@@ -143,8 +140,11 @@ fn parse_cursor(text: &str) -> Result<(u64, u64)> {
 }
 
 /// `POST /admin/redactions/repeat`: repeats redactions that were undone by restoring a backup.
-pub(crate) async fn repeat_redactions(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
+pub(crate) async fn repeat_redactions(
+    State(api): ApiState,
+    _: NoParameters,
+    body: Payload,
+) -> HttpResult {
     let RepeatedRedactions { entries, reason } = body.parse_strict()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
@@ -175,11 +175,9 @@ pub(crate) async fn repeat_redactions(State(api): ApiState, uri: Uri, body: Payl
 
 /// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest, and
 /// the copies that it does not reach.
-pub(crate) async fn erasure_status(State(api): ApiState, uri: Uri) -> HttpResult {
-    let [erasure] = parse_query(&uri, ["erasure"])?;
-    let erasure = match erasure {
-        Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))
-            .ok_or_else(|| invalid_parameter("erasure must be a whole number"))?,
+pub(crate) async fn erasure_status(State(api): ApiState, query: ErasureParameters) -> HttpResult {
+    let erasure = match query.erasure {
+        Some(erasure) => erasure.get(),
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
     let pending_archive = is_archive_pending(&api).await?;

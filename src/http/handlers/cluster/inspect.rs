@@ -3,20 +3,21 @@
 //! These are linearizable reads. They read many rows, so the number of concurrent ones is limited.
 
 use axum::extract::State;
-use axum::http::Uri;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use tallykeep_api_types::{Bindings, Object, ObjectDetails, Objects, Row};
 use tallykeep_machine::cluster::quota;
 use tallykeep_machine::{NamespaceId, Quota, Settings, View as StateView};
-use tallykeep_primitives::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
+use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
-use crate::base::parameters::{invalid_parameter, parse_limit, parse_query};
+use crate::base::parameters::{
+    NoParameters, ObjectParameters, ObjectsParameters, invalid_parameter,
+};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
@@ -24,8 +25,7 @@ use crate::context::api::{Api, ApiState};
 use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
-pub(crate) async fn list_bindings(State(api): ApiState, uri: Uri) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
+pub(crate) async fn list_bindings(State(api): ApiState, _: NoParameters) -> HttpResult {
     let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
     let views = api.bindings.iter().map(|binding| {
@@ -48,19 +48,16 @@ pub(crate) async fn list_bindings(State(api): ApiState, uri: Uri) -> HttpResult 
 pub(crate) async fn list_objects(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    query: ObjectsParameters,
 ) -> HttpResult {
-    let names = ["binding", "prefix", "limit", "cursor"];
-    let [binding, prefix, most, cursor] = parse_query(&uri, names)?;
-    let binding = binding.ok_or_else(|| invalid_parameter("binding is required"))?;
-    let binding = api.bindings.find(&binding)?;
-    let prefix = prefix.unwrap_or_default();
+    let binding = api.bindings.find(&query.binding)?;
+    let prefix = query.prefix.unwrap_or_default();
     if prefix.len() > OBJECT_NAME_BYTES_MAX {
         let most = OBJECT_NAME_BYTES_MAX;
         return Err(Problem(invalid_parameter(format!("prefix may have at most {most} bytes"))));
     }
-    let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
-    let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
+    let most = query.limit.map_or(OBJECTS_LIMIT_DEFAULT, |limit| limit.get() as usize);
+    let cursor = query.cursor.as_deref().map(Cursor::parse).transpose()?;
     let namespace = binding.namespace.id();
     let (retention_ms, quota) = retention_and_quota(&api, namespace).await?;
     let ObjectPage { objects, cursor } = api
@@ -89,12 +86,11 @@ pub(crate) async fn show_object(
     State(api): ApiState,
     client_budget: ClientBudget,
     target: Target,
-    uri: Uri,
+    query: ObjectParameters,
 ) -> HttpResult {
     let (object, binding) = target.object(&api.bindings)?;
-    let [most, cursor] = parse_query(&uri, ["limit", "cursor"])?;
-    let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
-    let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
+    let most = query.limit.map_or(OBJECTS_LIMIT_DEFAULT, |limit| limit.get() as usize);
+    let cursor = query.cursor.as_deref().map(Cursor::parse).transpose()?;
     let id = binding.namespace.format_id(object.id);
     let asked = object.name.clone();
     let (retention_ms, quota) = retention_and_quota(&api, object.namespace).await?;

@@ -4,7 +4,7 @@
 //! operator confirms exactly what is applied, even if another operator changes the settings concurrently.
 
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use serde_json::json;
 
@@ -21,15 +21,14 @@ use tallykeep_query::ExpiryPreview;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult};
-use crate::base::parameters::parse_query;
+use crate::base::parameters::NoParameters;
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/settings`: returns the cluster's settings.
-pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
+pub(crate) async fn show(State(api): ApiState, _: NoParameters) -> HttpResult {
     let record = read_settings(&api).await?;
     Ok(settings_response(&api, &record.settings, record.revision))
 }
@@ -38,11 +37,10 @@ pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
 pub(crate) async fn change_settings(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    _: NoParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
-    let [] = parse_query(&uri, [])?;
     let change: SettingsChange = body.parse_strict()?;
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
-use axum::http::Uri;
 use serde_json::json;
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
@@ -18,27 +17,36 @@ use tallykeep_primitives::limit::{Limit, Limits};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
+use crate::base::parameters::BindingParameters;
 use crate::base::response::json_response;
+use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
 use crate::context::trees::match_order;
-use crate::handlers::limits::policies;
 use crate::middleware::auth::with_audit_details;
 
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes.
-pub(crate) async fn import_policies(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
+pub(crate) async fn import_policies(
+    State(api): ApiState,
+    query: BindingParameters,
+    body: Payload,
+) -> HttpResult {
     let domains: Domains = body.parse_strict()?;
     let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
-    let changes = replace_policies(&api, &uri, domains).await;
+    let changes = replace_policies(&api, query.binding.as_deref(), domains).await;
     if let Ok(changes) = &changes {
         what["changes"] = json!(changes);
     }
     Ok(with_audit_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
 }
 
-async fn replace_policies(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
-    policies::reject_put_parameters(uri)?;
+async fn replace_policies(
+    api: &Api,
+    binding: Option<&str>,
+    domains: Domains,
+) -> Result<Vec<PolicyChange>> {
     let dry_run = domains.dry_run;
-    let set = build_command(policies::resolve_binding(api, uri)?.namespace.id(), domains)?;
+    let set =
+        build_command(api.bindings.resolve(Class::RateLimiter, binding)?.namespace.id(), domains)?;
     let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;
     let all = stored.len();
     stored.retain(|one| set.replaces(one));

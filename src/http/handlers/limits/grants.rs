@@ -1,7 +1,6 @@
 //! `/grants`: prepaid credits. A change needs no `Idempotency-Key`, because the grant's id makes it safe to repeat.
 
 use axum::extract::State;
-use axum::http::Uri;
 
 use tallykeep_api_types as api;
 use tallykeep_machine::limits::billing::Account;
@@ -10,20 +9,20 @@ use tallykeep_primitives::bounded::TimeMs;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
-use crate::base::parameters::{check_name, parse_query};
+use crate::base::parameters::GrantsParameters;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::ObjectScope;
 
 /// `GET /grants`: lists an identifier's grants that have available or reserved credits.
-pub(crate) async fn list(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
-    let [type_, identifier] =
-        parse_query(&uri, ["type", "identifier"])?.map(Option::unwrap_or_default);
-    check_name("type", &type_)?;
-    check_name("identifier", &identifier)?;
-    let namespace = scope.allowed_limiter(Some(&type_), &identifier)?.namespace;
-    let read = |view: &dyn View| Account::load(view, namespace, &type_, &identifier);
+pub(crate) async fn list(
+    State(api): ApiState,
+    scope: ObjectScope,
+    GrantsParameters { r#type, identifier }: GrantsParameters,
+) -> HttpResult {
+    let namespace = scope.allowed_limiter(Some(&r#type), &identifier)?.namespace;
+    let read = |view: &dyn View| Account::load(view, namespace, &r#type, &identifier);
     let meters = api.cluster.read(read).await?.meters;
     let mut grants: Vec<_> = meters.into_iter().flat_map(|meter| meter.grants).collect();
     // No tick may have removed an expired balance yet.

@@ -1,20 +1,19 @@
 //! `/admin/limiters`: shows a limiter without a check, and lists the limiters with the most denials.
 
 use axum::extract::State;
-use axum::http::Uri;
 
 use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use tallykeep_machine::ObjectRef;
 use tallykeep_machine::limits::billing::Account;
 use tallykeep_machine::limits::limiter::{Counters, LimitCounter, Rule};
-use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_primitives::bounds::TOP_LIMIT_DEFAULT;
 use tallykeep_primitives::error::Error;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_query::objects::{LimiterStatus, status};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
-use crate::base::parameters::{check_name, parse_limit, parse_query};
+use crate::base::parameters::{LimiterParameters, TopParameters};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::ApiState;
@@ -28,20 +27,13 @@ pub(crate) async fn show(
     State(api): ApiState,
     client_budget: ClientBudget,
     target: Target,
-    uri: Uri,
+    query: LimiterParameters,
 ) -> HttpResult {
     let (object, binding) = target.object(&api.bindings)?;
-    let [identifier, type_] = parse_query(&uri, ["identifier", "type"])?;
-    if let Some(identifier) = &identifier {
-        check_name("identifier", identifier)?;
-    }
-    if let Some(type_) = &type_ {
-        check_name("type", type_)?;
-    }
     let asked = object.clone();
     let (now_ms, status) = api
         .run_inspection(&client_budget, move |source, now_ms| {
-            Ok((now_ms, status(source, &asked, identifier.as_deref())?))
+            Ok((now_ms, status(source, &asked, query.identifier.as_deref())?))
         })
         .await?;
     let LimiterStatus { name, mut identifier, cell } = status;
@@ -57,7 +49,8 @@ pub(crate) async fn show(
         identifier = Some(rest.to_owned());
     }
     let object = ObjectRef { name, ..object };
-    let type_ = type_.or_else(|| object.policy_type(identifier.as_deref()?));
+    let type_ =
+        query.r#type.map(String::from).or_else(|| object.policy_type(identifier.as_deref()?));
     let (rule, account) = match &type_ {
         Some(type_) => {
             let identifier = identifier.as_deref().unwrap_or("");
@@ -84,11 +77,10 @@ pub(crate) async fn show(
 }
 
 /// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
-pub(crate) async fn list_most_denied(State(api): ApiState, uri: Uri) -> HttpResult {
-    let [binding, most] = parse_query(&uri, ["binding", "limit"])?;
-    let binding = binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
+pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters) -> HttpResult {
+    let binding = query.binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let binding = binding.transpose()?;
-    let most = parse_limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;
+    let most = query.limit.map_or(TOP_LIMIT_DEFAULT, |limit| limit.get() as usize);
     let (since_ms, top) =
         api.proposer.top_denied(binding.map(|binding| binding.namespace.id()), most);
     let views = top.iter().filter_map(|one| {

@@ -23,7 +23,10 @@ use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
-use crate::base::parameters::{check_name, parse_flag, parse_limit, parse_query};
+use crate::base::parameters::{
+    BindingParameters, DeleteExceptionParameters, ListExceptionsParameters, StoreParameters,
+    check_name,
+};
 use crate::base::percent::percent_decode;
 use crate::base::response::{iso_time, json_response};
 use crate::bindings::{Binding, Class};
@@ -34,13 +37,12 @@ use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_audit_details;
 
-/// The query parameters of the policy routes. All but `binding` are only for changes of limits.
-const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
+/// The binding, the type and the identifier that a request addresses. The identifier is empty if the path has none.
+type PolicyTarget<'a> = (&'a Binding, String, String);
 
 /// `GET /admin/policies`: lists the policies of all bindings, or of one.
-pub(crate) async fn list(State(api): ApiState, uri: Uri) -> HttpResult {
-    let requested =
-        binding_parameter(&uri)?.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
+pub(crate) async fn list(State(api): ApiState, query: BindingParameters) -> HttpResult {
+    let requested = query.binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let requested = requested.transpose()?;
     let stored = api.cluster.read(policy::list).await?;
     let stored = stored.into_iter().filter(|stored| {
@@ -51,8 +53,8 @@ pub(crate) async fn list(State(api): ApiState, uri: Uri) -> HttpResult {
 }
 
 /// `GET /admin/policies/{type}`: returns the policy of a type.
-pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
-    let (binding, type_, _) = parse_target(&api, &uri)?;
+pub(crate) async fn show(State(api): ApiState, uri: Uri, query: BindingParameters) -> HttpResult {
+    let (binding, type_, _) = parse_target(&api, &uri, query.binding.as_deref())?;
     let stored = api.cluster.read(policy::list).await?;
     let namespace = binding.namespace.id();
     let stored = stored.into_iter().find(|it| it.namespace == namespace && it.type_ == type_);
@@ -65,6 +67,7 @@ pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
 pub(crate) async fn put(
     State(api): ApiState,
     uri: Uri,
+    query: StoreParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
@@ -72,16 +75,22 @@ pub(crate) async fn put(
     let mut what = json!(&policy);
     let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
-    let set = set_policy(&api, &uri, &headers, Some(policy), &mut what);
-    let response = store_limits(&api, &uri, &headers, &limits, None, set).await;
+    let target = parse_target(&api, &uri, query.binding.as_deref())?;
+    let set = set_policy(&api, target.clone(), &headers, Some(policy), &mut what);
+    let response = store_limits(&api, target, &query, &headers, &limits, None, set).await;
     Ok(with_audit_details(response, what))
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type.
-pub(crate) async fn delete(State(api): ApiState, uri: Uri, headers: HeaderMap) -> HttpResult {
-    reject_put_parameters(&uri)?;
+pub(crate) async fn delete(
+    State(api): ApiState,
+    uri: Uri,
+    query: BindingParameters,
+    headers: HeaderMap,
+) -> HttpResult {
+    let target = parse_target(&api, &uri, query.binding.as_deref())?;
     let mut what = json!({});
-    let existed = set_policy(&api, &uri, &headers, None, &mut what).await?;
+    let existed = set_policy(&api, target, &headers, None, &mut what).await?;
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
@@ -89,18 +98,15 @@ pub(crate) async fn delete(State(api): ApiState, uri: Uri, headers: HeaderMap) -
 /// them. Skips the write in a dry run, or if the change needs a confirmation: see [`restarts`].
 async fn store_limits(
     api: &Api,
-    uri: &Uri,
+    (binding, type_, identifier): PolicyTarget<'_>,
+    query: &StoreParameters,
     headers: &HeaderMap,
     limits: &[Limit],
     exception: Option<&SetException>,
     write: impl Future<Output = Result<bool>>,
 ) -> Result<Response> {
-    let (binding, type_, identifier) = parse_target(api, uri)?;
     // A dry run also rejects a malformed header.
     expected_revision(headers)?;
-    let [_, dry_run, confirm] = parse_query(uri, PARAMETERS)?;
-    let (is_dry_run, is_confirmed) =
-        (parse_flag("dryRun", dry_run.as_deref())?, parse_flag("confirm", confirm.as_deref())?);
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| {
         policy::find_with_exceptions(view, namespace, &type_, &identifier, now_ms)
@@ -116,7 +122,7 @@ async fn store_limits(
     {
         return Err(Error::invalid_field(mismatch.reason));
     }
-    let is_confirmed = is_confirmed || is_dry_run;
+    let is_confirmed = query.confirm || query.dry_run;
     let stored = match (found, exception) {
         (None, None) => restarts::first_policy_response(&type_, limits),
         (None, Some(_)) => return Err(policy_not_found(&type_, binding)),
@@ -131,7 +137,7 @@ async fn store_limits(
             restarts::check_limits_change(&before, &after, is_confirmed)?
         }
     };
-    if !is_dry_run {
+    if !query.dry_run {
         write.await?;
     }
     Ok(json_response(&stored))
@@ -160,12 +166,11 @@ fn resolve_limits(
 /// `details`, for the admin audit log.
 async fn set_policy(
     api: &Api,
-    uri: &Uri,
+    (binding, type_, _): PolicyTarget<'_>,
     headers: &HeaderMap,
     policy: Option<tallykeep_machine::NewPolicy>,
     details: &mut Value,
 ) -> Result<bool> {
-    let (binding, type_, _) = parse_target(api, uri)?;
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
@@ -180,12 +185,14 @@ async fn set_policy(
 }
 
 /// `GET /admin/policies/{type}/identifiers`: returns a page of the identifiers that have exceptions.
-pub(crate) async fn list_exceptions(State(api): ApiState, uri: Uri) -> HttpResult {
-    let [binding, most, cursor] = parse_query(&uri, ["binding", "limit", "cursor"])?;
-    let binding = api.bindings.resolve(Class::RateLimiter, binding.as_deref())?;
-    let (type_, _) = parse_path(&uri)?;
-    let most = parse_limit(most.as_deref(), EXCEPTIONS_LIMIT_MAX, EXCEPTIONS_LIMIT_MAX)?;
-    let range = (cursor.as_deref().unwrap_or_default(), most);
+pub(crate) async fn list_exceptions(
+    State(api): ApiState,
+    uri: Uri,
+    query: ListExceptionsParameters,
+) -> HttpResult {
+    let (binding, type_, _) = parse_target(&api, &uri, query.binding.as_deref())?;
+    let most = query.limit.map_or(EXCEPTIONS_LIMIT_MAX, |limit| limit.get() as usize);
+    let range = (query.cursor.as_deref().unwrap_or_default(), most);
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::list_exceptions(view, namespace, &type_, range, now_ms);
     let page = api.cluster.read(read).await?.ok_or_else(|| policy_not_found(&type_, binding))?;
@@ -201,8 +208,12 @@ pub(crate) async fn list_exceptions(State(api): ApiState, uri: Uri) -> HttpResul
 
 /// `GET /admin/policies/{type}/identifiers/{identifier}`: returns the effective rule for the identifier, and its
 /// source.
-pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult {
-    let (binding, type_, identifier) = parse_target(&api, &uri)?;
+pub(crate) async fn explain_limits(
+    State(api): ApiState,
+    uri: Uri,
+    query: BindingParameters,
+) -> HttpResult {
+    let (binding, type_, identifier) = parse_target(&api, &uri, query.binding.as_deref())?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| {
         policy::find_with_exceptions(view, namespace, &type_, &identifier, now_ms)
@@ -267,6 +278,7 @@ pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult
 pub(crate) async fn put_exception(
     State(api): ApiState,
     uri: Uri,
+    query: StoreParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
@@ -292,15 +304,16 @@ pub(crate) async fn put_exception(
             return Err(invalid("expected one of limits, unlimited and blocked, or billingPeriod"));
         }
     };
+    let target = parse_target(&api, &uri, query.binding.as_deref())?;
     let set = SetException {
         exception,
         until_ms,
         billing_period,
-        ..build_deletion(&api, &uri, &headers)?
+        ..build_deletion(target.clone(), &headers)?
     };
     let limits = set.exception.as_ref().map_or(&[][..], policy::Exception::limits);
-    let write = set_exception(&api, &uri, set.clone(), &mut what);
-    let response = store_limits(&api, &uri, &headers, limits, Some(&set), write).await;
+    let write = set_exception(&api, target.0, set.clone(), &mut what);
+    let response = store_limits(&api, target, &query, &headers, limits, Some(&set), write).await;
     Ok(with_audit_details(response, what))
 }
 
@@ -308,19 +321,23 @@ pub(crate) async fn put_exception(
 pub(crate) async fn delete_exception(
     State(api): ApiState,
     uri: Uri,
+    query: DeleteExceptionParameters,
     headers: HeaderMap,
 ) -> HttpResult {
-    parse_query(&uri, ["binding", "confirm"])?;
-    let (mut what, set) = (json!({}), build_deletion(&api, &uri, &headers)?);
-    let write = set_exception(&api, &uri, set.clone(), &mut what);
-    store_limits(&api, &uri, &headers, &[], Some(&set), write).await?;
+    let query = StoreParameters { binding: query.binding, dry_run: false, confirm: query.confirm };
+    let target = parse_target(&api, &uri, query.binding.as_deref())?;
+    let (mut what, set) = (json!({}), build_deletion(target.clone(), &headers)?);
+    let write = set_exception(&api, target.0, set.clone(), &mut what);
+    store_limits(&api, target, &query, &headers, &[], Some(&set), write).await?;
     let existed = !what["before"].is_null();
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
 /// Builds the command that deletes an exception of the identifier in the path.
-fn build_deletion(api: &Api, uri: &Uri, headers: &HeaderMap) -> Result<SetException> {
-    let (binding, type_, identifier) = parse_target(api, uri)?;
+fn build_deletion(
+    (binding, type_, identifier): PolicyTarget<'_>,
+    headers: &HeaderMap,
+) -> Result<SetException> {
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
     let (exception, until_ms, billing_period) = (None, None, None);
     Ok(SetException { namespace, type_, identifier, exception, until_ms, billing_period, revision })
@@ -330,13 +347,12 @@ fn build_deletion(api: &Api, uri: &Uri, headers: &HeaderMap) -> Result<SetExcept
 /// for the admin audit log.
 async fn set_exception(
     api: &Api,
-    uri: &Uri,
+    binding: &Binding,
     set: SetException,
     details: &mut Value,
 ) -> Result<bool> {
-    let (binding, type_, identifier) = parse_target(api, uri)?;
-    let missing = policy_not_found(&type_, binding);
-    let changed = json!({"kind": "exception", "binding": binding.name, "type": type_, "identifier": identifier});
+    let missing = policy_not_found(&set.type_, binding);
+    let changed = json!({"kind": "exception", "binding": binding.name, "type": set.type_, "identifier": set.identifier});
     let is_permanent = set.until_ms.is_none() && !set.is_deletion();
     let before = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
         Outcome::ExceptionSet { before } => before,
@@ -354,15 +370,8 @@ fn policy_not_found(type_: &str, binding: &Binding) -> Error {
     Error::not_found(message)
 }
 
-/// Returns the binding, the type and the identifier that a request addresses. The identifier is empty if the path has
-/// none.
-fn parse_target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> {
-    let (type_, identifier) = parse_path(uri)?;
-    Ok((resolve_binding(api, uri)?, type_, identifier))
-}
-
-/// Parses the type and the identifier from the path. The identifier is empty if the path has none.
-fn parse_path(uri: &Uri) -> Result<(String, String)> {
+/// Parses the type and the identifier from the path, and resolves the binding.
+fn parse_target<'a>(api: &'a Api, uri: &Uri, binding: Option<&str>) -> Result<PolicyTarget<'a>> {
     let path = uri.path().strip_prefix("/admin/policies/").unwrap_or_default();
     let listed = || (path.strip_suffix("/identifiers").unwrap_or(path), "");
     let (type_, identifier) = path.split_once("/identifiers/").unwrap_or_else(listed);
@@ -372,24 +381,7 @@ fn parse_path(uri: &Uri) -> Result<(String, String)> {
     if path.contains("/identifiers/") {
         check_name("identifier", &identifier)?;
     }
-    Ok((type_, identifier))
-}
-
-/// Returns the binding in the query string, or the default rate limiter binding.
-pub(crate) fn resolve_binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
-    api.bindings.resolve(Class::RateLimiter, binding_parameter(uri)?.as_deref())
-}
-
-/// Rejects the query parameters that only `PUT` supports, so that a request such as `DELETE` cannot silently ignore
-/// `dryRun`.
-pub(crate) fn reject_put_parameters(uri: &Uri) -> Result<()> {
-    parse_query(uri, ["binding"]).map(drop)
-}
-
-/// Returns the `binding` query parameter. Rejects unknown and repeated parameters.
-fn binding_parameter(uri: &Uri) -> Result<Option<String>> {
-    let [binding, ..] = parse_query(uri, PARAMETERS)?;
-    Ok(binding)
+    Ok((api.bindings.resolve(Class::RateLimiter, binding)?, type_, identifier))
 }
 
 fn to_api_policy(api: &Api, StoredPolicy { namespace, type_, record }: StoredPolicy) -> Policy {
@@ -424,21 +416,4 @@ fn to_api_exceptions(row: &policy::Exceptions) -> impl Iterator<Item = Exception
     let period = Some(row.billing_period.clone()).filter(|it| *it != BillingPeriod::default());
     let permanent = row.has_permanent().then(|| convert(row.permanent.as_ref(), None, period));
     timed.into_iter().chain(permanent)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_binding_is_named_once_or_not_at_all() {
-        let named = |text: &str| binding_parameter(&text.parse().unwrap());
-        assert_eq!(named("/admin/policies").unwrap(), None);
-        assert_eq!(named("/admin/policies?").unwrap(), None);
-        assert_eq!(named("/admin/policies/a?binding=A%2FB").unwrap().unwrap(), "A/B");
-        for text in ["/a?bindin=A", "/a?binding=A&binding=A", "/a?binding=A&x"] {
-            assert_eq!(named(text).unwrap_err().code.as_str(), "invalid_parameter", "{text}");
-        }
-        assert_eq!(named("/a?binding=%zz").unwrap_err().code.as_str(), "invalid_parameter");
-    }
 }

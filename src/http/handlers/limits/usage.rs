@@ -11,16 +11,15 @@ use futures_util::{StreamExt, stream};
 use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Namespace, daily_shard, parse_day};
-use tallykeep_primitives::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
+use tallykeep_primitives::bounded::{Integer, TimeMs};
+use tallykeep_primitives::bounds::{QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
 use tallykeep_runtime::deadline;
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
-use crate::base::parameters::{
-    check_name, invalid_parameter, parse_limit, parse_query, parse_time_ms,
-};
+use crate::base::parameters::{UsageFormat, UsageParameters, invalid_parameter};
 use crate::base::response::json_response;
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::{Api, ApiState};
@@ -31,83 +30,55 @@ pub(crate) async fn list_usage(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
+    query: UsageParameters,
     request: Request,
 ) -> HttpResult {
     let (mut parts, _) = request.into_parts();
-    #[rustfmt::skip]
-    let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "startDate", "endDate", "format", "limit", "cursor"];
-    let [
-        type_,
-        identifier,
-        status,
-        percent,
-        start,
-        end,
-        start_date,
-        end_date,
-        format,
-        most,
-        cursor,
-    ] = parse_query(&parts.uri, names)?;
-    for (name, value) in [("type", &type_), ("identifier", &identifier)] {
-        value.as_ref().map_or(Ok(()), |value| check_name(name, value))?;
-    }
+    let (type_, identifier) = (query.r#type.map(String::from), query.identifier.map(String::from));
     let name = type_
         .as_ref()
         .zip(identifier.as_ref())
         .map(|(type_, identifier)| format!("{type_}:{identifier}"));
     scope.restrictions.check_name(name.as_deref())?;
-    let is_open = match status.as_deref() {
-        None => None,
-        Some("open") => Some(true),
-        Some("closed") if percent.is_none() => Some(false),
-        Some(_) => {
-            return Err(invalid_parameter(
-                "status must be open or closed, and open with minPercent",
-            )
-            .into());
-        }
+    let is_open = query.status.map(|status| status == UsageStatus::Open);
+    let percent_min = query.min_percent.map(Integer::get);
+    if is_open == Some(false) && percent_min.is_some() {
+        return Err(invalid_parameter("status must be open with minPercent").into());
+    }
+    let last_ms =
+        query.start_time.map_or(0, TimeMs::get)..=query.end_time.map_or(u64::MAX, TimeMs::get);
+    let parse_date = |name, text: Option<String>, default| {
+        let invalid = || invalid_parameter(format!("{name}: expected a date such as 2027-01-31"));
+        text.map_or(Ok(default), |text| parse_day(&text).ok_or_else(invalid))
     };
-    let percent_min = percent.map(|text| {
-        let percent = text.parse().ok().filter(|percent| *percent <= u64::from(ALERT_PERCENT_MAX));
-        percent.ok_or_else(|| {
-            invalid_parameter(format!(
-                "minPercent must be an integer from 0 to {ALERT_PERCENT_MAX}"
-            ))
-        })
-    });
-    let start_ms = start.map_or(Ok(0), |text| parse_time_ms("startTime", &text))?;
-    let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| parse_time_ms("endTime", &text))?;
-    let parse_date = |text: String| {
-        parse_day(&text).ok_or_else(|| invalid_parameter("expected a date such as 2027-01-31"))
-    };
-    let last_day =
-        start_date.map_or(Ok(0), parse_date)?..=end_date.map_or(Ok(u32::MAX), parse_date)?;
+    let last_day = parse_date("startDate", query.start_date, 0)?
+        ..=parse_date("endDate", query.end_date, u32::MAX)?;
     if last_ms.is_empty() || last_day.is_empty() {
         return Err(Error::new(Code::InvalidParameter, "the range starts after its end").into());
     }
-    let (namespace, percent_min) = (scope.namespace.id(), percent_min.transpose()?);
+    let namespace = scope.namespace.id();
     let pages = UsageReader {
         api,
         client_budget,
         query: Query { namespace, type_, identifier, last_ms, last_day, is_open, percent_min },
     };
-    match format.as_deref() {
-        None | Some("json") => {
-            let most = parse_limit(most.as_deref(), QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX)?;
+    match query.format {
+        None | Some(UsageFormat::Json) => {
+            let most = query.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
             let bad =
                 || Error::new(Code::BadCursor, "invalid cursor: use one that /usage returned");
-            let cursor = cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
+            let cursor =
+                query.cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
             let (periods, cursor) = pages.read_page(most, cursor).await?;
             Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))
         }
-        Some("csv") if most.is_none() && cursor.is_none() => {
+        Some(UsageFormat::Csv) if query.limit.is_none() && query.cursor.is_none() => {
             DetectsTruncation::from_request_parts(&mut parts, &pages.api).await?;
             Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], pages.into_csv().await?)
                 .into_response())
         }
-        Some(_) => {
-            Err(invalid_parameter("format must be json, or csv without limit and cursor").into())
+        Some(UsageFormat::Csv) => {
+            Err(invalid_parameter("format=csv: not allowed with limit or cursor").into())
         }
     }
 }

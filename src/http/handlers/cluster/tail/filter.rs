@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use tallykeep_api_types::TailedRequest;
 use tallykeep_primitives::error::Result;
 
-use crate::base::parameters::{invalid_parameter, parse_params};
+use crate::base::parameters::{TailParameters, invalid_parameter};
 
 /// The conditions that a request must match to be sent to a tail client.
 pub(super) struct Filter {
@@ -20,23 +20,17 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Parses a query string.
-    pub(super) fn parse(query: &str) -> Result<Self> {
-        let names = ["binding", "name", "endpoint", "status", "sample"];
-        let [binding, name, endpoint, statuses, part] = parse_params(query, names)?;
-        let statuses = match &statuses {
+    /// Checks the parameters, and creates their filter.
+    pub(super) fn new(query: TailParameters) -> Result<Self> {
+        let TailParameters { binding, name, endpoint, status, sample } = query;
+        let statuses = match status {
             None => Vec::new(),
             Some(list) => list.split(',').map(parse_status).collect::<Result<_>>()?,
         };
-        let part = match part {
-            None => 1.0,
-            Some(text) => {
-                text.parse::<f64>().ok().filter(|part| *part > 0.0 && *part <= 1.0).ok_or_else(
-                    || invalid_parameter("sample must be a number above 0, and at most 1"),
-                )?
-            }
-        };
-        Ok(Self { binding, name, endpoint, statuses, sample_rate: part, sample_credit: 0.0 })
+        if !(sample > 0.0 && sample <= 1.0) {
+            return Err(invalid_parameter("sample must be a number above 0, and at most 1"));
+        }
+        Ok(Self { binding, name, endpoint, statuses, sample_rate: sample, sample_credit: 0.0 })
     }
 
     /// Returns the binding that the filter selects, if any.
@@ -103,6 +97,11 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::parameters::parse_query;
+
+    fn parse(query: &str) -> Result<Filter> {
+        Filter::new(parse_query(query)?)
+    }
 
     fn event(binding: &str, name: Option<&str>, status: u16) -> TailedRequest {
         TailedRequest {
@@ -143,8 +142,7 @@ mod tests {
 
     #[test]
     fn all_conditions_must_match() {
-        let takes =
-            |query: &str, event: &TailedRequest| Filter::parse(query).unwrap().accepts(event);
+        let takes = |query: &str, event: &TailedRequest| parse(query).unwrap().accepts(event);
         let denied = event("B", Some("wix:u"), 429);
         for (query, is_so) in [
             ("", true),
@@ -171,17 +169,13 @@ mod tests {
             "sample=NaN",
             "bind=B",
         ] {
-            assert_eq!(
-                Filter::parse(query).err().unwrap().code.as_str(),
-                "invalid_parameter",
-                "{query}"
-            );
+            assert_eq!(parse(query).err().unwrap().code.as_str(), "invalid_parameter", "{query}");
         }
     }
 
     #[test]
     fn a_sample_is_spread_evenly() {
-        let mut filter = Filter::parse("sample=0.25").unwrap();
+        let mut filter = parse("sample=0.25").unwrap();
         let event = event("B", None, 200);
         let taken: Vec<bool> = (0..12).map(|_| filter.accepts(&event)).collect();
         assert_eq!(taken.iter().filter(|taken| **taken).count(), 3);

@@ -9,7 +9,6 @@ use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::Uri;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use futures_util::stream;
@@ -25,6 +24,7 @@ use tallykeep_runtime::metrics::metrics;
 use self::filter::Filter;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
+use crate::base::parameters::TailParameters;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_CHUNK_BYTES, TAIL_HEARTBEAT_INTERVAL, TAIL_QUEUE_MAX};
 use crate::context::api::ApiState;
 use crate::middleware::tail::Watcher;
@@ -36,9 +36,9 @@ const HEARTBEAT: &[u8] = b":\n\n";
 pub(crate) async fn tail_requests(
     State(api): ApiState,
     client_budget: ClientBudget,
-    uri: Uri,
+    query: TailParameters,
 ) -> HttpResult {
-    let filter = Filter::parse(uri.query().unwrap_or_default())?;
+    let filter = Filter::new(query)?;
     if let Some(name) = filter.binding() {
         // With a mistyped name, the client would wait forever.
         api.bindings.find(name)?;
@@ -122,6 +122,7 @@ mod tests {
 
     use super::*;
     use crate::base::budget::Client;
+    use crate::base::parameters::parse_query;
     use crate::base::request_id::RequestId;
     use crate::middleware::tail::Tail;
     use crate::routes::ROUTER;
@@ -149,8 +150,9 @@ mod tests {
             }
             began.elapsed()
         };
+        let filter = Filter::new(parse_query("status=500").unwrap()).unwrap();
         let elapsed = select! {
-            () = stream_events(watcher, Filter::parse("status=500").unwrap(), sender) => unreachable!(),
+            () = stream_events(watcher, filter, sender) => unreachable!(),
             () = requests => unreachable!(),
             elapsed = heartbeats => elapsed,
         };

@@ -27,7 +27,7 @@ use tallykeep_primitives::limit::OnExpiry;
 use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics;
 
-use self::grpc::Call;
+pub(crate) use self::grpc::Call;
 use self::messages::{
     CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
     ReserveRequest, ReserveResponse,
