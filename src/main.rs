@@ -16,7 +16,7 @@ use tallykeep::os::telemetry::{self, LogFormat};
 use tallykeep::recovery::{recover, restore, salvage};
 use tallykeep::server::{self, ServeError};
 use tallykeep::setup::{self, certs, check_config};
-use tallykeep_cli::{self as cli, exit};
+use tallykeep_cli::{self as cli, errln, exit};
 
 /// The global allocator. It replaces the C library's allocator, so RocksDB uses it too. A check allocates and frees
 /// about a hundred small objects across three nodes, and frees half of them on another thread.
@@ -184,7 +184,7 @@ fn main() -> ExitCode {
     let code = runtime.block_on(run(command));
     // A blocking thread may still be reading, for example from a terminal.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    code
+    cli::check_output(code)
 }
 
 async fn run(command: Command) -> ExitCode {
@@ -238,7 +238,8 @@ async fn run(command: Command) -> ExitCode {
         Command::Salvage(args) => cli::report_result(salvage::run(*args).await),
         Command::Verify(args) => tallykeep_verify::run(&args),
         Command::Completions { shell } => {
-            exit_code(manual::print_completions(build_parser(), shell))
+            manual::print_completions(build_parser(), shell);
+            ExitCode::SUCCESS
         }
         Command::Man { dir: Some(dir) } => exit_code(manual::write_pages(build_parser(), &dir)),
         Command::Man { dir: None } => exit_code(manual::print_page(build_parser())),
@@ -277,7 +278,7 @@ fn exit_code(result: Result<(), impl std::fmt::Display>) -> ExitCode {
 }
 
 fn report_failure(error: &dyn std::fmt::Display) -> ExitCode {
-    eprintln!("tallykeep: {error}");
+    errln!("tallykeep: {error}");
     ExitCode::FAILURE
 }
 

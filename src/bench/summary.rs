@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 
 use tallykeep_cli::bounds::PRINTED_ERRORS_MAX;
-use tallykeep_cli::sanitize;
+use tallykeep_cli::{errln, sanitize};
 
 use super::Args;
 use super::mix::Operation;
@@ -82,7 +82,7 @@ impl Recorder {
             self.invalid += 1;
             if self.invalid <= PRINTED_ERRORS_MAX {
                 let (name, reason) = (operation.name(), sanitize(reason));
-                self.progress.suspend(|| eprintln!("invalid response from /{name}: {reason}"));
+                self.progress.suspend(|| errln!("invalid response from /{name}: {reason}"));
             }
         }
         if !turn.is_measured {

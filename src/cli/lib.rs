@@ -26,7 +26,9 @@ pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_progress_bar;
 pub use error::{Error, read_file, write_error};
 pub use nodes::{Endpoints, LocalNode};
-pub use terminal::{print_summary, progress_bar, sanitize};
+pub use terminal::{
+    check_output, print_summary, progress_bar, sanitize, write_stderr, write_stdout,
+};
 pub use time::parse_duration;
 
 /// The commands that talk to a cluster.
@@ -118,7 +120,7 @@ pub fn run(command: Command) -> BoxFuture<'static, ExitCode> {
 /// Converts the result of a command to its exit code, and prints the error, if any.
 pub fn report_result(result: Result<ExitCode, Error>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("tallykeep: {error}");
+        errln!("tallykeep: {error}");
         error.exit_code()
     })
 }

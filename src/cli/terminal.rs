@@ -1,10 +1,16 @@
 //! Terminal input and output: tables, progress bars, prompts, and escaping of control characters.
+//!
+//! Commands print through this module, because `println!` and its relatives panic if the reader has closed the pipe.
+//! Clippy rejects them. A command that only reads can use [`print()`] to stop early. The macros never fail, so a command
+//! that uses them finishes its work, and keeps its exit code.
 
 use std::borrow::Cow;
-use std::fmt::Display;
+use std::fmt::{Arguments, Display};
 use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Read, Write as _};
 use std::path::Path;
+use std::process::ExitCode;
+use std::sync::OnceLock;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -14,6 +20,30 @@ use tallykeep_client::Response;
 pub use tallykeep_primitives::terminal::sanitize;
 
 use super::Error;
+
+/// Like `println!`, but does not panic: see [`write_stdout`].
+#[macro_export]
+macro_rules! outln {
+    ($($text:tt)*) => { $crate::write_stdout(format_args!("{}\n", format_args!($($text)*))) };
+}
+
+/// Like `print!`, but does not panic: see [`write_stdout`].
+#[macro_export]
+macro_rules! out {
+    ($($text:tt)*) => { $crate::write_stdout(format_args!($($text)*)) };
+}
+
+/// Like `eprintln!`, but does not panic: see [`write_stderr`].
+#[macro_export]
+macro_rules! errln {
+    ($($text:tt)*) => { $crate::write_stderr(format_args!("{}\n", format_args!($($text)*))) };
+}
+
+/// Like `eprint!`, but does not panic: see [`write_stderr`].
+#[macro_export]
+macro_rules! err {
+    ($($text:tt)*) => { $crate::write_stderr(format_args!($($text)*)) };
+}
 
 /// The separator between two table columns.
 const GAP: &str = "  ";
@@ -83,6 +113,29 @@ pub(super) fn print(bytes: &[u8]) -> Result<bool, Error> {
     }
 }
 
+/// The first error of [`write_stdout`].
+static OUTPUT_ERROR: OnceLock<Error> = OnceLock::new();
+
+/// Writes to standard output. Ignores a closed pipe, and leaves any other error to [`check_output`].
+pub fn write_stdout(text: Arguments<'_>) {
+    if let Err(error) = print(text.to_string().as_bytes()) {
+        OUTPUT_ERROR.get_or_init(|| error);
+    }
+}
+
+/// Writes to standard error. Ignores errors, because there is nowhere to report them.
+pub fn write_stderr(text: Arguments<'_>) {
+    io::stderr().write_fmt(text).ok();
+}
+
+/// Returns the exit code of a command that has ended with `code`. If its output was lost, for example on a full disk,
+/// reports that, and never returns success.
+pub fn check_output(code: ExitCode) -> ExitCode {
+    let Some(error) = OUTPUT_ERROR.get() else { return code };
+    errln!("tallykeep: {error}");
+    if code == ExitCode::SUCCESS { error.exit_code() } else { code }
+}
+
 /// Serializes a body of the API, or the result of a command, as one line of JSON.
 pub(super) fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value)
@@ -91,7 +144,7 @@ pub(super) fn to_json(value: &impl Serialize) -> String {
 
 /// Prints `value` as one line of JSON if `as_json` is set, and otherwise prints `text`.
 pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
-    if as_json { println!("{}", to_json(value)) } else { print!("{text}") }
+    if as_json { outln!("{}", to_json(value)) } else { out!("{text}") }
 }
 
 /// Prints the summary of a command as text, or as one line of JSON.
@@ -142,7 +195,7 @@ pub(super) fn open_input(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)>
 pub(super) fn ask_confirmation() -> bool {
     let mut line = String::new();
     io::stdin().is_terminal() && {
-        eprint!("Type yes to continue: ");
+        err!("Type yes to continue: ");
         io::stdin().read_line(&mut line).is_ok() && line.trim() == "yes"
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use tallykeep_cli::outln;
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_storage::Quarantine;
@@ -33,17 +34,17 @@ pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     })?;
     let id = settings.id;
     let held = survivor.last_entry().await?;
-    println!("node {id} has the log up to index {} of term {}", held.index, held.term);
+    outln!("node {id} has the log up to index {} of term {}", held.index, held.term);
     if forget_others {
         let node = configured_members(&settings).remove(&id).unwrap_or_default();
         survivor.force_new_cluster(id, node).await?;
-        println!(
+        outln!(
             "node {id} is now a single-node cluster: start it, and add new nodes to it.\n\
              The former members are rejected if they start with their old data:\n\
              move their data directories away first."
         );
     } else {
-        println!(
+        outln!(
             "Nothing was changed. With --unsafe-forget-others, this node continues alone with these \
              entries.\n\
              Later entries that a majority acknowledged without it are lost, and the other nodes must never\n\

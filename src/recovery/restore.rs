@@ -7,7 +7,7 @@ use indicatif::HumanBytes;
 
 use tallykeep_api_types::cluster::backup::{BackupManifest, File, Reader};
 use tallykeep_backup_scheduler::{BackupFile, find};
-use tallykeep_cli::transfer_progress_bar;
+use tallykeep_cli::{outln, transfer_progress_bar};
 use tallykeep_machine::check_version;
 use tallykeep_primitives::time;
 use tallykeep_raft::{self, Stores};
@@ -36,15 +36,15 @@ pub async fn verify_backup(source: &Path) -> io::Result<()> {
     let (contents, from) = (reader.manifest().clone(), file.clone());
     let id = blocking(move || read_backup(&from, reader, |_, _, _| Ok(()))).await;
     let id = id.map_err(|error| with_file_name(&file, &error))?;
-    println!("file        {file}");
-    println!("cluster     {}", contents.cluster);
-    println!("entry       {} of term {}", contents.applied, contents.term);
-    println!("clock       {}", time::format_millis(contents.clock_ms));
-    println!("state hash  {}", contents.state_hash);
-    println!("state       {}", HumanBytes(contents.state_size()));
-    println!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
-    println!("id          {id}");
-    println!("The backup is intact.");
+    outln!("file        {file}");
+    outln!("cluster     {}", contents.cluster);
+    outln!("entry       {} of term {}", contents.applied, contents.term);
+    outln!("clock       {}", time::format_millis(contents.clock_ms));
+    outln!("state hash  {}", contents.state_hash);
+    outln!("state       {}", HumanBytes(contents.state_size()));
+    outln!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
+    outln!("id          {id}");
+    outln!("The backup is intact.");
     Ok(())
 }
 
@@ -60,23 +60,23 @@ pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Re
     let (contents, id, hash) = restore(&settings, &file, any_cluster).await?;
     let ids: Vec<String> = configured_members(&settings).keys().map(u64::to_string).collect();
     let node = settings.id;
-    println!(
+    outln!(
         "node {node} has the state of cluster {:?} at entry {} of term {}, {}",
         contents.cluster,
         contents.applied,
         contents.term,
         time::format_millis(contents.clock_ms)
     );
-    println!("file        {file}");
-    println!("backup      {id}");
-    println!("state hash  {}", contents.state_hash);
-    println!("hash        {}", hex::encode(hash));
-    println!(
+    outln!("file        {file}");
+    outln!("backup      {id}");
+    outln!("state hash  {}", contents.state_hash);
+    outln!("hash        {}", hex::encode(hash));
+    outln!(
         "The nodes of the new cluster are {}. None of them takes part before all have been restored from \
          this backup and started.",
         ids.join(", ")
     );
-    println!("{RESTORE_NOTICE}");
+    outln!("{RESTORE_NOTICE}");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit, write_error};
+use tallykeep_cli::{ClusterLogs, Endpoints, Error, errln, exit, out, outln, write_error};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
 use tallykeep_raft::Salvage;
@@ -49,7 +49,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut is_whole = true;
     let mut lost = |what: String| {
         is_whole = false;
-        eprintln!("tallykeep: unreadable: {what}");
+        errln!("tallykeep: unreadable: {what}");
     };
     let unreadable = |source| Error::File { path: args.dir.clone(), source };
     let remains = SalvageReader::open(&args.dir, &mut lost).map_err(unreadable)?;
@@ -86,20 +86,20 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             print_load_command(&file, &log.object, &bindings, is_of_day);
         }
     }
-    println!("{exported} entries that the cluster lacks were exported.");
+    outln!("{exported} entries that the cluster lacks were exported.");
     if expired > 0 {
-        println!("{expired} more are older than its retention, and were left out.");
+        outln!("{expired} more are older than its retention, and were left out.");
     }
     if expired > 0 && !args.skip_expired {
         is_whole = false;
-        eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
+        errln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
     }
     if Quarantine::new(&args.dir).list_faults().map_or(true, |copies| !copies.is_empty()) {
         is_whole = false;
-        eprintln!("tallykeep: this directory has copies in quarantine/: salvage each of them too");
+        errln!("tallykeep: this directory has copies in quarantine/: salvage each of them too");
     }
     if !is_whole {
-        eprintln!("tallykeep: keep {}: it may have more entries", args.dir.display());
+        errln!("tallykeep: keep {}: it may have more entries", args.dir.display());
     }
     Ok(exit::from_success(is_whole))
 }
@@ -117,25 +117,25 @@ fn print_load_command(
         .filter(|(_, namespace)| namespace.id() == object.namespace)
         .partition(|(name, _)| *name == "/log");
     let (path, title) = (file.path.display().to_string(), object.title());
-    print!("{path}: {} entries of the log {title} ", file.entries);
+    out!("{path}: {} entries of the log {title} ", file.entries);
     if object.namespace == usage_log::NAMESPACE {
-        println!("with usage statements\n  keep this file: only the nodes write to this log");
+        outln!("with usage statements\n  keep this file: only the nodes write to this log");
         return;
     }
     let Some((binding, namespace)) = own.first() else {
-        println!("of an unknown binding, in the namespace {}", hex::encode(object.namespace.0));
+        outln!("of an unknown binding, in the namespace {}", hex::encode(object.namespace.0));
         return;
     };
-    println!("of {binding}");
+    outln!("of {binding}");
     if object.name.as_deref() == Some(tallykeep_http::bindings::ADMIN_LOG) {
-        println!("  keep this file: only the nodes write to this log");
+        outln!("  keep this file: only the nodes write to this log");
         return;
     }
     let path = shell_quote(&path);
     // `import` supports only the binding of `/log`.
     if fits_day && !routes.is_empty() {
         let flag = if file.has_expired { " --keep-expired" } else { "" };
-        println!("  tallykeep import {path}{flag}");
+        outln!("  tallykeep import {path}{flag}");
         return;
     }
     let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {
@@ -144,7 +144,7 @@ fn print_load_command(
     };
     let (binding, key) =
         (shell_quote(binding), shell_quote(&format!("{}.{}", file.first_id, file.entries)));
-    println!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
+    outln!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
 }
 
 /// Quotes `text` as a single shell word, if necessary.

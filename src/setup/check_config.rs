@@ -3,11 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
+use tallykeep_cli::out;
 use tallykeep_primitives::time;
 
 use super::{CONFIG, recovery_file};
 use crate::config::{self, Overrides, Settings, SettingsError};
-use crate::manual;
 use crate::server::{self, ServeError};
 
 /// The subcommands of `tallykeep config`.
@@ -101,7 +101,8 @@ pub fn run(command: Command) -> Result<(), Error> {
             }
         }
     };
-    Ok(manual::print(text.as_bytes())?)
+    out!("{text}");
+    Ok(())
 }
 
 fn toml_to_json(file: &str) -> Result<String, Error> {

@@ -12,7 +12,7 @@ use tallykeep_api_types::NewJoinToken;
 use tallykeep_archive::Location;
 use tallykeep_backup_scheduler::find;
 use tallykeep_cli::cluster::recovery_file::RecoveryFile;
-use tallykeep_cli::{Error, read_file};
+use tallykeep_cli::{Error, errln, out, outln, read_file};
 use tallykeep_raft::bounds::NODES_MAX;
 use tallykeep_storage::LogStorage;
 use tallykeep_tls::check_cluster_name;
@@ -131,7 +131,7 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let settings = match machine.load_settings()? {
         Some(earlier) => {
             let config = machine.config.display();
-            eprintln!("Resuming with the settings of an unfinished init, in {config}.");
+            errln!("Resuming with the settings of an unfinished init, in {config}.");
             earlier
         }
         None => prepare_node(&mut machine, &args, &recovery_path).await?,
@@ -146,24 +146,24 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     }
     machine.finish()?;
     let (name, address) = (&settings.cluster, &settings.own_node().http);
-    println!("This machine is node 1 of the cluster {name}, at https://{address}.\n");
+    outln!("This machine is node 1 of the cluster {name}, at https://{address}.\n");
     if !commands.is_empty() {
-        print!(
+        out!(
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
     if args.restores_keys() {
-        println!(
+        outln!(
             "When all machines have joined, run `tallykeep members endorse --recovery-file {}`, so that auditors can \
              keep their trust policy. Then remove that file from this machine.\n",
             recovery_path.display()
         );
     } else {
-        println!("{}\n", storage_notice(&recovery_path));
+        outln!("{}\n", storage_notice(&recovery_path));
     }
-    println!("To connect an application, see `tallykeep tokens create --help`.");
+    outln!("To connect an application, see `tallykeep tokens create --help`.");
     if args.restore.is_some() {
-        println!("{}", restore::RESTORE_NOTICE);
+        outln!("{}", restore::RESTORE_NOTICE);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -204,7 +204,7 @@ async fn prepare_node(
         None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
         Some(file) => {
             restore::restore(&settings, &file, false).await.map_err(setting_error)?;
-            eprintln!("Restored {file}.");
+            errln!("Restored {file}.");
         }
     }
     machine.set_resume_note(&args.describe_initial_state())?;

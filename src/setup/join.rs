@@ -8,9 +8,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use tallykeep_api_types::{JoinRequest, JoinResponse, JoinToken, Member, NodeAssignment};
-use tallykeep_cli::Error;
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 use tallykeep_cli::cluster::join::SetupClient;
+use tallykeep_cli::{Error, errln, out};
 use tallykeep_peer::check_address;
 use tallykeep_tls::fetch_pinned_ca;
 
@@ -97,15 +97,15 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     };
 
     service::start(&machine, &settings, "healthz", &token.secret).await?;
-    eprintln!("Node {id} runs, and is catching up.");
+    errln!("Node {id} runs, and is catching up.");
     let others = members.iter().map(|member| &*member.http).filter(|http| *http != args.cluster);
     let addresses: Vec<_> = [&*args.cluster].into_iter().chain(others).collect();
     let cluster = SetupClient::new(&addresses, &ca, &token.secret)?;
     let table = cluster.promote(&request, args.timeout).await.inspect_err(|_| {
-        eprintln!("The join is not finished. You can run this command again, with this token or a new one.");
+        errln!("The join is not finished. You can run this command again, with this token or a new one.");
     })?;
     machine.finish()?;
-    print!("This machine is node {id} of the cluster {}.\n\n{table}", settings.cluster);
+    out!("This machine is node {id} of the cluster {}.\n\n{table}", settings.cluster);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use tallykeep_cli::{Error, LocalNode, write_error};
+use tallykeep_cli::{Error, LocalNode, errln, write_error};
 use tallykeep_tls::check_host;
 
 use crate::config::{Node, Overrides, Settings};
@@ -117,7 +117,7 @@ impl Options {
 /// may be unable to use `host` at all, which only another machine can verify.
 fn wildcard_for(host: &str) -> Result<Option<IpAddr>, Error> {
     if host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
-        eprintln!(
+        errln!(
             "Warning: other machines cannot connect to {host}. If they must, give another --address."
         );
         return Ok(None);
@@ -134,7 +134,7 @@ fn wildcard_for(host: &str) -> Result<Option<IpAddr>, Error> {
     } else {
         return Ok(None);
     };
-    eprintln!("Warning: {host} {problem}. The node listens at all addresses.");
+    errln!("Warning: {host} {problem}. The node listens at all addresses.");
     let has_ipv4 = resolved.iter().any(SocketAddr::is_ipv4);
     Ok(Some(if has_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }))
 }

@@ -7,7 +7,7 @@ use toml::toml;
 
 use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_cli::cluster::recovery_file::RecoveryFile;
-use tallykeep_cli::{Error, read_file};
+use tallykeep_cli::{Error, errln, read_file};
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_tls::Authority;
 
@@ -87,7 +87,7 @@ pub(super) fn refresh(path: &Path, config: &Path, new_key: bool) -> Result<Strin
         files: files.collect::<Result<_, Error>>()?,
     };
     write(&file, path)?;
-    eprintln!("{}", storage_notice(path));
+    errln!("{}", storage_notice(path));
     Ok(match earlier {
         Some(_) => String::new(),
         None => format!(

@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use tallykeep_cli::Error;
 use tallykeep_cli::cluster::join::SetupClient;
+use tallykeep_cli::{Error, errln};
 
 use super::machine::{Machine, check_ports_free};
 use super::{CONFIG, local_address, write_error};
@@ -74,7 +74,7 @@ fn spawn_node(machine: &Machine, log: &Path) -> Result<(), Error> {
         command.uid(user).gid(group);
     }
     let pid = command.spawn().map_err(write_error(&program))?.id();
-    eprintln!(
+    errln!(
         "There is no systemd unit for this node, so it runs in the background, as process {pid}. It logs to {}.\n\
          To start it after a crash or a reboot, have your service manager run: tallykeep serve --config {}",
         log.display(),

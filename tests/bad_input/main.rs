@@ -3,6 +3,7 @@
 //! `fuzz/` shares the functions of the targets, and libFuzzer searches for inputs for longer. Here they run over the
 //! corpus in `fuzz/corpus` and over a fixed number of mutations of it. `tests/cluster/resilience/bad_input.rs` sends similar input
 //! to real nodes.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the test runner reads the output")]
 
 mod corpus;
 mod files;

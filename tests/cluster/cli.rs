@@ -1,5 +1,6 @@
 //! The command line against real clusters: what it prints, and its exit codes.
 
+mod closed_output;
 mod limits;
 mod logs;
 mod stubs;

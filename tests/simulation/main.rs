@@ -13,6 +13,7 @@
 //!
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the test runner reads the output")]
 
 mod auditors;
 mod clients;

@@ -4,7 +4,7 @@
 //! one with the same `Idempotency-Key`, so that the cluster counts the request once. If no node responds, the
 //! [`Fallback`] decides checks, and logs a warning through the `log` crate. The README has examples.
 
-#![warn(missing_docs)]
+#![warn(missing_docs, clippy::print_stdout, clippy::print_stderr)]
 
 mod api;
 mod background;

@@ -79,18 +79,22 @@ pub struct Period {
 
 /// Verifies the files, and prints what they prove, or why they do not. The exit code is 0 only if everything is proven.
 pub fn run(args: &Args) -> ExitCode {
+    // Write errors are ignored: the reader may have closed the pipe, and the exit code is the verdict.
     match verify_args(args) {
         Ok(lines) => {
-            // Ignore write errors: the reader may have closed the pipe.
             let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", sanitize(line)));
             ExitCode::SUCCESS
         }
         Err(errors) => {
             for error in errors.iter().take(FINDINGS_SHOWN_MAX) {
-                eprintln!("tallykeep: {}", sanitize(error));
+                let _ = writeln!(io::stderr(), "tallykeep: {}", sanitize(error));
             }
             if errors.len() > FINDINGS_SHOWN_MAX {
-                eprintln!("tallykeep: and {} more", errors.len() - FINDINGS_SHOWN_MAX);
+                let _ = writeln!(
+                    io::stderr(),
+                    "tallykeep: and {} more",
+                    errors.len() - FINDINGS_SHOWN_MAX
+                );
             }
             ExitCode::FAILURE
         }

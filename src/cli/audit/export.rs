@@ -18,10 +18,10 @@ use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 use super::filters::Filters;
 use super::import::{CsvEscape, Format};
 use super::query::warn_if_archived;
-use crate::Error;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::progress_bar;
+use crate::{Error, errln};
 
 /// Arguments of `tallykeep export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -110,7 +110,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     synced.and_then(|()| partial.finish()).map_err(failed)?;
     export.bar.finish_and_clear();
     let name = format!("{format:?}").to_lowercase();
-    eprintln!("{}: {} of {name}", args.file.display(), HumanBytes(bytes));
+    errln!("{}: {} of {name}", args.file.display(), HumanBytes(bytes));
     Ok(ExitCode::SUCCESS)
 }
 

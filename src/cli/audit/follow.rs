@@ -21,11 +21,11 @@ use tallykeep_client::{Client, Filter, Request};
 use tallykeep_runtime::partial::PartialFile;
 
 use super::query::Printer;
-use crate::Error;
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 use crate::nodes::Nodes;
 use crate::terminal::{self, sanitize, to_json};
 use crate::write_error;
+use crate::{Error, errln};
 
 /// Arguments of `tallykeep query --follow`.
 #[derive(Clone, Debug, clap::Args)]
@@ -89,7 +89,7 @@ pub(crate) async fn run(
         terminal::print(b"\n")?;
     }
     if cursor.is_some() && filter.start_time_ms.is_some() {
-        eprintln!(
+        errln!(
             "warning: --since also skips unread entries after the saved position, such as imports with older times"
         );
     }
@@ -135,7 +135,7 @@ async fn fetch_page(
         };
         let said = sanitize(&error.to_string()).into_owned();
         match Error::from(error) {
-            Error::Cluster(_) => eprintln!("cannot read the feed, trying again: {said}"),
+            Error::Cluster(_) => errln!("cannot read the feed, trying again: {said}"),
             other => return Err(other),
         }
         sleep(FOLLOW_RETRY_INTERVAL).await;

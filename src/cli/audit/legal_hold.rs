@@ -9,7 +9,7 @@ use tallykeep_primitives::bounded::{Name, TimeMs};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, sanitize, to_json};
-use crate::{Endpoints, Error, time};
+use crate::{Endpoints, Error, out, time};
 
 const PATH: [&str; 2] = ["admin", "legal-holds"];
 
@@ -76,7 +76,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     }
     let LegalHolds { holds } = client.call(&Request::get(PATH)).await?.json()?;
-    print!("{}", format_holds(&holds));
+    out!("{}", format_holds(&holds));
     Ok(ExitCode::SUCCESS)
 }
 

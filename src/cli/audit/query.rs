@@ -15,7 +15,7 @@ use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::Target;
 use crate::terminal::{self, Table, sanitize, to_json, truncate};
-use crate::{Error, time};
+use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep query`.
 #[derive(Clone, Debug, clap::Args)]
@@ -71,7 +71,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         match page.cursor {
             None => return Ok(ExitCode::SUCCESS),
             Some(more) if left == 0 => {
-                eprintln!("there are more: --all, or --cursor {}", sanitize(&more));
+                errln!("there are more: --all, or --cursor {}", sanitize(&more));
                 return Ok(ExitCode::SUCCESS);
             }
             more => query.cursor = more,
@@ -83,7 +83,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// for `None`.
 pub(crate) fn warn_if_archived(until_ms: Option<u64>) {
     if let Some(until_ms) = until_ms {
-        eprintln!("entries up to {} may be only in the archive", time::format_millis(until_ms));
+        errln!("entries up to {} may be only in the archive", time::format_millis(until_ms));
     }
 }
 

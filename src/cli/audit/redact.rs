@@ -24,7 +24,7 @@ use crate::bounds::COMMAND_TIMEOUT_MAX;
 use crate::nodes::{Nodes, build_client};
 use crate::target::parse_segment;
 use crate::terminal::{ask_confirmation, format_table, sanitize, to_json};
-use crate::{Error, exit, time};
+use crate::{Error, err, errln, exit, out, outln, time};
 
 /// Interval at which the command polls whether the nodes have erased the redacted text.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,21 +88,21 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let done = redact_one(&patient, &args, entry).await?;
         let is_searched = report_archive_errors(&done.archive_errors);
         let is_erased = wait_for_erasure(&client, done.erasure).await?;
-        println!("The entry is redacted, and no node has its text any more.");
+        outln!("The entry is redacted, and no node has its text any more.");
         return Ok(exit::from_success(is_searched && is_erased));
     }
     let done = match &args.from_ledger {
         Some(file) => reapply_redactions(&client, file, &args.reason).await?,
         None => redact_matching(&patient, &args).await?,
     };
-    print!("{}", format_summary(&done));
+    out!("{}", format_summary(&done));
     let mut is_complete = done.held == 0 && done.archive_errors.is_empty();
     if let Some(erasure) = done.erasure {
         is_complete &= wait_for_erasure(&client, erasure).await?;
-        println!("No node has the text of a redacted entry any more.");
+        outln!("No node has the text of a redacted entry any more.");
     }
     if !is_complete {
-        eprintln!("The erasure is incomplete: some texts remain, as listed above.");
+        errln!("The erasure is incomplete: some texts remain, as listed above.");
     }
     Ok(exit::from_success(is_complete))
 }
@@ -110,7 +110,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// Prints the errors. Returns true if there are none.
 fn report_archive_errors(errors: &[String]) -> bool {
     for error in BTreeSet::from_iter(errors) {
-        eprintln!("The archive may keep the text: {}", sanitize(error));
+        errln!("The archive may keep the text: {}", sanitize(error));
     }
     errors.is_empty()
 }
@@ -147,12 +147,12 @@ async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Err
             new["cursor"] = json!(cursor);
             // A resumed command does not revisit earlier pages, so none of them may have left a text behind.
             if !dry_run && total.held == 0 && total.archive_errors.is_empty() {
-                eprintln!("Searching the archive. To continue from here: --cursor {cursor}");
+                errln!("Searching the archive. To continue from here: --cursor {cursor}");
             }
         }
     };
     if !args.dry_run && !args.yes {
-        eprint!("{}", format_summary(&send(true).await?));
+        err!("{}", format_summary(&send(true).await?));
         if !ask_confirmation() {
             return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
         }
@@ -241,7 +241,7 @@ async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> 
             (nodes, _) => format!("These nodes still have to erase the text: {nodes:?}"),
         };
         if pending != shown {
-            eprintln!("Redacted. {pending}");
+            errln!("Redacted. {pending}");
             shown = pending;
         }
         sleep(POLL_INTERVAL).await;
@@ -249,7 +249,7 @@ async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> 
     for (url, rotation_ms) in &status.backups {
         let end = rotation_ms.map(|ms| format!("it is rotated out at {}", time::format_millis(ms)));
         let end = end.as_deref().unwrap_or("you delete it");
-        println!("The backup {} may contain the text until {end}.", sanitize(url));
+        outln!("The backup {} may contain the text until {end}.", sanitize(url));
     }
     Ok(report_archive_errors(&status.archive_errors))
 }

@@ -23,7 +23,7 @@ use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{progress_bar, to_json};
-use crate::{Endpoints, Error};
+use crate::{Endpoints, Error, outln};
 
 /// Arguments of `tallykeep backup`.
 #[derive(Clone, Debug, clap::Args)]
@@ -76,16 +76,14 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if json {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let summary = Summary { file: &file, bytes, id: &id, elapsed_ms, contents };
-        println!("{}", to_json(&summary));
+        outln!("{}", to_json(&summary));
     } else {
         let BackupManifest { cluster, node, term, applied, state_hash, .. } = contents;
         let file = file.display();
-        println!(
-            "{file} has cluster {cluster:?} at entry {applied} of term {term}, by node {node}"
-        );
-        println!("size        {} in {:.1} s", HumanBytes(bytes), elapsed.as_secs_f64());
-        println!("state hash  {state_hash}");
-        println!("id          {id}");
+        outln!("{file} has cluster {cluster:?} at entry {applied} of term {term}, by node {node}");
+        outln!("size        {} in {:.1} s", HumanBytes(bytes), elapsed.as_secs_f64());
+        outln!("state hash  {state_hash}");
+        outln!("id          {id}");
     }
     Ok(ExitCode::SUCCESS)
 }

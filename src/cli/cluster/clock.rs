@@ -9,7 +9,7 @@ use tallykeep_primitives::bounded::TimeMs;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{format_table, to_json};
-use crate::{Endpoints, Error, time};
+use crate::{Endpoints, Error, out, time};
 
 pub(crate) const PATH: [&str; 2] = ["admin", "clock"];
 
@@ -62,7 +62,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         [format!("wall clock of node {}", clock.node), time::format_millis(clock.wall_time)],
         ["skipped, not confirmed".to_owned(), skipped.to_string()],
     ];
-    print!("{}{}", format_table(&rows), format_warnings(&clock));
+    out!("{}{}", format_table(&rows), format_warnings(&clock));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -21,7 +21,7 @@ use super::recovery_file::RecoveryFile;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 use crate::terminal::{format_table, to_json};
 use crate::time::{DurationMs, parse_duration};
-use crate::{Endpoints, Error};
+use crate::{Endpoints, Error, errln, out};
 
 /// How long to wait for the other nodes after the first node has responded. This timeout is longer than the time that a
 /// node waits for an unresponsive peer.
@@ -147,7 +147,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 return Err(Error::Cluster(message.to_owned()));
             }
             file.endorse(&client).await?;
-            eprintln!("The signing keys of these nodes are endorsed.");
+            errln!("The signing keys of these nodes are endorsed.");
             format_statuses(&nodes)
         }
         Command::TransferLeader { id } => {
@@ -155,7 +155,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             send_change(&client, &lead).await.map_err(to_command_error)?
         }
     };
-    print!("{table}");
+    out!("{table}");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -164,7 +164,7 @@ async fn add_learner(client: &Client, new: &NewNode) -> Result<(), Error> {
     let NewNode { id, http, peer, .. } = new;
     let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone() };
     apply_with_retry(client, &add, Code::NodeUnreachable, COMMAND_TIMEOUT).await?;
-    eprintln!("node {id} was added and is catching up");
+    errln!("node {id} was added and is catching up");
     Ok(())
 }
 
@@ -230,9 +230,7 @@ async fn fetch_members(client: &Client) -> Result<Vec<tallykeep_api_types::Node>
     };
     // A list that is newer than the best one is not committed. Otherwise it would be the best one.
     if !best.membership.committed || members.clone().any(|view| age(view) > age(best)) {
-        eprintln!(
-            "a change is not confirmed yet by a majority of the nodes: it may still be undone"
-        );
+        errln!("a change is not confirmed yet by a majority of the nodes: it may still be undone");
     }
     Ok(best.nodes.clone())
 }

@@ -20,7 +20,7 @@ use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::parse_segment;
 use crate::terminal::{self, Table, format_table, sanitize, to_json, truncate};
-use crate::{Error, time};
+use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep objects`.
 #[derive(Clone, Debug, clap::Args)]
@@ -215,7 +215,7 @@ impl Context {
             let Some(next) = next else { return Ok(()) };
             if left == 0 {
                 if !self.as_json {
-                    eprintln!("there may be more: continue with --cursor {next}");
+                    errln!("there may be more: continue with --cursor {next}");
                 }
                 return Ok(());
             }
@@ -232,7 +232,7 @@ impl Context {
         for (node, client) in self.client.nodes() {
             match client.call(&top).await {
                 Ok(response) => tops.push(response.json::<TopLimiters>()?),
-                Err(error) => eprintln!("tallykeep: skipping {node}: {}", format_error(&error)),
+                Err(error) => errln!("tallykeep: skipping {node}: {}", format_error(&error)),
             }
         }
         if tops.is_empty() {

@@ -16,7 +16,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
 use crate::terminal::{self, ask_confirmation, format_table, sanitize, to_json};
 use crate::time::DurationMs;
-use crate::{Endpoints, Error};
+use crate::{Endpoints, Error, errln};
 
 const PATH: [&str; 2] = ["admin", "settings"];
 
@@ -141,7 +141,7 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
         return Ok(response);
     }
     let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());
-    eprintln!("{}", sanitize(said.unwrap_or_default()));
+    errln!("{}", sanitize(said.unwrap_or_default()));
     if !set.yes && !ask_confirmation() {
         return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
     }

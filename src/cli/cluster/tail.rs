@@ -17,7 +17,7 @@ use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 
 use crate::bounds::{COMMAND_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL};
 use crate::terminal::{self, sanitize};
-use crate::{Endpoints, Error, time};
+use crate::{Endpoints, Error, errln, time};
 
 /// Maximum number of events that are queued for printing.
 const QUEUE: usize = 256;
@@ -97,7 +97,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Err(error) => return Err(Error::Cluster(format!("malformed event: {error}"))),
             },
             Update::Notice(node, what) => {
-                eprintln!("tallykeep: {node}: {}", sanitize(&what));
+                errln!("tallykeep: {node}: {}", sanitize(&what));
                 continue;
             }
             Update::Failed(error) => return Err(error),

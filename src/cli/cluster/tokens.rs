@@ -20,7 +20,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 use crate::nodes::build_client;
 use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::time::DurationMs;
-use crate::{Endpoints, Error, time, write_error};
+use crate::{Endpoints, Error, err, errln, outln, time, write_error};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
 /// File mode of a secret, which only the owner can read.
@@ -163,12 +163,12 @@ async fn create(
         write_secret(path, file, &secret)?;
     }
     if as_json {
-        println!("{}", to_json(&created));
+        outln!("{}", to_json(&created));
     } else {
-        eprint!("{}", format_tokens(std::slice::from_ref(&created.view)));
+        err!("{}", format_tokens(std::slice::from_ref(&created.view)));
         match &created.token {
-            Some(secret) => println!("{secret}"),
-            None => eprintln!("the secret is in the file, and nowhere else"),
+            Some(secret) => outln!("{secret}"),
+            None => errln!("the secret is in the file, and nowhere else"),
         }
     }
     Ok(())
@@ -209,7 +209,7 @@ fn create_operator_token(path: &Path) -> Result<(), Error> {
     let secret = Secret::generate(OPERATOR).map_err(write_error(path))?;
     let mut file = create_secret_file(path)?;
     write_secret(path, &mut file, secret.text())?;
-    println!(
+    outln!(
         "# The operator's token is in {}. Each node's configuration needs its hash:\n\
          [auth]\noperator_sha256 = [\"{}\"]",
         path.display(),

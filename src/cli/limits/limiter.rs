@@ -13,7 +13,7 @@ use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::{Error, exit, terminal, time};
+use crate::{Error, errln, exit, terminal, time};
 
 /// Arguments of `tallykeep check`.
 #[derive(Clone, Debug, clap::Args)]
@@ -197,7 +197,7 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     let text = if existed { "reset\n" } else { "" };
     terminal::print_response(&response, args.limiter.json, || text.to_owned())?;
     if !existed {
-        eprintln!(
+        errln!(
             "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
              `tallykeep objects list` shows the limiters that have one. A metered limit needs the scope billing"
         );

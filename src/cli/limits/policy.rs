@@ -19,10 +19,10 @@ use tallykeep_primitives::limit::{Limit, Limits};
 use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
-use crate::read_file;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, exit, time};
+use crate::{errln, outln, read_file};
 
 /// Arguments of `tallykeep policy`.
 #[derive(Clone, Debug, clap::Args)]
@@ -228,9 +228,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Delete { r#type } => {
             let deleted: DeleteResponse = context.call(Request::delete(path(r#type))).await?;
             match (args.json, deleted.existed) {
-                (true, _) => println!("{}", to_json(&deleted)),
-                (false, true) => println!("the policy of {type:?} is removed"),
-                (false, false) => println!("there is no policy for {type:?}"),
+                (true, _) => outln!("{}", to_json(&deleted)),
+                (false, true) => outln!("the policy of {type:?} is removed"),
+                (false, false) => outln!("there is no policy for {type:?}"),
             }
         }
     }
@@ -261,11 +261,11 @@ impl Context {
         let tried: StoreResponse = self.call(with("dryRun", true)).await?;
         let from_zero = tried.from_zero.join(" ");
         match (flags.dry_run, self.as_json, from_zero.is_empty()) {
-            (true, true, _) => println!("{}", to_json(&tried)),
-            (true, false, true) => println!("no count of this policy would start from zero"),
-            (true, false, false) => println!("would count from zero: {from_zero}"),
+            (true, true, _) => outln!("{}", to_json(&tried)),
+            (true, false, true) => outln!("no count of this policy would start from zero"),
+            (true, false, false) => outln!("would count from zero: {from_zero}"),
             (false, _, true) => {}
-            (false, _, false) => eprintln!("counts from zero: {from_zero}"),
+            (false, _, false) => errln!("counts from zero: {from_zero}"),
         }
         if !flags.dry_run {
             self.call::<StoreResponse>(with("confirm", flags.yes)).await?;
@@ -304,19 +304,19 @@ impl Context {
         let response: PolicyChanges =
             self.call(Request::post(["admin", "policies"], body).repeatable()).await?;
         match (self.as_json, &response.changes[..]) {
-            (true, _) => println!("{}", to_json(&response)),
-            (false, []) => println!("no difference"),
-            (false, changes) => changes.iter().for_each(|one| println!("{}", format_change(one))),
+            (true, _) => outln!("{}", to_json(&response)),
+            (false, []) => outln!("no difference"),
+            (false, changes) => changes.iter().for_each(|one| outln!("{}", format_change(one))),
         }
         for line in &unsupported {
-            eprintln!("differs from the file: {line}");
+            errln!("differs from the file: {line}");
         }
         if !may_change {
-            eprintln!(
+            errln!(
                 "nothing was changed; --allow-unsupported imports the policies as they are shown"
             );
         } else if dry_run {
-            eprintln!("dry run: nothing was changed");
+            errln!("dry run: nothing was changed");
         }
         Ok(exit::from_success(may_change))
     }

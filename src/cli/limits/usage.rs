@@ -129,7 +129,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 writer.into_inner().expect("writing to a Vec cannot fail")
             }
         };
-        if !terminal::print(&text)? {
+        // The receipts are still wanted if standard output is closed.
+        if !terminal::print(&text)? && args.receipts.is_none() {
             break;
         }
     }

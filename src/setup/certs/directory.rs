@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use tallykeep_cli::outln;
 use tallykeep_tls::{Authority, Certificate, Files};
 
 use super::Error;
@@ -100,7 +101,7 @@ impl CaDirectory {
 
 fn print_paths(pairs: &[PairFiles]) {
     for PairFiles { certificate, key, .. } in pairs {
-        println!("{}\n{}", certificate.display(), key.display());
+        outln!("{}\n{}", certificate.display(), key.display());
     }
 }
 

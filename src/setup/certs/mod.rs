@@ -9,6 +9,7 @@ mod show;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use tallykeep_cli::out;
 use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_tls::bounds::CA_DAYS;
@@ -146,7 +147,7 @@ pub fn run(command: Command) -> Result<(), Error> {
         Command::Issue { dir, nodes } => issue(&dir, &nodes, now_ms),
         Command::Renew { dir, nodes, days } => renew(&dir, nodes, days, now_ms),
         Command::Show { path } => {
-            print!("{}", show::describe_all(&path, now_ms)?);
+            out!("{}", show::describe_all(&path, now_ms)?);
             Ok(())
         }
     }

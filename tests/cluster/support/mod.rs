@@ -27,7 +27,7 @@ use tallykeep_tls::Trust;
 
 pub use api::{Api, Response, check_body, iso, now_ms};
 pub use load::{Cause, Failure, Load, Record};
-pub use node::{Process, run, run_from, run_to_end, run_with};
+pub use node::{Process, run, run_from, run_to_end, run_unread, run_with};
 pub use ports::{Ports, is_free};
 pub use shim::Shim;
 pub use wait::wait_until;

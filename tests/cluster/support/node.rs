@@ -196,6 +196,25 @@ pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]
     start(tallykeep().args(arguments).envs(environment.iter().copied()))
 }
 
+/// Starts the binary with a pipe that has no reader as its standard output and its standard error.
+pub fn run_unread(arguments: &[&str], environment: &[(&str, &OsStr)]) -> Process {
+    let dir = tempfile::tempdir().expect("a directory for temporary files");
+    let (reader, closed) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    for name in ["stdout", "stderr"] {
+        File::create(dir.path().join(name)).expect("an empty file");
+    }
+    let child = tallykeep()
+        .args(arguments)
+        .envs(environment.iter().copied())
+        .current_dir(dir.path())
+        .stdout(closed.try_clone().expect("a second descriptor"))
+        .stderr(closed)
+        .spawn()
+        .expect("the built binary starts");
+    Process { child, dir }
+}
+
 fn start(command: &mut Command) -> Process {
     let dir = tempfile::tempdir().expect("a directory for temporary files");
     let file = |name: &str| File::create(dir.path().join(name)).expect("a file for the output");

@@ -9,8 +9,8 @@ use tallykeep_primitives::error::Code;
 
 use super::rows::{Entry, Row};
 use super::{Args, Batch};
-use crate::Error;
 use crate::bounds::PRINTED_ERRORS_MAX;
+use crate::{Error, errln};
 
 /// Counters for the results of one pass over the rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -171,7 +171,7 @@ impl<'a> Sender<'a> {
                 [_] => String::new(),
                 files => format!("{}: ", files[file].display()),
             };
-            self.bar.suspend(|| eprintln!("{file}row {number}: {reason}"));
+            self.bar.suspend(|| errln!("{file}row {number}: {reason}"));
         }
     }
 }

@@ -14,7 +14,7 @@ use super::Args;
 use super::lines::{Batches, Line};
 use crate::bounds::PRINTED_ERRORS_MAX;
 use crate::terminal::{open_input, progress_bar, sanitize, to_json};
-use crate::{Error, exit, terminal};
+use crate::{Error, errln, exit, terminal};
 
 /// The result of one line: the id of its entry, or an error.
 #[derive(Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
         bar.suspend(|| terminal::print(text.as_bytes()))?;
     }
     bar.finish_and_clear();
-    eprintln!("{logged} entries logged, {rejected} lines rejected");
+    errln!("{logged} entries logged, {rejected} lines rejected");
     Ok(exit::from_success(rejected == 0))
 }
 
@@ -126,7 +126,7 @@ fn batch_error(
 fn print_line_error(bar: &ProgressBar, rejected: u64, outcome: &Outcome) {
     if rejected <= PRINTED_ERRORS_MAX {
         let why = outcome.detail.as_deref().unwrap_or_default();
-        bar.suspend(|| eprintln!("line {}: {}", outcome.line, sanitize(why)));
+        bar.suspend(|| errln!("line {}: {}", outcome.line, sanitize(why)));
     }
 }
 

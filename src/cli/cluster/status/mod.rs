@@ -19,7 +19,7 @@ use tallykeep_client::Client;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
 use crate::nodes::build_client;
 use crate::terminal::{print_summary, sanitize};
-use crate::{Endpoints, Error, exit, time};
+use crate::{Endpoints, Error, errln, exit, time};
 use diagnose::{Context, diagnose};
 use probe::{Failure, Probe};
 use report::Report;
@@ -94,7 +94,7 @@ pub(crate) async fn print_settings_warnings(client: &Client) {
     {
         for finding in &cluster.findings {
             if finding.kind == FindingKind::SettingsDiffer.code() {
-                eprintln!("warning: node {}: {}", cluster.view.id, sanitize(&finding.message));
+                errln!("warning: node {}: {}", cluster.view.id, sanitize(&finding.message));
             }
         }
     }
