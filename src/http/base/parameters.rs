@@ -1,7 +1,8 @@
 //! The query strings of all routes, and their parser.
 //!
 //! A route's parameters are the fields of a struct, which is an argument of its handler. `/openapi.json` describes the
-//! fields with their doc comments. A handler without such an argument ignores the query string.
+//! fields with their doc comments. A handler without such an argument ignores the query string, except under `/admin`,
+//! where every parameter is then rejected.
 //!
 //! Two things do not work in these structs: `flatten`, and an `Option` of a primitive number or of `bool`, for which
 //! the parser reads an empty value as `None`. Use [`Integer`], or a default.
@@ -364,9 +365,7 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
         };
         counts[index] += 1;
         if counts[index] > FILTER_VALUES_MAX {
-            return Err(Error::invalid_field(format!(
-                "{name}: at most {FILTER_VALUES_MAX} values"
-            )));
+            return Err(invalid_parameter(format!("{name}: at most {FILTER_VALUES_MAX} values")));
         }
         let (field, value) =
             (Field::ALL[index], percent_decode_bytes(&value.replace('+', " "), &name)?);
@@ -406,7 +405,7 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
 
 /// Checks that a text from a path or a query string is a valid [`Name`].
 pub(crate) fn check_name(label: &str, text: &str) -> Result<()> {
-    Name::check(text).map_err(|why| Error::invalid_field(format!("{label}: {why}")))
+    Name::check(text).map_err(|why| invalid_parameter(format!("{label}: {why}")))
 }
 
 pub(crate) fn invalid_parameter(message: impl Into<String>) -> Error {

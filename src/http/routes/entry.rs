@@ -5,10 +5,13 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::Method;
+use axum::response::IntoResponse;
 
 use tallykeep_primitives::scopes::Scopes;
 
 use super::extractors::Extractor;
+use crate::base::error::Problem;
+use crate::base::parameters::{NoParameters, parse_query};
 use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::request::ResponseFuture;
@@ -63,11 +66,17 @@ fn new_route<H: Handler<T, Arc<Api>>, T: Extractor + 'static>(
         returns_entries: false,
         tenant_scopes: Scopes(0),
     };
+    // Some admin routes have `dryRun`. The others must not ignore it.
+    let rejects_query = !T::READS_QUERY && route.admin_resource().is_some();
     let entry = Entry {
         route,
         doc: None,
         handler: Box::new(move |request: Request, api: Arc<Api>| -> ResponseFuture {
-            Box::pin(handler.clone().call(request, api))
+            let query = request.uri().query().filter(|_| rejects_query);
+            match query.map(parse_query::<NoParameters>) {
+                Some(Err(error)) => Box::pin(async { Problem(error).into_response() }),
+                _ => Box::pin(handler.clone().call(request, api)),
+            }
         }),
     };
     RouteBuilder(entry, T::describe)

@@ -18,6 +18,9 @@ use crate::routing::target::Target;
 
 /// An argument of a handler, or the tuple of all its arguments.
 pub(super) trait Extractor {
+    /// Whether it reads the query string.
+    const READS_QUERY: bool = false;
+
     /// Adds the query parameters that it reads.
     fn describe(operation: Operation<'_>) -> Operation<'_> {
         operation
@@ -25,6 +28,8 @@ pub(super) trait Extractor {
 }
 
 impl<T: Parameters> Extractor for T {
+    const READS_QUERY: bool = true;
+
     fn describe(operation: Operation<'_>) -> Operation<'_> {
         operation.query_params::<T>()
     }
@@ -48,6 +53,8 @@ macro_rules! tuples {
     () => { impl<Marker> Extractor for (Marker,) {} };
     ($first:ident $($rest:ident)*) => {
         impl<Marker, $first: Extractor, $($rest: Extractor),*> Extractor for (Marker, $first, $($rest),*) {
+            const READS_QUERY: bool = $first::READS_QUERY $(|| $rest::READS_QUERY)*;
+
             fn describe(operation: Operation<'_>) -> Operation<'_> {
                 <(Marker, $($rest,)*)>::describe($first::describe(operation))
             }

@@ -35,7 +35,7 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::{ErasureParameters, NoParameters};
+use crate::base::parameters::ErasureParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
@@ -49,7 +49,6 @@ pub(crate) async fn redact(
     State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
-    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
     api.guard.record.check_writable(None, Some(&object))?;
@@ -95,7 +94,6 @@ pub(crate) async fn redact(
 pub(crate) async fn redact_matching(
     State(api): ApiState,
     client_budget: ClientBudget,
-    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
     let source = Source::new(body.bytes());
@@ -140,11 +138,7 @@ fn parse_cursor(text: &str) -> Result<(u64, u64)> {
 }
 
 /// `POST /admin/redactions/repeat`: repeats redactions that were undone by restoring a backup.
-pub(crate) async fn repeat_redactions(
-    State(api): ApiState,
-    _: NoParameters,
-    body: Payload,
-) -> HttpResult {
+pub(crate) async fn repeat_redactions(State(api): ApiState, body: Payload) -> HttpResult {
     let RepeatedRedactions { entries, reason } = body.parse_strict()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);

@@ -15,9 +15,7 @@ use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectS
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
-use crate::base::parameters::{
-    NoParameters, ObjectParameters, ObjectsParameters, invalid_parameter,
-};
+use crate::base::parameters::{ObjectParameters, ObjectsParameters, invalid_parameter};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
@@ -25,7 +23,7 @@ use crate::context::api::{Api, ApiState};
 use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
-pub(crate) async fn list_bindings(State(api): ApiState, _: NoParameters) -> HttpResult {
+pub(crate) async fn list_bindings(State(api): ApiState) -> HttpResult {
     let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
     let views = api.bindings.iter().map(|binding| {

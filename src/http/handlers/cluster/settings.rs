@@ -21,14 +21,13 @@ use tallykeep_query::ExpiryPreview;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult};
-use crate::base::parameters::NoParameters;
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/settings`: returns the cluster's settings.
-pub(crate) async fn show(State(api): ApiState, _: NoParameters) -> HttpResult {
+pub(crate) async fn show(State(api): ApiState) -> HttpResult {
     let record = read_settings(&api).await?;
     Ok(settings_response(&api, &record.settings, record.revision))
 }
@@ -37,7 +36,6 @@ pub(crate) async fn show(State(api): ApiState, _: NoParameters) -> HttpResult {
 pub(crate) async fn change_settings(
     State(api): ApiState,
     client_budget: ClientBudget,
-    _: NoParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
