@@ -36,7 +36,7 @@ BEYOND_SCHEMAS = {
     # Nor what time it is.
     "clock_differs",
     # Which holds are in force.
-    "hold_exists",
+    "legal_hold_exists",
     # These nodes have no CA and no tokens.
     "cannot_join",
 }

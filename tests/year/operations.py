@@ -164,7 +164,7 @@ class Operator:
         self.run(put)
 
     def end_hold(self):
-        _put, _list, end = find_command("operations/retention.md", "legal-hold end").splitlines()
+        _put, _list, end = find_command("operations/retention.md", "legal-hold release").splitlines()
         self.run(end)
 
     def erase(self, user):

@@ -26,7 +26,7 @@ pub struct Args {
 enum Command {
     /// List the active legal holds.
     List,
-    /// Keep all audit entries in a time range until the hold is ended.
+    /// Keep all audit entries in a time range until the hold is released.
     Put {
         /// The hold's name. An active hold with this name can only be widened.
         #[arg(value_parser = parse_segment)]
@@ -45,8 +45,8 @@ enum Command {
         #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]
         until: Option<u64>,
     },
-    /// End a hold. Entries that are past their retention then expire within an hour.
-    End {
+    /// Release a hold. Entries that are past their retention then expire within an hour.
+    Release {
         /// The hold's name.
         #[arg(value_parser = parse_segment)]
         name: String,
@@ -67,7 +67,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let put = Request::put([PATH[0], PATH[1], &name], to_json(&new));
             let _: SuccessResponse = client.call(&put).await?.json()?;
         }
-        Command::End { name } => {
+        Command::Release { name } => {
             let delete = Request::delete([PATH[0], PATH[1], &name]);
             let DeleteResponse { existed, .. } = client.call(&delete).await?.json()?;
             if !existed {

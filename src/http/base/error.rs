@@ -197,8 +197,10 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::ImportOrder => Code::ImportOrder.into(),
         Rejection::KeyReused => Code::IdempotencyKeyReused.into(),
         Rejection::KeysFull => Code::IdempotencyKeysFull.into(),
-        Rejection::LegalHoldNarrowed => Code::HoldExists.into(),
-        Rejection::LegalHoldsFull => full(Code::HoldsFull, LEGAL_HOLDS_MAX as u64, "legal holds"),
+        Rejection::LegalHoldNarrowed => Code::LegalHoldExists.into(),
+        Rejection::LegalHoldsFull => {
+            full(Code::LegalHoldsFull, LEGAL_HOLDS_MAX as u64, "legal holds")
+        }
         Rejection::LimitsFull => Error::new(
             Code::TooManyLimits,
             format!("an identifier can be counted under at most {COUNTS_MAX} limits at a time"),

@@ -79,13 +79,13 @@ codes! {
     ExceptionsFull = 409, "exceptions_full", "the maximum number of exceptions has been reached";
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
-    HoldExists = 409, "hold_exists", "a legal hold with this name protects entries that the new one would not",
-        "a legal hold with this name exists, and the new one would release some of its entries: use another name";
-    HoldsFull = 409, "holds_full", "the maximum number of legal holds has been reached";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";
     ImportOrder = 409, "import_order", "the entry's day already has later entries",
         "the entry's day already has later entries: import the entries of a day in the order of their timestamps and \
          ids, before others are logged on that day";
+    LegalHoldExists = 409, "legal_hold_exists", "a legal hold with this name protects entries that the new one would not",
+        "a legal hold with this name exists, and the new one would release some of its entries: use another name";
+    LegalHoldsFull = 409, "legal_holds_full", "the maximum number of legal holds has been reached";
     NodeDiskLow = 409, "node_disk_low", "the node cannot become the leader, because it is low on disk space";
     NodeNotEmpty = 409, "node_not_empty", "the new node already contains data";
     NodeTooOld = 409, "node_too_old", "the node does not support the cluster's version";

@@ -218,8 +218,8 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
     api.wait_status(1, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
     assert_eq!(api.get(1, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
 
-    assert_eq!(cluster.command("legal-hold end case-17").await.0, Some(0));
-    assert_eq!(cluster.command("legal-hold end case-17").await.0, Some(4));
+    assert_eq!(cluster.command("legal-hold release case-17").await.0, Some(0));
+    assert_eq!(cluster.command("legal-hold release case-17").await.0, Some(4));
     let actions: Vec<_> = ledger(&api, 1).await.iter().map(|one| one["action"].clone()).collect();
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }

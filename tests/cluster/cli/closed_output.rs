@@ -70,7 +70,7 @@ async fn commands_for_a_cluster_finish_and_keep_their_exit_codes() {
         ("import DIR/all.ndjson --dry-run", 0),
         ("legal-hold put case-17 --reason subpoena --since 1h", 0),
         ("legal-hold list", 0),
-        ("legal-hold end case-17", 0),
+        ("legal-hold release case-17", 0),
         ("redact --user alice --reason request-18 --dry-run", 0),
         ("status --wait-ready 60s", 0),
         ("members list", 0),
