@@ -69,7 +69,7 @@ impl Inner {
         }
     }
 
-    /// Asks the follower `to` to take over leadership. Returns true if the leadership changed within `max_wait`.
+    /// Asks the follower `to` to take over leadership. Returns true if it has done so within `max_wait`.
     ///
     /// # Errors
     /// If Raft has stopped.
@@ -79,14 +79,22 @@ impl Inner {
         max_wait: Duration,
     ) -> Result<bool, Fatal<TypeConfig>> {
         tracing::info!(to, "transferring leadership");
-        let was = self.leadership();
         self.raft.trigger().transfer_leader(to).await?;
-        Ok(timeout(max_wait, self.wait_for_leader_change(was)).await.is_ok())
+        // A new term is not enough: if the transfer times out, this node campaigns again.
+        let successor = async {
+            loop {
+                match self.leadership() {
+                    Leadership::Remote(leader) => return leader,
+                    was => self.wait_for_leader_change(was).await,
+                }
+            }
+        };
+        Ok(timeout(max_wait, successor).await == Ok(to))
     }
 }
 
 /// Returns the ready follower with the longest log. A follower that is not ready is chosen only if the leader
-/// `is_stopping`: a transfer cannot be revoked, so there would be no leader until that follower has caught up.
+/// `is_stopping`: the transfer may time out, and interrupts writes until then.
 pub(crate) fn choose_successor<'a>(
     peers: impl Iterator<Item = &'a Status>,
     is_stopping: bool,

@@ -195,18 +195,18 @@ impl NetBackoff<TypeConfig> for PeerClient {
 }
 
 impl NetStreamAppend<TypeConfig> for PeerClient {
-    /// Pipelines appends: each request is sent as soon as openraft has it. Replies arrive in order.
+    /// Pipelines appends: each request is sent as soon as openraft has it. Replies arrive in order, and openraft
+    /// ignores those that follow a failure.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
         let (id, network) = (self.id, &self.network);
-        let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
         let replies = coalesce_commit_updates(input)
             // Compared per request, because the link may reconnect to another process during a stream.
             .then({
@@ -223,12 +223,12 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
                 let call = (compared.is_ok() && !is_silent).then(|| link.call(APPEND, &request));
                 async move {
                     let call = call.ok_or(io::ErrorKind::NotConnected)?;
-                    io::Result::Ok(timeout(reply_timeout, call).await??)
+                    io::Result::Ok(timeout(REPLY_TIMEOUT, call).await??)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
             .map(|reply| reply.map(Into::into).map_err(unreachable_error));
-        Box::pin(async move { Ok(until_first_failure(replies).boxed()) })
+        Box::pin(async move { Ok(replies.boxed()) })
     }
 }
 
@@ -250,16 +250,6 @@ fn coalesce_commit_updates(
             }
         }
         Some((next, input))
-    })
-}
-
-/// Ends a stream after its first failure, because later requests build on the failed one.
-fn until_first_failure(
-    replies: impl Stream<Item = AppendReply>,
-) -> impl Stream<Item = AppendReply> {
-    replies.scan(false, |failed, reply| {
-        let before = std::mem::replace(failed, !matches!(reply, Ok(Ok(_))));
-        std::future::ready((!before).then_some(reply))
     })
 }
 

@@ -270,7 +270,7 @@ impl Inner {
                 let message = format!("node {id} cannot lead: its disk is full");
                 return Err(conflict_error(Code::NodeDiskLow, message));
             }
-            // The transfer cannot be revoked, so there would be no leader until the node has caught up.
+            // The transfer would time out, and interrupt writes until then.
             Some(status) if !status.ready => {
                 return Err(conflict_error(Code::NotCaughtUp, format!("node {id} is not ready")));
             }

@@ -28,7 +28,7 @@
 //! 1. A node campaigns only if it has joined and its data is trusted.
 //! 2. Only a leader is stalled or silent, transfers leadership, or changes the membership.
 //! 3. A leader is silent only in its own term, and only while the others may elect a leader and have not done so.
-//! 4. A transfer cannot be revoked, so it goes only to a ready follower, and never comes from a silent leader.
+//! 4. A transfer interrupts writes, so it goes only to a ready follower, and never comes from a silent leader.
 //! 5. The membership is changed only after the previous change is committed.
 
 mod run;
@@ -272,8 +272,8 @@ impl Observation {
             Some("its disk does not sync")
         } else if !self.has_lease {
             Some(
-                "no majority acknowledges its heartbeats within four fifths of raft.election_min_ms: the others are \
-                 down, slow or far away",
+                "no majority acknowledges its heartbeats within raft.election_max_ms: the others are down, slow or \
+                 far away",
             )
         } else if self.applied < self.appended {
             Some(

@@ -385,3 +385,15 @@ fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
         }
     });
 }
+
+/// The old leader campaigns again when the transfer times out, which is a change of leadership too.
+#[test]
+fn a_transfer_to_a_node_that_cannot_take_over_is_not_reported_as_done() {
+    run_scenario(async |cluster: Cluster| {
+        let [leader, follower, _] = cluster.roles().await;
+        follower.disk.stall(LASTS);
+        let node = leader.process().expect("the node runs").node.clone();
+        let changed = node.change_membership(Change::Lead { id: follower.id }).await;
+        assert!(changed.is_err(), "node {} leads", cluster.leader().id);
+    });
+}
