@@ -64,7 +64,6 @@ class Decade:
         # The first of the days, all of which are over.
         self.first_s = today - DAYS * DAY_S
         self.hours = max(1, min(HOURS, count // DAYS // HOUR_ENTRIES))
-        self.memory_most = 0
         self.figures = {}
 
     def run(self):
@@ -107,15 +106,9 @@ class Decade:
             seconds += time.monotonic() - began
             written += share
         connection.close()
-        self._record(
-            entries_fill_per_s=written / seconds,
-            entries_memory_mib=self.nodes.max_memory_bytes() / MIB,
-        )
+        self._record(entries_fill_per_s=written / seconds)
         self._stop_when_quiet()
-        self._record(
-            entries_disk_mib=self.nodes.max_disk_bytes() / MIB,
-            entry_disk_bytes=self.nodes.rows_bytes() / written,
-        )
+        self._record(entry_disk_bytes=self.nodes.rows_bytes() / written)
 
     def _fill_identifiers(self):
         """Checks each identifier once. The restart resets the cluster's clock to the real time."""
@@ -124,12 +117,9 @@ class Decade:
         before = self.nodes.rows_bytes()
         began = time.monotonic()
         fill.identifiers(self.count)
-        self._record(
-            identifiers_fill_per_s=self.count / (time.monotonic() - began),
-            identifiers_memory_mib=self.nodes.max_memory_bytes() / MIB,
-        )
+        self._record(identifiers_fill_per_s=self.count / (time.monotonic() - began))
         self._stop_when_quiet()
-        self._record(disk_mib=self.nodes.max_disk_bytes() / MIB)
+        self._record(disk_mib=max(map(self.nodes.disk_bytes, NODES)) / MIB)
         # With few identifiers, merged files may give back more than these rows take.
         grown = self.nodes.rows_bytes() - before
         if grown > 0:
@@ -154,11 +144,10 @@ class Decade:
             for generator, samples in runs.values():
                 samples.append(generator.at_peak(seconds))
         for name, (_, samples) in runs.items():
-            for figure in ("rate", "p50_ms", "p99_ms", "cpu_per_1000_s"):
+            for figure in ("rate", "p99_ms", "cpu_per_1000_s"):
                 median = statistics.median(getattr(one, figure) for one in samples)
                 self._record(**{f"{name}_{figure}": median})
         self._record(
-            checks_memory_mib=self.nodes.max_memory_bytes() / MIB,
             counts_memory_mib=self.nodes.counts_bytes() / MIB,
             others_share=max(one.others_share for _, samples in runs.values() for one in samples),
         )
@@ -169,17 +158,15 @@ class Decade:
         self.generator.at_rate(self.options.warm_up, rate)
         samples = self._sample_at_rate(rate)
         self._record(
-            half_rate=rate,
             half_p50_ms=statistics.median(one.p50_ms for one in samples),
             half_p99_ms=statistics.median(one.p99_ms for one in samples),
-            half_max_ms=max(one.max_ms for one in samples),
         )
 
     def _queries(self):
         """Queries random pages from the nodes in turn, and then repeats them with a warm cache."""
         self._say(f"{QUERIES} queries, twice")
         connections = [Connection(node) for node in NODES.values()]
-        found, ids = [], []
+        ids = []
 
         def pages():
             """The milliseconds of each."""
@@ -195,7 +182,6 @@ class Decade:
                     since_ms = entry["timestamp"] - start_ms
                     if entry["type"] != kind or not 0 <= since_ms < HOUR_S * 1000:
                         raise Failure(f"asked for {kind} in the hour from {start_ms}, got {entry}")
-                found.append(len(entries))
                 ids.extend(entry["id"] for entry in entries[:1])
                 yield ms
 
@@ -210,11 +196,7 @@ class Decade:
         self._record(
             query_p50_ms=percentile(took, 0.5),
             query_p99_ms=percentile(took, 0.99),
-            query_max_ms=max(took),
-            query_again_p50_ms=percentile(again, 0.5),
             query_again_p99_ms=percentile(again, 0.99),
-            query_entries=statistics.mean(found),
-            proof_p50_ms=percentile(proofs, 0.5),
             proof_p99_ms=percentile(proofs, 0.99),
         )
 
@@ -224,7 +206,7 @@ class Decade:
         self._say(f"export from node {node}")
         rates, memory = [], [self.nodes.memory_bytes(node)]
         with ThreadPoolExecutor(1) as thread, closing(Connection(NODES[node])) as connection:
-            # The first export reads the node's files into memory, and is reported separately.
+            # The rate is that of the first export, which reads the node's files into memory.
             for _ in range(self._repetitions() + 1):
                 export = thread.submit(connection.download, "/export?format=ndjson")
                 while not export.done():
@@ -236,9 +218,7 @@ class Decade:
                 rates.append(total / seconds / 1e6)
         self._record_memory()
         self._record(
-            export_mb=total / 1e6,
             export_first_mb_per_s=rates[0],
-            export_mb_per_s=statistics.median(rates[1:]),
             export_growth_mib=(max(memory) - memory[0]) / MIB,
         )
 
@@ -272,11 +252,7 @@ class Decade:
             raise Failure("no snapshot was built")
         self._record(
             snapshot_ms=statistics.median(one["elapsed_ms"] for one in built),
-            snapshot_max_ms=max(one["elapsed_ms"] for one in built),
-            snapshot_mib=statistics.median(one["bytes"] for one in built) / MIB,
-            snapshot_copied_mib=statistics.median(one["copied_bytes"] for one in built) / MIB,
             building_p99_ms=statistics.median(one.p99_ms for one in samples),
-            building_max_ms=max(one.max_ms for one in samples),
         )
 
     def _rejoin(self):
@@ -305,13 +281,9 @@ class Decade:
             self._record(
                 **{
                     f"{name}_s": statistics.median(seconds),
-                    f"{name}_mib": self.nodes.disk_bytes(node) / MIB,
-                    f"{name}_before_p99_ms": statistics.median(one.p99_ms for one in before),
                     f"{name}_p99_ms": statistics.median(one.p99_ms for one in during),
                     f"{name}_worst_p99_ms": max(one.p99_ms for one in during),
-                    f"{name}_answered": sum(one.answered for one in before + during),
                     f"{name}_errors": sum(one.errors for one in before + during),
-                    f"{name}_unsent": sum(one.unsent for one in before + during),
                 }
             )
 
@@ -337,7 +309,6 @@ class Decade:
 
         if not is_stored(0):
             raise Failure("the first day is not there")
-        stored_bytes = self.nodes.rows_bytes()
         with ThreadPoolExecutor(1) as thread, closing(Connection(leader)) as admin:
             load = thread.submit(self.generator.at_rate, 5 * PIECE_S, MODERATE_RATE)
             time.sleep(PIECE_S / 2)
@@ -350,12 +321,7 @@ class Decade:
             raise Failure("the second day has gone with the first")
         connection.close()
         self._record_memory()
-        self._record(
-            expiry_s=seconds,
-            expiry_freed_mib=(stored_bytes - self.nodes.rows_bytes()) / MIB,
-            expiry_p99_ms=samples.p99_ms,
-            expiry_max_ms=samples.max_ms,
-        )
+        self._record(expiry_s=seconds, expiry_p99_ms=samples.p99_ms)
 
     # --- the rest -----------------------------------------------------------------------------
 
@@ -390,8 +356,8 @@ class Decade:
     def _record_memory(self):
         """Records the peak memory use. Call it before the nodes exit, which discards that
         figure."""
-        self.memory_most = max(self.memory_most, self.nodes.max_memory_bytes("VmHWM"))
-        self.figures["memory_most_mib"] = self.memory_most / MIB
+        peak_mib = max(self.nodes.memory_bytes(node, "VmHWM") for node in NODES) / MIB
+        self.figures["memory_most_mib"] = max(peak_mib, self.figures.get("memory_most_mib", 0))
 
     def _record(self, **figures):
         self.figures |= figures

@@ -21,15 +21,11 @@ GRACE_S = 60
 class Sample:
     """The result of one run of `tallykeep bench`."""
 
-    answered: int
     rate: float
     p50_ms: float
     p99_ms: float
-    max_ms: float
     # Number of requests that were rejected or lost.
     errors: int
-    # Requests that were due, and not sent before the end, because all connections still waited.
-    unsent: int
     # Of all nodes, in seconds per 1,000 answers.
     cpu_per_1000_s: float
     # The share of all cores' time that other processes used or the host stole.
@@ -69,13 +65,10 @@ class Generator:
         available_s = os.cpu_count() * (time.monotonic() - began)
         checks = summary["operations"]["check"]
         return Sample(
-            answered=checks["responses"],
             rate=checks["rate_per_s"],
             p50_ms=checks["p50_ms"],
             p99_ms=checks["p99_ms"],
-            max_ms=checks["max_ms"],
             errors=checks["errors"],
-            unsent=summary["unsent"],
             cpu_per_1000_s=servers_s * 1000 / checks["responses"],
             others_share=max(0.0, machine_s - servers_s - own_s) / available_s,
         )

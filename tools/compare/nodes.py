@@ -146,17 +146,9 @@ class Nodes(Servers):
             raise Failure(f"{len(found)} nodes have the metric {name}")
         return max(found)
 
-    def max_memory_bytes(self, figure="VmRSS"):
-        """Returns the maximum resident memory of any node."""
-        return max(self.memory_bytes(node, figure) for node in NODES)
-
     def disk_bytes(self, node):
         """Returns a node's disk use. Hard links count once."""
         return sum(found.st_blocks * 512 for found in self._files(node, "**/*"))
-
-    def max_disk_bytes(self):
-        """Returns the maximum disk use of any node."""
-        return max(self.disk_bytes(node) for node in NODES)
 
     def rows_bytes(self):
         """Returns the maximum size of any node's SST files, without RocksDB's fixed overhead."""

@@ -5,7 +5,7 @@ from report import figure, table
 BEGIN = "<!-- tools/compare.sh --scale writes from here -->"
 END = "<!-- to here: scale -->"
 
-# The label and the key of each row. The JSON file of a run contains further figures.
+# The label and the key of each row.
 LINES = [
     ("entries written per second, in batches", "entries_fill_per_s"),
     ("identifiers created per second, in batches", "identifiers_fill_per_s"),
