@@ -55,11 +55,7 @@ def _largest_table(found):
     among = f"{max(found):,}"
     cost, hot = "check_cpu_per_1000_s", "hot_cpu_per_1000_s"
 
-    def ratio(name):
-        if len(found) < 2 or name not in least or name not in most:
-            return None
-        return most[name] / least[name]
-
+    across = most[cost] / least[cost] if len(found) > 1 and cost in least and cost in most else None
     # Of one cluster in one minute: steadier than what was measured half an hour apart.
     within = most[cost] / most[hot] if hot in most else None
 
@@ -69,7 +65,7 @@ def _largest_table(found):
         rest = most["memory_most_mib"] - most["counts_memory_mib"]
 
     figures = {
-        f"CPU per check, {among} identifiers ÷ {min(found):,}": ratio(cost),
+        f"CPU per check, {among} identifiers ÷ {min(found):,}": across,
         "CPU per check, all identifiers active ÷ 10,000 active": within,
         "peak memory excluding counts, MiB": rest,
         "additional memory for an export, MiB": most.get("export_growth_mib"),

@@ -19,7 +19,6 @@ BATCHES = 24
 APART_CALLERS = 48
 # The loads that the ratios and README.md refer to.
 OURS = "tallykeep"
-OURS_TLS = "tallykeep, with TLS and a token"
 OURS_ASYNCIO = "tallykeep, asyncio"
 IOREDIS = "ioredis"
 IOREDIS_WAITAOF = "ioredis with `WAITAOF`"
@@ -28,8 +27,6 @@ REDIS_PY_ASYNCIO = "redis-py, asyncio"
 REDIS_PY_WAITAOF = "redis-py, asyncio, with `WAITAOF`"
 CHECK = "`/check`"
 CHECK_KEY = "`/check` with a key"
-AT_LEADER = "at the leader"
-AT_FOLLOWER = "at a follower"
 
 
 class Stage:
@@ -75,7 +72,11 @@ def node(stage):
     secured.command("tokens", "create", "application", "--scope", "check", "--to", token)
     access = {"TALLYKEEP_TOKEN": token.read_text().strip(), "NODE_EXTRA_CA_CERTS": str(secured.ca)}
     applications = [
-        (OURS_TLS, secured, stage.node("tallykeep", secured.urls(), access)),
+        (
+            "tallykeep, with TLS and a token",
+            secured,
+            stage.node("tallykeep", secured.urls(), access),
+        ),
         (OURS, plain, stage.node("tallykeep", plain.urls())),
         (IOREDIS_WAITAOF, valkey, stage.node("ioredis-waitaof", [valkey.url])),
         (IOREDIS, valkey, stage.node("ioredis", [valkey.url])),
@@ -122,9 +123,9 @@ def server(stage):
 def nodes_apart(stage):
     relay = apart.relay(stage.servers("relays"))
     nodes, etcd = stage.nodes(relay=relay), Etcd(stage.servers("etcd"), relay)
-    for where in (AT_LEADER, AT_FOLLOWER):
+    for where, at_leader in (("at the leader", True), ("at a follower", False)):
         for name, system, send in ((OURS, nodes, apart.check), ("etcd", etcd, apart.put)):
-            run = apart.load(system, send, where == AT_LEADER)
+            run = apart.load(system, send, at_leader)
             yield system, Load(f"{name} {where}", APART_CALLERS, run)
 
 

@@ -35,13 +35,8 @@ class Results:
 
     def ratios(self, name, scenario, ours, theirs, callers):
         """A figure of the first load over that of the second, in each round."""
-        pairs = zip(
-            *(self.each(name, (scenario, load, callers)) for load in (ours, theirs)), strict=False
-        )
-        return [one / other for one, other in pairs]
-
-    def round_trips(self, key):
-        return [p50_ms / ROUND_TRIP_MS for p50_ms in self.each("p50_ms", key)]
+        figures = [self.each(name, (scenario, load, callers)) for load in (ours, theirs)]
+        return [one / other for one, other in zip(*figures, strict=True)]
 
 
 def _ratios(results):
@@ -97,7 +92,8 @@ def _speed(results, key):
 
 
 def _latency(results, key):
-    cells = [key[1], *_spread(results.round_trips(key))]
+    round_trips = [p50_ms / ROUND_TRIP_MS for p50_ms in results.each("p50_ms", key)]
+    cells = [key[1], *_spread(round_trips)]
     return cells + [figure(results.median(name, key)) for name in ("p50_ms", "p99_ms")]
 
 
