@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import dataclasses
 import datetime
-import json
 import random
 import shlex
 import shutil
@@ -185,7 +184,6 @@ async def _run(options, seed, described, cluster, unavailable):
         done = [result for result in rounds.done if result.is_finished]
         text = results.table(done, skipped, failed)
         print(text, flush=True)
-        raw = options.output / f"chaos-{started:%Y%m%dT%H%M%SZ}.json"
         content = {
             "started": started.isoformat(timespec="seconds"),
             "minutes": round(minutes, 2),
@@ -196,8 +194,7 @@ async def _run(options, seed, described, cluster, unavailable):
             "skipped": skipped,
             "failed": failed,
         }
-        raw.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-        say(f"All of it: {raw}")
+        run.save(options.output, "chaos", started, content)
     is_good = not failed and all(result.is_good for result in done)
     if not is_good:
         say(f"FAILED. Seed {seed}; again: {repeated}")

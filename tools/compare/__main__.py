@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import datetime
-import json
 import tempfile
 from pathlib import Path
 
@@ -58,17 +57,14 @@ def main():
         described = machine.describe(data, options) | versions(options)
         rows = {name: measure(name, options, Path(data, name)) for name in options.only}
 
-    raw = options.output / f"peers-{started:%Y%m%dT%H%M%SZ}.json"
     content = {name: [dataclasses.asdict(row) for row in some] for name, some in rows.items()}
-    raw.write_text(json.dumps({"machine": described} | content, indent=1) + "\n", encoding="utf-8")
+    run.save(options.output, "peers", started, {"machine": described} | content)
     results = summary.Results(rows)
     text = report.section(started, described, options, summary.tables(results))
     print(text)
     if options.write:
         report.write(ROOT / "docs/reference/benchmarks.md", text)
         report.write(ROOT / "README.md", summary.headline(results))
-    say(f"The single rows: {raw}")
-    return 0
 
 
 if __name__ == "__main__":

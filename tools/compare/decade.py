@@ -67,7 +67,7 @@ class Decade:
         self.figures = {}
 
     def run(self):
-        """Returns all figures. Always kills the nodes and removes their data."""
+        """Fills in `figures`. Always kills the nodes and removes their data."""
         try:
             self.nodes.configure(**SETTINGS)
             self._fill_entries()
@@ -85,7 +85,6 @@ class Decade:
         finally:
             self.nodes.kill()
             shutil.rmtree(self.directory, ignore_errors=True)
-        return self.figures
 
     # --- filling ------------------------------------------------------------------------------
 

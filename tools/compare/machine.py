@@ -12,7 +12,7 @@ from run import ROOT
 
 def describe(data, options):
     """Pairs of what and which. `data` is the directory on the disk that is measured."""
-    disk = _disk(data)
+    disk = " on ".join(first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", data]).split())
     if disk.startswith(("tmpfs", "ramfs")):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
@@ -46,13 +46,6 @@ def page_cache():
             if state.read_text().strip() == "on" and "pageout\n" in actions:
                 return "the kernel (DAMON) pages out file pages that are not used for a while"
     return ""
-
-
-def _disk(directory):
-    """File system and device of a directory."""
-    return " on ".join(
-        first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", directory]).split()
-    )
 
 
 def _commit():

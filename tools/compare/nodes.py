@@ -178,15 +178,13 @@ class Nodes(Servers):
 
     def leader(self):
         """The id of the node that leads; waits for one."""
-        found = []
 
-        def one_leads():
+        def find_leader():
             nodes = json.loads(self.get(1, "/admin/cluster"))["nodes"]
-            found[:] = [node["id"] for node in nodes if node["role"] == "leader"]
-            return len(found) == 1
+            leaders = [node["id"] for node in nodes if node["role"] == "leader"]
+            return leaders[0] if len(leaders) == 1 else None
 
-        wait_until(one_leads, READY_TIMEOUT_S, "one node leads")
-        return found[0]
+        return wait_until(find_leader, READY_TIMEOUT_S, "one node leads")
 
     def events(self, message, offsets):
         """Yields the fields of each line with this message in any node's log, after `offsets`."""

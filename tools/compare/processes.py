@@ -56,12 +56,12 @@ def run_program(command, timeout_s=None, environment=None, directory=None):
 
 
 def wait_until(condition, timeout_s, what):
-    """Waits until `condition()` is true; an OSError in it means not yet. Fails at the deadline."""
+    """Returns the first true result of `condition()`, or times out. An OSError means not yet."""
     deadline = time.monotonic() + timeout_s
     while True:
         with contextlib.suppress(OSError):
-            if condition():
-                return
+            if result := condition():
+                return result
         if time.monotonic() > deadline:
             raise Failure(f"{what}: not within {timeout_s} s")
         time.sleep(POLL_S)

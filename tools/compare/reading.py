@@ -20,15 +20,15 @@ class Connection(http.client.HTTPConnection):
         self.connect()
 
     def get(self, path):
-        """Returns the seconds until the whole response arrived, and its body."""
-        began = time.perf_counter()
-        body = self._send("GET", path).read()
-        return time.perf_counter() - began, body
+        return self._time("GET", path)
 
     def post(self, path, body):
-        """Posts JSON. Returns the seconds until the whole response arrived, and its body."""
+        return self._time("POST", path, body)
+
+    def _time(self, *request):
+        """Returns the seconds until the whole response arrived, and its body."""
         began = time.perf_counter()
-        body = self._send("POST", path, body).read()
+        body = self._send(*request).read()
         return time.perf_counter() - began, body
 
     def download(self, path):

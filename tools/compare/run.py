@@ -1,6 +1,7 @@
 """What all runs of tools/compare.sh have in common."""
 
 import argparse
+import json
 import signal
 import sys
 from pathlib import Path
@@ -29,9 +30,11 @@ def execute(main):
         sys.exit(f"error: {failure}")
 
 
-def absolute(text):
-    """An argument that is a path. The processes run in directories of their own."""
-    return Path(text).absolute()
+def save(directory, name, started, content):
+    """Writes the measurements of a run to a JSON file, and prints its path."""
+    file = directory / f"{name}-{started:%Y%m%dT%H%M%SZ}.json"
+    file.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+    say(f"All measurements: {file}")
 
 
 def positive(text):
@@ -58,8 +61,8 @@ def arguments(description):
 
 
 def add_path(parser, name):
-    """Adds an argument that tools/compare.sh passes."""
-    parser.add_argument(name, type=absolute, required=True, help=argparse.SUPPRESS)
+    """Adds an absolute path that tools/compare.sh passes."""
+    parser.add_argument(name, type=Path, required=True, help=argparse.SUPPRESS)
 
 
 def complete(options, is_partial, rounds, seconds, warm_up):

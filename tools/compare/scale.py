@@ -1,7 +1,6 @@
 """Measures how tallykeep bears many identifiers and entries. tools/compare.sh --scale runs it."""
 
 import datetime
-import json
 import shutil
 import tempfile
 import time
@@ -48,48 +47,42 @@ def main():
     free = shutil.disk_usage(options.output).free
     say(f"Needs up to {needed / 1024**3:.0f} GiB of disk; {free / 1024**3:.0f} GiB are free.")
     if free < needed:
-        say("error: too little; fewer --rows need less")
-        return 1
+        raise Failure("too little disk space; fewer --rows need less")
 
     started = datetime.datetime.now(datetime.UTC)
     began = time.monotonic()
-    # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
-    data = Path(tempfile.mkdtemp(prefix="data-", dir=options.output))
-    described = machine.describe(data, options)
-    if description := machine.page_cache():
-        described["page cache"] = description
     found, failures = {}, []
-    try:
+    # Not in /tmp, which may be in memory: a sync must reach a disk.
+    with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
+        described = machine.describe(data, options)
+        if description := machine.page_cache():
+            described["page cache"] = description
         for count in options.rows:
-            decade = Decade(count, options, data / str(count))
+            decade = Decade(count, options, Path(data, str(count)))
             try:
-                found[count] = decade.run()
+                decade.run()
             except Failure as failure:
-                # What was measured before it still stands.
-                found[count] = decade.figures
                 failures.append(f"{count:,}: {failure}")
                 say(f"error: {count:,}: {failure}")
-    finally:
-        shutil.rmtree(data, ignore_errors=True)
+            # What was measured before a failure still stands.
+            found[count] = decade.figures
 
-    raw = options.output / f"scale-{started:%Y%m%dT%H%M%SZ}.json"
     content = {
         "started": started.isoformat(timespec="seconds"),
         "minutes": (time.monotonic() - began) / 60,
         "machine": described,
         "rounds": options.rounds,
         "seconds": options.seconds,
-        "figures": {str(count): figures for count, figures in found.items()},
+        "figures": found,
         "failures": failures,
     }
-    raw.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+    run.save(options.output, "scale", started, content)
     text = scale_report.tables(found, failures)
     print(text)
     if options.write:
         document = ROOT / "docs/reference/benchmarks-scale.md"
         section = report.section(started, described, options, text)
         report.write(document, section, scale_report.BEGIN, scale_report.END)
-    say(f"All figures: {raw}")
     return 1 if failures else 0
 
 
