@@ -118,12 +118,14 @@ def main():
         network = Loopback()
     else:
         network = Namespaces(seed)
-    if missing := preload.unavailable():
-        unavailable["preload"] = missing
+    preloads = {}
+    if shutil.which("cc"):
+        preloads = {node: preload.Preload(directory / f"preload{node}") for node in NODES}
+    else:
+        unavailable["preload"] = "no C compiler (cc)"
     described["network"] = network.name
 
     is_good = False
-    preloads = {} if missing else {n: preload.Preload(directory / f"preload{n}") for n in NODES}
     cluster = Cluster(options.binary, directory, network, preloads)
     try:
         is_good = asyncio.run(_run(options, seed, described, cluster, unavailable))
@@ -181,8 +183,7 @@ async def _run(options, seed, described, cluster, unavailable):
     finally:
         # Report the results so far, even if the run was interrupted.
         minutes = (time.monotonic() - began) / 60
-        done = [result for result in rounds.done if result.is_finished]
-        text = results.table(done, skipped, failed)
+        text = results.table(rounds.done, skipped, failed)
         print(text, flush=True)
         content = {
             "started": started.isoformat(timespec="seconds"),
@@ -190,12 +191,12 @@ async def _run(options, seed, described, cluster, unavailable):
             "seed": seed,
             "command": repeated,
             "machine": described,
-            "rounds": [dataclasses.asdict(result) for result in done],
+            "rounds": [dataclasses.asdict(result) for result in rounds.done],
             "skipped": skipped,
             "failed": failed,
         }
         run.save(options.output, "chaos", started, content)
-    is_good = not failed and all(result.is_good for result in done)
+    is_good = not failed and all(result.is_good for result in rounds.done)
     if not is_good:
         say(f"FAILED. Seed {seed}; again: {repeated}")
     return is_good

@@ -36,6 +36,8 @@ LIMITERS = (
 # Percentages of all calls. The rest are checks.
 RESETS, LOGS, QUERIES, RESERVATIONS = 2, 30, 3, 10
 OWN_IDS = re.compile(rb'"details":\{"own":"([^"]*)"')
+# The field of a response that the history records, by the kind of call.
+RESULT_FIELDS = {"reserve": "reservation", "commit": "state", "log": "id", "reset": "success"}
 # The page size of a query, far more than one generation logs.
 QUERY_LIMIT = 10_000
 
@@ -43,19 +45,17 @@ QUERY_LIMIT = 10_000
 class Clients:
     """All clients of one round."""
 
-    def __init__(self, network, name, seed, count=CLIENTS):
+    def __init__(self, network, name, seed):
         self.network = network
         self.name = name
         self.calls = []
         # By identifier.
         self.limiters = {}
-        # Number of requests that could not connect, and were sent to another node.
-        self.sent_elsewhere = 0
         self.began = time.monotonic()
         self.stopping = False
         self.tasks = [
             asyncio.create_task(self._run(number, random.Random(f"{seed}/{name}/{number}")))
-            for number in range(count)
+            for number in range(CLIENTS)
         ]
 
     async def stop(self):
@@ -74,26 +74,24 @@ class Clients:
         home = NODES[number % len(NODES)]
         node, back_at = home, 0.0
         count = 0
-        # The limiter and the id of a reservation that is not known to be committed.
-        reservation = None
+        # The call that made a reservation that is not known to be committed.
+        reserved = None
         with wire.Client(self.network) as client:
             while not self.stopping:
                 await asyncio.sleep(randomness.uniform(0, 2 * THINK_S))
                 if time.monotonic() >= back_at:
                     node = home
                 count += 1
-                if reservation:
-                    path, body = (
-                        f"/reservations/{reservation[1]}/commit",
-                        {"cost": reservations.COST},
-                    )
-                    chosen = "commit", reservation[0], path, body, reservation[1]
+                if reserved:
+                    path = f"/reservations/{reserved.response}/commit"
+                    body = {"cost": reservations.COST}
+                    chosen = "commit", reserved.key, path, body, reserved.response
                 else:
                     chosen = self._choose(randomness, f"{number}-{count}")
                 call = await self._call_somewhere(client, node, *chosen)
                 self.calls.append(call)
                 if call.outcome is Outcome.DONE and call.kind in ("reserve", "commit"):
-                    reservation = (call.key, call.response) if call.kind == "reserve" else None
+                    reserved = call if call.kind == "reserve" else None
                 if call.outcome is not Outcome.DONE:
                     node, back_at = _next(call.node), time.monotonic() + AWAY_S
 
@@ -130,7 +128,6 @@ class Clients:
             if call.why != NOT_CONNECTED:
                 return call
             node = _next(node)
-            self.sent_elsewhere += 1
         return call
 
     async def reservations_violations(self):
@@ -200,10 +197,4 @@ def _read(kind, response):
     content = json.loads(response)
     if kind == "check":
         return content["allowed"], content["remaining"], content["resetTime"]
-    if kind == "reserve":
-        return content["reservation"]
-    if kind == "log":
-        return content["id"]
-    if kind == "commit":
-        return content["state"]
-    return content["success"]
+    return content[RESULT_FIELDS[kind]]

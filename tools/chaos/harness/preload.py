@@ -1,6 +1,5 @@
 """LD_PRELOAD libraries that shift a node's wall clock and slow down its disk."""
 
-import shutil
 from pathlib import Path
 
 from fakeclock import FakeClock, build_shim
@@ -23,8 +22,3 @@ class Preload:
 
     def delay_syncs(self, milliseconds):
         self._delay_ns[0] = round(milliseconds * 1e6)
-
-
-def unavailable():
-    """Returns why the libraries cannot be built on this machine, or None if they can."""
-    return None if shutil.which("cc") else "no C compiler (cc)"

@@ -44,9 +44,6 @@ class Round:
     unknown: int = 0
     # Number of unknown outcomes whose connection was closed cleanly before the response.
     closed: int = 0
-    sent_elsewhere: int = 0
-    # From the fault's beginning until all nodes were ready again, and some more.
-    lasted_s: float = 0.0
     # The longest gaps between successful responses, and between successful writes.
     pause_s: float = 0.0
     write_pause_s: float = 0.0
@@ -63,8 +60,6 @@ class Round:
     # The log of this round, to be compared once more at the end: entries, and their hash.
     entries: int = 0
     log_hash: str = ""
-    # False if the run was interrupted during this round.
-    is_finished: bool = False
 
     def fail(self, text):
         self.failures.append(text)
@@ -84,6 +79,7 @@ class Rounds:
         self.network = cluster.network
         self.seed = seed
         self.timing = timing
+        # The results of the rounds that have finished.
         self.done = []
 
     async def run(self, fault_type):
@@ -94,7 +90,6 @@ class Rounds:
         name = f"{fault_type.name}-{times + 1}"
         randomness = random.Random(f"{self.seed}/{name}")
         result = Round(number, name, fault_type.name)
-        self.done.append(result)
         say(f"round {number}: {fault_type.name}")
         log_sizes = self.cluster.log_sizes()
         fault = fault_type(self.cluster, randomness, result)
@@ -114,10 +109,8 @@ class Rounds:
         await fault.restore()
         for node in NODES:
             if self.cluster.remove_quarantined(node):
-                result.failures.append(
-                    f"node {node} has set its data aside, which no fault had touched"
-                )
-        result.is_finished = True
+                result.fail(f"node {node} has quarantined data that no fault had touched")
+        self.done.append(result)
         self._print_summary(result)
 
     async def _reset_cluster(self):
@@ -159,8 +152,6 @@ class Rounds:
             await clients.stop()
         await clients.recheck_limiters()
         result.violations += await clients.reservations_violations()
-        result.sent_elsewhere = clients.sent_elsewhere
-        result.lasted_s = ended - began
         calls = clients.calls
         writes = [call for call in calls if liveness.is_write(call)]
         result.pause_s = liveness.longest_pause(calls, began, ended)
@@ -214,10 +205,10 @@ class Rounds:
                 result.violations.append(f"limiter {identifier}: {found}")
         if fault.is_graceful:
             bad = result.failed + result.unknown - result.closed
-            if bad or result.closed > fault.closed_at_most():
+            if bad or result.closed > fault.closed_at_most:
                 result.failures.append(
                     f"requests failed in a graceful fault: {result.reasons}, of which closed"
-                    f" connections may be {fault.closed_at_most()}"
+                    f" connections may be {fault.closed_at_most}"
                 )
 
     def _scan_logs(self, log_sizes, result):
