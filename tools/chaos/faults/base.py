@@ -1,6 +1,7 @@
 """The base classes of faults."""
 
 from harness.log import say
+from net.topology import NODES
 
 
 class Fault:
@@ -43,9 +44,11 @@ class Fault:
 
     # Choosing the nodes that a fault affects.
 
+    def shuffle_nodes(self):
+        return self.random.sample(NODES, len(NODES))
+
     async def pick_follower(self):
-        leader = await self.cluster.leader()
-        return self.random.choice([node for node in self.cluster.processes if node != leader])
+        return self.random.choice(self.others(await self.cluster.leader()))
 
     async def pick_victim(self):
         return await (self.cluster.leader() if self.targets_leader else self.pick_follower())
@@ -55,7 +58,7 @@ class Fault:
         return await (self.cluster.leader() if self.random.random() < 0.5 else self.pick_follower())
 
     def others(self, victim):
-        return tuple(node for node in self.cluster.processes if node != victim)
+        return tuple(node for node in NODES if node != victim)
 
     async def describe(self, node):
         """Formats a node with its role, for progress messages."""

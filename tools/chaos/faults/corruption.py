@@ -26,14 +26,20 @@ EXPIRED = {
 FILLING = {"entries": [EXPIRED] * 2}
 
 
+def flip_bit(file, position, bit):
+    (byte,) = os.pread(file.fileno(), 1, position)
+    os.pwrite(file.fileno(), bytes([byte ^ 1 << bit]), position)
+
+
 class CorruptTable(Fault):
     name = "damaged-table"
     what = "a bit flips in a table file of a running node, and another node needs a snapshot"
     lasts_s = (0.0, 0.0)
+    # The files from which the one to corrupt is chosen.
+    patterns = ("state/**/*.sst", "log/*.sst")
 
     def files(self, data):
-        """Returns the files from which the one to corrupt is chosen."""
-        return [*data.glob("state/**/*.sst"), *data.glob("log/*.sst")]
+        return [path for pattern in self.patterns for path in data.glob(pattern) if path.is_file()]
 
     async def inject(self):
         for pick in (self.cluster.leader, self.pick_follower):
@@ -92,7 +98,7 @@ class CorruptTable(Fault):
                 # A running node replaces its files.
                 continue
             self.path, self.bit = path, self.random.randrange(8)
-            self._toggle()
+            flip_bit(self.file, self.position, self.bit)
             say(f"  bit {self.bit} of byte {self.position} of {path.relative_to(data)} is flipped")
             return
         raise Failure(f"node {node} has no file for {self.name}")
@@ -100,23 +106,17 @@ class CorruptTable(Fault):
     def positions(self, path):
         return range(path.stat().st_size)
 
-    def _toggle(self):
-        (byte,) = os.pread(self.file.fileno(), 1, self.position)
-        os.pwrite(self.file.fileno(), bytes([byte ^ 1 << self.bit]), self.position)
-
     def repair(self):
         """Restores the bit, so that it cannot affect a later round. A WAL file may be reused."""
         with self.file:
             if self.path.suffix != ".log":
-                self._toggle()
+                flip_bit(self.file, self.position, self.bit)
 
 
 class CorruptSnapshot(CorruptTable):
     name = "damaged-snapshot"
     what = "a bit flips in the snapshot of a running node, and another node needs a snapshot"
-
-    def files(self, data):
-        return [path for path in data.glob("snapshots/**/*") if path.is_file()]
+    patterns = ("snapshots/**/*",)
 
     async def corrupt(self, node):
         self.flip(node)
@@ -125,17 +125,13 @@ class CorruptSnapshot(CorruptTable):
 class CorruptManifest(CorruptTable):
     name = "damaged-manifest"
     what = "a bit flips in a MANIFEST of a running node, and another node needs a snapshot"
-
-    def files(self, data):
-        return [*data.glob("state/**/MANIFEST-*"), *data.glob("log/MANIFEST-*")]
+    patterns = ("state/**/MANIFEST-*", "log/MANIFEST-*")
 
 
 class CorruptCurrent(CorruptTable):
     name = "damaged-current"
     what = "a bit flips in a file CURRENT of a running node, and another node needs a snapshot"
-
-    def files(self, data):
-        return [*data.glob("state/**/CURRENT"), *data.glob("log/CURRENT")]
+    patterns = ("state/**/CURRENT", "log/CURRENT")
 
 
 class CorruptWal(CorruptTable):

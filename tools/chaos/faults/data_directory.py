@@ -1,7 +1,8 @@
 """Faults of data directories (incomplete, foreign or outdated), and changes of address.
 
 Other nodes fail before and with the victim, so that it may be the only node of a majority that
-stores the last acknowledged entries."""
+stores the last acknowledged entries: the node `late` misses the last writes, and the node `last`
+returns last."""
 
 import asyncio
 import re
@@ -14,13 +15,6 @@ from processes import Failure
 
 # The time within which each node reports its log position to all others.
 HEARD_S = 2.0
-
-
-def assign_roles(fault):
-    """Returns the victim, the node that misses the last writes, and the node that returns last."""
-    nodes = list(NODES)
-    fault.random.shuffle(nodes)
-    return nodes
 
 
 async def fail_all(fault, late):
@@ -36,7 +30,7 @@ class LostPart(Fault):
     lasts_s = (0.5, 2.0)
 
     async def inject(self):
-        self.node, late, self.last = assign_roles(self)
+        self.node, late, self.last = self.shuffle_nodes()
         await fail_all(self, late)
         why = self.corrupt()
         self.cluster.start(late)
@@ -71,7 +65,7 @@ class OldDisk(Fault):
     lasts_s = (0.5, 2.0)
 
     async def prepare(self):
-        self.node, self.late, self.last = assign_roles(self)
+        self.node, self.late, self.last = self.shuffle_nodes()
         await self.cluster.stop(self.node)
         self.old = self.cluster.copy_data(self.node)
         self.cluster.start(self.node)
@@ -97,7 +91,7 @@ class OnlyHolderOff(Fault):
 
     async def prepare(self):
         """The node `late` cannot know that the copy is old. So the two go on without the entries."""
-        self.node, late, self.holder = assign_roles(self)
+        self.node, late, self.holder = self.shuffle_nodes()
         self.type = f"held-{self.random.getrandbits(32)}"
         await self.cluster.stop(late)
         await self.cluster.stop(self.node)
@@ -148,12 +142,11 @@ class NewAddress(Fault):
     name = "new-address"
     what = "a node comes back at another address, which its own configuration alone says"
     lasts_s = (0.1, 1.0)
-
-    def moving(self):
-        return [self.random.choice(NODES)]
+    # The number of nodes that move.
+    moving = 1
 
     async def inject(self):
-        self.nodes = self.moving()
+        self.nodes = self.random.sample(NODES, self.moving)
         say(f"  new addresses: of {self.nodes}")
         self.cluster.kill(*self.nodes)
 
@@ -165,9 +158,7 @@ class NewAddress(Fault):
 class NewAddresses(NewAddress):
     name = "new-addresses"
     what = "all nodes come back at other addresses"
-
-    def moving(self):
-        return list(NODES)
+    moving = len(NODES)
 
 
 class OldCluster(Fault):

@@ -6,6 +6,7 @@ import shutil
 
 from faults import wal
 from faults.base import Fault
+from faults.corruption import flip_bit
 from harness.cluster import polling
 from harness.log import say
 from net import isolation
@@ -54,8 +55,7 @@ class DiskFull(Fault):
         piece = bytes(FILL_BYTES)
         with open(self.ballast, "ab", buffering=0) as file:
             while True:
-                free = os.statvfs(self.directory)
-                if free.f_bavail * free.f_frsize > LEFT_BYTES + FILL_BYTES:
+                if shutil.disk_usage(self.directory).free > LEFT_BYTES + FILL_BYTES:
                     file.write(piece)
                 await asyncio.sleep(FILL_PAUSE_S)
 
@@ -106,8 +106,7 @@ class DiskSlow(Fault):
     async def inject(self):
         self.node = await self.pick_node()
         delay_ms = self.random.uniform(20, 250)
-        description = await self.describe(self.node)
-        say(f"  each sync of {description} takes {delay_ms:.0f} ms longer")
+        say(f"  each sync of {await self.describe(self.node)} takes {delay_ms:.0f} ms longer")
         self.cluster.preloads[self.node].delay_syncs(delay_ms)
 
     async def heal(self):
@@ -194,10 +193,7 @@ class BitFlip(LostTail):
         position += self.random.randrange(max(1, record.payload_bytes))
         bit = self.random.randrange(8)
         with open(path, "r+b") as file:
-            file.seek(position)
-            (byte,) = file.read(1)
-            file.seek(position)
-            file.write(bytes([byte ^ 1 << bit]))
+            flip_bit(file, position, bit)
         behind = sum(other.offset > record.offset for other in found)
         say(
             f"  node {self.node}: bit {bit} of byte {position} of {path.name} is flipped,"

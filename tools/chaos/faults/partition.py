@@ -2,10 +2,11 @@
 off too: what such a node answers has to be true."""
 
 import asyncio
+from itertools import permutations
 
 from faults.base import NetworkFault
 from harness.log import say
-from net.topology import CLIENTS, EVERYBODY
+from net.topology import EVERYBODY, NODES
 
 
 def _between(some, others):
@@ -85,7 +86,7 @@ class Loss(NetworkFault):
     async def inject(self):
         share = self.random.uniform(0.02, 0.2)
         say(f"  {share:.0%} of all packets are lost")
-        self.network.set(_everywhere(), loss=share)
+        self.network.set(permutations(EVERYBODY, 2), loss=share)
 
 
 class Delay(NetworkFault):
@@ -96,9 +97,4 @@ class Delay(NetworkFault):
     async def inject(self):
         delay, jitter = self.random.uniform(1, 40), self.random.uniform(1, 60)
         say(f"  packets are {delay:.0f} to {delay + jitter:.0f} ms late")
-        pairs = [pair for pair in _everywhere() if CLIENTS not in pair]
-        self.network.set(pairs, delay_ms=delay, jitter_ms=jitter)
-
-
-def _everywhere():
-    return [(a, b) for a in EVERYBODY for b in EVERYBODY if a != b]
+        self.network.set(permutations(NODES, 2), delay_ms=delay, jitter_ms=jitter)

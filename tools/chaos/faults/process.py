@@ -81,12 +81,11 @@ class RollingRestart(Fault):
     what = "SIGTERM of each node in turn; no request may fail"
     lasts_s = (0.0, 0.0)
     is_graceful = True
+    # Connections that may be closed as a request is sent on them; HTTP/1.1 cannot avoid it.
+    closed_at_most = CLIENTS * len(NODES)
 
     async def inject(self):
-        nodes = list(self.cluster.processes)
-        self.random.shuffle(nodes)
-        self.stops = len(nodes)
-        for node in nodes:
+        for node in self.shuffle_nodes():
             say(f"  SIGTERM of node {node}")
             try:
                 await self.cluster.stop(node)
@@ -95,10 +94,6 @@ class RollingRestart(Fault):
             self.cluster.restart(node)
             await self.cluster.wait_ready(node)
             await asyncio.sleep(self.random.uniform(0.3, 1.5))
-
-    def closed_at_most(self):
-        """Connections that may be closed as a request is sent on them; HTTP/1.1 cannot avoid it."""
-        return CLIENTS * self.stops
 
 
 class ClockAhead(Fault):
