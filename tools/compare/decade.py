@@ -355,7 +355,7 @@ class Decade:
     def _record_memory(self):
         """Records the peak memory use. Call it before the nodes exit, which discards that
         figure."""
-        peak_mib = max(self.nodes.memory_bytes(node, "VmHWM") for node in NODES) / MIB
+        peak_mib = self.nodes.max_memory_bytes("VmHWM") / MIB
         self.figures["memory_most_mib"] = max(peak_mib, self.figures.get("memory_most_mib", 0))
 
     def _record(self, **figures):

@@ -137,14 +137,16 @@ class Nodes(Servers):
 
     def counts_bytes(self):
         """The memory for the counts of limiters, of the node where they take most."""
-        name = "tallykeep_limiter_cache_bytes "
-        found = []
-        for node in NODES:
-            lines = self.get(node, "/metrics").splitlines()
-            found += [int(line.removeprefix(name)) for line in lines if line.startswith(name)]
+        name = "tallykeep_limiter_cache_bytes"
+        metrics = "".join(self.get(node, "/metrics") for node in NODES)
+        found = re.findall(rf"(?m)^{name} (\d+)$", metrics)
         if len(found) != len(NODES):
             raise Failure(f"{len(found)} nodes have the metric {name}")
-        return max(found)
+        return max(map(int, found))
+
+    def max_memory_bytes(self, figure):
+        """Returns the maximum resident memory of any node."""
+        return max(self.memory_bytes(node, figure) for node in NODES)
 
     def disk_bytes(self, node):
         """Returns a node's disk use. Hard links count once."""

@@ -8,12 +8,11 @@ import subprocess
 import urllib.request
 
 from load import wrk
-from nodes import free_addresses
+from nodes import RESPONSE_TIMEOUT_S, free_addresses
 from processes import Failure, free_port
 from run import ROOT
 
 START_TIMEOUT_S = 60
-RESPONSE_TIMEOUT_S = 10
 
 
 class Valkey:
