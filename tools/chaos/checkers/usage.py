@@ -53,7 +53,7 @@ class Customers:
     async def _closed_periods(self, client, number, identifier):
         path = f"/usage?type={TYPE}&identifier={identifier}&limit=1000"
         while True:
-            _, page = await self._retry_until_decided(client, number, "GET", path, b"")
+            _, page = await self._retry(client, number, "GET", path)
             if "cursor" in page:
                 raise Failure(f"{identifier} has too many statements")
             if all(period["status"] == "closed" for period in page["periods"]):
@@ -63,22 +63,18 @@ class Customers:
     async def _run(self, number, identifier):
         count = 0
         with wire.Client(self.network) as client:
-            policy = json.dumps(POLICY).encode()
-            await self._retry_until_decided(
-                client, number, "PUT", f"/admin/policies/{TYPE}", policy
-            )
+            await self._retry(client, number, "PUT", f"/admin/policies/{TYPE}", POLICY)
             while self.until is None:
                 count += 1
                 cost, key = 1 + count % 5, f"{identifier}-{count}"
-                body = json.dumps({"type": TYPE, "identifier": identifier, "cost": cost}).encode()
-                status, _ = await self._retry_until_decided(
-                    client, number, "POST", "/check", body, key
-                )
+                check = {"type": TYPE, "identifier": identifier, "cost": cost}
+                status, _ = await self._retry(client, number, "POST", "/check", check, key)
                 self.admitted[identifier] += cost if status == 200 else 0
                 await asyncio.sleep(THINK_S)
 
-    async def _retry_until_decided(self, client, number, method, path, body, key=None):
+    async def _retry(self, client, number, method, path, content=None, key=None):
         """Tries the nodes in turn, and returns the status and JSON of the first 200 or 429."""
+        body = json.dumps(content).encode() if content else b""
         while self.until is None or time.monotonic() < self.until:
             node = NODES[number % len(NODES)]
             try:

@@ -204,6 +204,5 @@ class OldCluster(Fault):
     async def _log_position(self, node):
         """Returns the term and the index of the last log entry of a stopped node."""
         output = await self.cluster.command("recover", "--config", self.cluster.config_file(node))
-        # A line of the node's log may come first.
         index, term = map(int, re.search(r"up to index (\d+) of term (\d+)", output).groups())
         return term, index

@@ -104,14 +104,18 @@ class ClockAhead(Fault):
     sign = 1
 
     async def inject(self):
-        self.node = await self.pick_node()
+        node = await self.pick_node()
         hours = self.sign * self.random.uniform(1, 12)
-        say(f"  the clock of {await self.describe(self.node)} jumps by {hours:+.1f} h")
-        self.jump_s = hours * HOUR_S
-        self.cluster.preloads[self.node].clock.jump(self.jump_s)
+        say(f"  the clock of {await self.describe(node)} jumps by {hours:+.1f} h")
+        self.nodes, self.jump_s = [node], hours * HOUR_S
+        self._jump(self.jump_s)
 
     async def heal(self):
-        self.cluster.preloads[self.node].clock.jump(-self.jump_s)
+        self._jump(-self.jump_s)
+
+    def _jump(self, seconds):
+        for node in self.nodes:
+            self.cluster.preloads[node].clock.jump(seconds)
 
 
 class ClockBehind(ClockAhead):
@@ -120,22 +124,16 @@ class ClockBehind(ClockAhead):
     sign = -1
 
 
-class ClocksAhead(Fault):
+class ClocksAhead(ClockAhead):
     name = "clocks-ahead"
     what = (
         "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
     )
     lasts_s = (5.0, 20.0)
-    needs = ("preload",)
     healthy = NODES
     jump_s = 40 * 24 * HOUR_S
 
     async def inject(self):
         self.nodes = self.random.sample(NODES, self.random.choice((2, 3)))
         say(f"  the clocks of nodes {self.nodes} jump by 40 days")
-        for node in self.nodes:
-            self.cluster.preloads[node].clock.jump(self.jump_s)
-
-    async def heal(self):
-        for node in self.nodes:
-            self.cluster.preloads[node].clock.jump(-self.jump_s)
+        self._jump(self.jump_s)

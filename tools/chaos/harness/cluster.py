@@ -5,18 +5,16 @@ import json
 import re
 import shutil
 import signal
-import subprocess
 import time
 
 from harness.wire import Client, Lost, NotSent
 from net.topology import NODES
-from processes import Failure, Servers, free_port
+from processes import POLL_S, Failure, Servers, free_port, run_program
 
 READY_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 15
 EQUAL_TIMEOUT_S = 30
 CAUGHT_UP_TIMEOUT_S = 15
-POLL_S = 0.02
 # Long: a hash reads all the state, an export all entries.
 READ_TIMEOUT_S = 120
 
@@ -175,13 +173,7 @@ class Cluster(Servers):
 
     async def command(self, *arguments):
         """Runs a tallykeep command, and returns its output. Raises `Failure` if the command fails."""
-        process = await asyncio.create_subprocess_exec(
-            self.binary, *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-        )
-        output, _ = await process.communicate()
-        if process.returncode != 0:
-            raise Failure(f"tallykeep {' '.join(map(str, arguments))}: {output.decode()}")
-        return output.decode()
+        return await asyncio.to_thread(run_program, [self.binary, *arguments])
 
     async def add(self, member, node):
         """Adds `node` to the cluster that `member` belongs to."""

@@ -75,8 +75,7 @@ class Client:
 
     def close(self, *nodes):
         for node in nodes or list(self.connections):
-            connection = self.connections.pop(node, None)
-            if connection is not None:
+            if connection := self.connections.pop(node, None):
                 connection[1].transport.abort()
 
 

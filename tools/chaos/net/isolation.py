@@ -162,19 +162,19 @@ def before_exec(attachment=None):
 
 def mount_memory(directory, size_bytes):
     """Mounts a small file system in memory, for this process and its children."""
-    try:
-        options = f"size={size_bytes},mode=700".encode()
-        _call("mount", b"chaos", os.fsencode(directory), b"tmpfs", 0, options)
-    except OSError as error:
-        raise Failure(f"no tmpfs could be mounted: {error}") from error
+    _mount("chaos", directory, b"tmpfs", 0, f"size={size_bytes},mode=700".encode())
 
 
 def mount_over(path, file):
     """Shows `file` at `path`, to this process and its children."""
+    _mount(file, path, None, MS_BIND, None)
+
+
+def _mount(source, target, *arguments):
     try:
-        _call("mount", os.fsencode(file), os.fsencode(path), None, MS_BIND, None)
+        _call("mount", os.fsencode(source), os.fsencode(target), *arguments)
     except OSError as error:
-        raise Failure(f"nothing can be mounted over {path}: {error}") from error
+        raise Failure(f"cannot mount {source} at {target}: {error}") from error
 
 
 def unmount(directory):
