@@ -16,7 +16,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use tallykeep_cosign::Cosign;
+use tallykeep_cosign::{Cosign, SignRequest};
 use tallykeep_machine::audit::archive::ArchiveRecord;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::format::BLOCK_ENTRIES;
@@ -353,7 +353,8 @@ impl Auditor<'_> {
     async fn checkpoint(&self, object: ObjectRef) -> Result<()> {
         let Some(shard) = self.shard(&object).await? else { return Ok(()) };
         let before = self.trust_policy().await?;
-        let signed = self.cosign.checkpoint(&object, shard.number, shard.next_sequence).await?;
+        let request = SignRequest::at_least(&object, shard.number, shard.next_sequence);
+        let signed = self.cosign.checkpoint(request).await?;
         self.verify_checkpoints([&signed], &before).await
     }
 

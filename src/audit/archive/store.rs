@@ -67,9 +67,10 @@ impl File {
 }
 
 /// An error while reading an archive file.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum ReadError {
     /// The file is corrupt, for this reason.
+    #[from(skip)]
     Corrupt(String),
     /// An I/O error, which does not imply that the file is corrupt.
     Io(io::Error),
@@ -87,12 +88,6 @@ impl ReadError {
             Self::Corrupt(why) => io::Error::other(format!("/{path} is corrupt: {why}")),
             Self::Io(error) => io::Error::other(format!("/{path}: {error}")),
         }
-    }
-}
-
-impl From<io::Error> for ReadError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
     }
 }
 

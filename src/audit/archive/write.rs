@@ -32,10 +32,10 @@ impl Archiver {
     /// Writes a log's entries from index `from` onward to a new file, and returns the file's path.
     pub(super) async fn write_file(&mut self, object: &ObjectRef, from: u64) -> io::Result<Path> {
         let bundle = self.cosign.open_bundle(object, from).await.map_err(io::Error::other)?;
-        let bundle = bundle.filter(|bundle| bundle.shard().first_sequence <= from);
+        let bundle = bundle.filter(|bundle| bundle.shard.first_sequence <= from);
         let mut bundle =
             bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
-        let (shard, signed) = (bundle.shard().clone(), bundle.checkpoint().clone());
+        let (shard, signed) = (bundle.shard.clone(), bundle.header.signed.clone());
         let Checkpoint { size, root, .. } = signed.checkpoint;
         let dir = log_dir(&self.home, &shard.title, shard.number)?;
         self.archive.remove_unfinished(&dir)?;

@@ -15,13 +15,15 @@ use tallykeep_query::audit::tree;
 use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH};
 
-use super::Cosign;
+use super::{Cosign, SignRequest};
 
 /// Streams the lines of a log's bundle from a snapshot.
 pub struct Bundle {
     snapshot: Box<dyn Snapshot>,
-    shard: Shard,
-    header: Header,
+    /// The log's shard as of the snapshot. It may have more entries than the bundle.
+    pub shard: Shard,
+    /// The first line, with the signed checkpoint.
+    pub header: Header,
     /// The index of the next entry; `None` until the header is read.
     next: Option<u64>,
     /// The indexes of the ledger events that record the expiry or redaction of the entries read so far.
@@ -59,7 +61,7 @@ impl Cosign {
             self.ledger_checkpoints(shard.next_sequence).await?
         } else {
             let Some(head) = self.ensure_head(object, &shard).await? else { return Ok(None) };
-            (self.checkpoint_at(object, number, head.size).await?, Vec::new())
+            (self.checkpoint(SignRequest::exact(object, number, head.size)).await?, Vec::new())
         };
         // This snapshot is taken after the checkpoint, so it contains all signed entries that have not expired since.
         let current = self.read_shard(object).await?.filter(|(_, shard)| shard.number == number);
@@ -83,7 +85,8 @@ impl Cosign {
         let object = ledger::object_ref();
         let missing = || Error::internal("this node has no ledger");
         let (_, shard) = self.read_shard(&object).await?.ok_or_else(missing)?;
-        let signed = self.checkpoint(&object, shard.number, shard.next_sequence).await?;
+        let request = SignRequest::at_least(&object, shard.number, shard.next_sequence);
+        let signed = self.checkpoint(request).await?;
         let (snapshot, shard) = self.read_shard(&object).await?.ok_or_else(missing)?;
         Ok(SignedLedger { snapshot, shard, signed })
     }
@@ -100,16 +103,6 @@ impl Cosign {
 }
 
 impl Bundle {
-    /// Returns the log's shard as of the bundle's snapshot. The shard may have more entries than the bundle.
-    pub fn shard(&self) -> &Shard {
-        &self.shard
-    }
-
-    /// Returns the bundle's signed checkpoint.
-    pub fn checkpoint(&self) -> &SignedCheckpoint {
-        &self.header.signed
-    }
-
     /// Returns the next lines without newlines, or `None` at the end of the bundle.
     ///
     /// # Errors
@@ -119,7 +112,7 @@ impl Bundle {
             self.next = Some(self.header.from);
             return Ok(Some(vec![self.header.to_bytes().into()]));
         };
-        let count = (self.checkpoint().checkpoint.size - first).min(TILE_WIDTH);
+        let count = (self.header.signed.checkpoint.size - first).min(TILE_WIDTH);
         if count == 0 {
             let Some((event, ledger)) = self.events.pop_first().zip(self.ledger.as_ref()) else {
                 return Ok(None);

@@ -16,7 +16,7 @@ use tallykeep_query::audit::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
-use tallykeep_tlog::{Checkpoint, Hash, HashReader, Origin, Signature, Tree, verify_consistency};
+use tallykeep_tlog::{Checkpoint, Hash, HashReader, Origin, Tree, verify_consistency};
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};
@@ -36,6 +36,18 @@ pub struct SignRequest {
     pub(super) since: Option<u64>,
 }
 
+impl SignRequest {
+    /// Requests a tree with at least `size` leaves.
+    pub fn at_least(object: &ObjectRef, shard: u64, size: u64) -> Self {
+        Self { object: object.clone(), shard, size, is_exact: false, since: None }
+    }
+
+    /// Requests the tree with exactly `size` leaves.
+    pub(super) fn exact(object: &ObjectRef, shard: u64, size: u64) -> Self {
+        Self { is_exact: true, ..Self::at_least(object, shard, size) }
+    }
+}
+
 /// A node's reply to a [`SignRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CosignReply {
@@ -43,14 +55,7 @@ pub struct CosignReply {
     pub(super) root: Option<Hash>,
     /// The cosignature. `None` if the node has already signed a larger tree and this tree is not a head in the ledger,
     /// or if the node has not announced its new key yet.
-    signature: Option<Vec<u8>>,
-}
-
-impl CosignReply {
-    /// Converts the reply to a signature with the key name `name`.
-    pub(super) fn into_signature(self, name: String) -> Option<Signature> {
-        self.signature.map(|bytes| Signature { name, bytes })
-    }
+    pub(super) signature: Option<Vec<u8>>,
 }
 
 /// The size and root hash of the last tree that this node signed for a shard. The node signs only trees that are
@@ -191,7 +196,7 @@ impl Cosigner {
         let root = signed.root;
         // A node that has lost its disk has a new key.
         let announced = load_signers(node.state())?.nodes.remove(&node.id());
-        let has_new_key = announced.is_some_and(|key| key != self.keys.public_key());
+        let has_new_key = announced.is_some_and(|key| key != self.keys.node.public());
         // A cosignature asserts that the tree was the largest at its timestamp. For a head, that was true when it was
         // recorded.
         let at_ms = match &last {
@@ -208,7 +213,7 @@ impl Cosigner {
             node.write_local(meta, &signed).await?;
         }
         let text = Checkpoint { origin: name, size, root }.text();
-        let signature = self.keys.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
+        let signature = self.keys.node.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
         Ok(CosignReply { root: Some(root), signature: Some(signature.bytes) })
     }
 }

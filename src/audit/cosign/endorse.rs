@@ -47,8 +47,8 @@ async fn endorse_keys(inner: &Inner) -> io::Result<()> {
     }
     let record = inner.signers()?;
     let Some(previous) = record.endorsed.filter(|it| *it != signers) else { return Ok(()) };
-    let (object, shard, size) = (ledger::object_ref(), ledger::NUMBER, record.announcement + 1);
-    let request = SignRequest { object, shard, size, is_exact: false, since: None };
+    let size = record.announcement + 1;
+    let request = SignRequest::at_least(&ledger::object_ref(), ledger::NUMBER, size);
     // The first majority to reply may include a new node.
     let signed = inner.create_checkpoint(&request, COSIGN_TIMEOUT).await?;
     let previous = previous.to_policy(&cluster_name(node), &signed.checkpoint.origin);

@@ -22,7 +22,7 @@ use tallykeep_primitives::codec::Format;
 use tallykeep_propose::Proposer;
 use tallykeep_raft::Node;
 use tallykeep_storage::Meta;
-use tallykeep_tlog::{SecretKey, Signature};
+use tallykeep_tlog::SecretKey;
 
 use super::calls::LOG_KEY;
 
@@ -50,7 +50,8 @@ tallykeep_primitives::records! { Seeds = Format::new("the signing keys"); }
 
 pub(super) struct Keys {
     seeds: Mutex<Seeds>,
-    node: SecretKey,
+    /// This node's key, with which it cosigns.
+    pub(super) node: SecretKey,
     /// Locked while the keys are being written to disk.
     storing: tokio::sync::Mutex<()>,
 }
@@ -76,16 +77,6 @@ impl Keys {
     /// Returns the log's secret key for this public key, if this node has it.
     pub(super) fn find_signing_key(&self, public: [u8; 32]) -> Option<SecretKey> {
         self.seeds.lock().log.iter().map(SecretKey::new).find(|key| key.public() == public)
-    }
-
-    /// Returns this node's public key.
-    pub(super) fn public_key(&self) -> [u8; 32] {
-        self.node.public()
-    }
-
-    /// Cosigns `text` with this node's key, under the key name `name`. `at_s` is the signature's Unix time in seconds.
-    pub(super) fn cosign(&self, name: String, text: &str, at_s: u64) -> Signature {
-        self.node.cosign(name, text, at_s)
     }
 
     /// Stores a peer's candidate keys for the log, and returns all candidates that this node has.
@@ -146,7 +137,7 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
     // The keys of another cluster, whose backup was restored here, are of no use.
     let log = log.filter(|_| known == incarnation);
-    let (id, key) = (node.id(), keys.public_key());
+    let (id, key) = (node.id(), keys.node.public());
     let is_announced = nodes.get(&id) == Some(&key) && known == incarnation;
     if let Some(accepted) = log.and_then(|public| keys.find_signing_key(public)) {
         // Discard the other candidates.
@@ -183,11 +174,8 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
     }
     let first = keys.seeds.lock().log.first().map(SecretKey::new);
     let first = first.ok_or_else(|| io::Error::other("this node has no key for the log"))?;
-    propose_enrollment(
-        proposer,
-        Enroll { node: id, key, log: first.public(), replaces: log, incarnation },
-    )
-    .await
+    let enroll = Enroll { node: id, key, log: first.public(), replaces: log, incarnation };
+    propose_enrollment(proposer, enroll).await
 }
 
 /// Proposes the command that registers this node's keys. Always returns `false` (not registered yet), because only the

@@ -57,12 +57,13 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_tlog::{
-    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, SignedCheckpoint, Signers, TrustPolicy,
-    VerifierKey,
+    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, Signature, SignedCheckpoint, Signers,
+    TrustPolicy, VerifierKey,
 };
 
 pub use bundle::Bundle;
-use cosigner::{CosignReply, Cosigner, SignRequest};
+pub use cosigner::SignRequest;
+use cosigner::{CosignReply, Cosigner};
 use keys::Keys;
 use shards::PerShard;
 pub use witness::{AddCheckpoint, Failure as WitnessFailure, HttpWitness, Witness, WitnessClient};
@@ -203,18 +204,17 @@ impl Cosign {
     /// if this node's tree differs from theirs.
     pub async fn prove(&self, entry: LocatedEntry) -> Result<Proof> {
         let LocatedEntry { object, shard, sequence, salt, .. } = entry;
-        let head = head::find_covering_head(self.node().state(), shard.number, sequence + 1);
+        let number = shard.number;
+        let head = head::find_covering_head(self.node().state(), number, sequence + 1);
         let signed = match head.map_err(Error::read_failed)? {
-            Some(head) => self.checkpoint_at(&object, shard.number, head.size).await?,
-            None if shard.number == ledger::NUMBER => {
-                self.ledger_checkpoints(sequence + 1).await?.0
-            }
-            None => self.checkpoint(&object, shard.number, sequence + 1).await?,
+            Some(head) => self.checkpoint(SignRequest::exact(&object, number, head.size)).await?,
+            None if number == ledger::NUMBER => self.ledger_checkpoints(sequence + 1).await?.0,
+            None => self.checkpoint(SignRequest::at_least(&object, number, sequence + 1)).await?,
         };
         let ledger = if salt == NO_SALT { Some(self.signed_ledger().await?) } else { None };
         // The leader may be ahead of this node.
         let size = signed.checkpoint.size;
-        let current = shards::wait_for_size(self.node(), &object, shard.number, size, None);
+        let current = shards::wait_for_size(self.node(), &object, number, size, None);
         let current = timeout_at(deadline::current(), current).await;
         let current =
             current.map_err(|_| Error::unavailable("this node did not catch up in time"))?;
@@ -244,31 +244,11 @@ impl Cosign {
         blocking(move || ledger.prove_event(event)).await.map_err(Error::read_failed)
     }
 
-    /// Returns the newest checkpoint of a shard with at least `size` entries, signed by the log and a majority of the
-    /// nodes.
+    /// Returns the newest checkpoint that satisfies `request`, signed by the log and a majority of the nodes.
     ///
     /// # Errors
     /// A 503 if too few nodes have signed in time.
-    pub async fn checkpoint(
-        &self,
-        object: &ObjectRef,
-        shard: u64,
-        size: u64,
-    ) -> Result<SignedCheckpoint> {
-        let request =
-            SignRequest { object: object.clone(), shard, size, is_exact: false, since: None };
-        retry_until_deadline(|| Box::pin(self.inner.checkpoint(&request, true))).await
-    }
-
-    /// Returns the signed checkpoint for a head that the ledger records, with exactly `size` entries.
-    async fn checkpoint_at(
-        &self,
-        object: &ObjectRef,
-        shard: u64,
-        size: u64,
-    ) -> Result<SignedCheckpoint> {
-        let request =
-            SignRequest { object: object.clone(), shard, size, is_exact: true, since: None };
+    pub async fn checkpoint(&self, request: SignRequest) -> Result<SignedCheckpoint> {
         retry_until_deadline(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
@@ -287,7 +267,7 @@ impl Cosign {
         };
         let signers = retry_until_deadline(|| Box::pin(ready(announced()))).await?;
         let policy = signers.to_policy(&cluster_name(self.node()), &origin);
-        let witnesses = self.inner.witnesses.iter().map(|witness| witness.key().clone());
+        let witnesses = self.inner.witnesses.iter().map(|witness| witness.key.clone());
         Ok(match shard.number {
             ledger::NUMBER => policy
                 .with_witnesses(witnesses.collect())
@@ -407,11 +387,12 @@ impl Inner {
         let record = self.signers()?;
         for (id, cosigned) in replies {
             // A new node has not announced one yet.
-            let Some(key) = record.nodes.get(&id) else { continue };
-            let Some(signature) = cosigned.into_signature(cosigner_name(node, id)) else {
-                continue;
-            };
-            if cosigner_key(node, id, *key).verify(&text, &signature) {
+            let Some(&public) = record.nodes.get(&id) else { continue };
+            let Some(bytes) = cosigned.signature else { continue };
+            let key =
+                VerifierKey { name: cosigner_name(node, id), kind: KeyKind::Cosigner, public };
+            let signature = Signature { name: key.name.clone(), bytes };
+            if key.verify(&text, &signature) {
                 signatures.push(signature);
             } else {
                 tracing::warn!(node = id, "a node's signature is not by its announced key");
@@ -434,8 +415,7 @@ impl Inner {
     ) -> Comparison {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().position().index;
-        let object = object.clone();
-        let request = SignRequest { object, shard: shard.number, size, is_exact: true, since };
+        let request = SignRequest { since, ..SignRequest::exact(object, shard.number, size) };
         let voters = self.node.voters();
         let needed = majority(voters.len());
         let mut replies: FuturesUnordered<_> =
@@ -496,10 +476,6 @@ fn origin(node: &Node, shard: &Shard) -> String {
 
 fn cosigner_name(node: &Node, id: u64) -> String {
     Origin::node_name(&cluster_name(node), id)
-}
-
-fn cosigner_key(node: &Node, id: u64, public: [u8; 32]) -> VerifierKey {
-    VerifierKey { name: cosigner_name(node, id), kind: KeyKind::Cosigner, public }
 }
 
 /// Returns the cluster's name, with `-` in place of characters that are invalid in key names.

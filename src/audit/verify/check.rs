@@ -82,7 +82,7 @@ pub(super) struct Checker<'a> {
     /// covers that tree. It contains the tree's root hash as computed from the bundle, and the index of the bundle's
     /// first entry.
     linked: BTreeMap<(u64, u64), Option<(Hash, u64)>>,
-    checked: VerifiedFiles<'a>,
+    pub checked: VerifiedFiles<'a>,
 }
 
 impl<'a> Checker<'a> {
@@ -103,10 +103,6 @@ impl<'a> Checker<'a> {
             .map(|input| ((input.origin().shard, input.checkpoint().checkpoint.size), None))
             .collect();
         Self { ledgers, period, roots, linked, checked: VerifiedFiles::default() }
-    }
-
-    pub fn finish(self) -> VerifiedFiles<'a> {
-        self.checked
     }
 
     /// Verifies one receipt or bundle.

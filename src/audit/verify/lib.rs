@@ -151,7 +151,7 @@ pub fn verify(
     for file in &inputs.files {
         findings.extend(checker.check(file).err().map(|why| prefix_with_path(&file.path, why)));
     }
-    let checked = checker.finish();
+    let checked = checker.checked;
     let times = BTreeSet::from_iter(ledgers.restores.values().map(|ms| time::format_millis(*ms)));
     let note = |at| {
         format!("Note: the cluster was restored at {at}, and may have lost entries from before.")

@@ -8,7 +8,6 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use serde::Serialize;
@@ -92,8 +91,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
     let bar = transfer_progress_bar(stream.length().unwrap_or_default());
-    let chunks = to_byte_stream(stream.stall_timeout(STREAM_STALL_TIMEOUT));
-    let from = SyncIoBridge::new(StreamReader::new(chunks));
+    let chunks = try_unfold(stream.stall_timeout(STREAM_STALL_TIMEOUT), async |mut stream| {
+        let part = stream.next().await.map_err(io::Error::other)?;
+        io::Result::Ok(part.map(|part| (part, stream)))
+    });
+    let from = SyncIoBridge::new(StreamReader::new(Box::pin(chunks)));
     let received = tokio::task::spawn_blocking(move || {
         let (contents, id) = verify(BufReader::new(bar.wrap_read(TeeReader { from, to: &file })))?;
         file.sync_all()?;
@@ -104,15 +106,6 @@ async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>,
 
 /// The backup's contents, its id, and its length in bytes.
 type BackupInfo = (BackupManifest, String, u64);
-
-fn to_byte_stream(
-    stream: tallykeep_client::Stream,
-) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
-    Box::pin(try_unfold(stream, async |mut stream| {
-        let part = stream.next().await.map_err(io::Error::other)?;
-        Ok(part.map(|part| (part, stream)))
-    }))
-}
 
 /// A reader that copies all bytes that it reads to a file.
 struct TeeReader<'a, R> {

@@ -31,7 +31,7 @@ use tallykeep_tlog::{Signature, SignedCheckpoint, VerifierKey};
 pub use http::HttpWitness;
 pub use protocol::{AddCheckpoint, Failure, WitnessClient};
 
-use super::{Cosign, blocking, majority, shards};
+use super::{Cosign, SignRequest, blocking, majority, shards};
 use protocol::{WitnessResponse, parse_response};
 
 /// How often a node compares the ledger with what the witnesses have cosigned.
@@ -51,7 +51,7 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An external witness: its key, its client and its status.
 pub struct Witness {
-    key: VerifierKey,
+    pub(super) key: VerifierKey,
     client: Box<dyn WitnessClient>,
     status: Mutex<Status>,
 }
@@ -74,10 +74,6 @@ impl Witness {
     /// Creates a witness. `key` must be of the kind [`tallykeep_tlog::KeyKind::Cosigner`].
     pub fn new(key: VerifierKey, client: impl WitnessClient + 'static) -> Self {
         Self { key, client: Box::new(client), status: Mutex::default() }
-    }
-
-    pub(super) fn key(&self) -> &VerifierKey {
-        &self.key
     }
 
     /// Updates and returns how long this witness's next cosignature has been overdue, or `None` if none is needed.
@@ -168,8 +164,8 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     // An auditor assumes that the ledger is complete up to a cosignature's timestamp. Without this step, much older
     // heads could be missing after an outage.
     cosign.record_pending_heads().await.map_err(io::Error::other)?;
-    let signed = cosign.checkpoint(&ledger::object_ref(), ledger::NUMBER, ledger_size()?).await;
-    let signed = signed.map_err(io::Error::other)?;
+    let request = SignRequest::at_least(&ledger::object_ref(), ledger::NUMBER, ledger_size()?);
+    let signed = cosign.checkpoint(request).await.map_err(io::Error::other)?;
     let responses =
         asked.iter().map(|(witness, old)| submit_checkpoint(node, witness, *old, &signed));
     let mut notes = BTreeMap::new();
@@ -293,7 +289,8 @@ impl Cosign {
         &self,
         size: u64,
     ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
-        let signed = self.checkpoint(&ledger::object_ref(), ledger::NUMBER, size).await?;
+        let request = SignRequest::at_least(&ledger::object_ref(), ledger::NUMBER, size);
+        let signed = self.checkpoint(request).await?;
         let mut progress = self.node().progress();
         let is_awaited = |witness: &Witness, notes: &BTreeMap<String, WitnessedNote>| {
             witness.status.lock().backoff.is_none()

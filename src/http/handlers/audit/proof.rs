@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use tallykeep_api_types::{Endorsement, SuccessResponse};
+use tallykeep_cosign::SignRequest;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::{ObjectRef, Settings, Shard};
 use tallykeep_primitives::bounded::TimeMs;
@@ -115,7 +116,8 @@ pub(crate) async fn get_checkpoint(
     client_budget: ClientBudget,
 ) -> HttpResult {
     let shard = read_shard(&api, object.clone(), &client_budget).await?;
-    let signed = api.cosign.checkpoint(&object, shard.number, shard.next_sequence).await?;
+    let request = SignRequest::at_least(&object, shard.number, shard.next_sequence);
+    let signed = api.cosign.checkpoint(request).await?;
     let signed = match shard.number {
         ledger::NUMBER => api.cosign.with_cosignatures(signed)?,
         _ => signed,
