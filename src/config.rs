@@ -456,6 +456,8 @@ fn defaults<T: DeserializeOwned>() -> T {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_http::bindings::Class;
+
     use tallykeep_primitives::limit::Limit;
 
     use super::*;
@@ -499,7 +501,10 @@ mod tests {
         assert_eq!(settings.raft, raft);
         assert_eq!(settings.storage.block_cache_bytes, None);
         let bindings = settings.load_bindings().unwrap();
-        assert_eq!(bindings.default_limiter().unwrap().unique_key, "test-RateLimiter");
+        assert_eq!(
+            bindings.default_binding(Class::RateLimiter).unwrap().unique_key,
+            "test-RateLimiter"
+        );
         let stated = settings.cluster_settings(&bindings).unwrap().settings.stated;
         assert_eq!(stated, ExplicitSettings::default(), "a default is not stated");
     }

@@ -67,7 +67,7 @@ pub(super) fn resolve(
                     )
                 })?)
             }
-            None => bindings.default_limiter(),
+            None => bindings.default_binding(Class::RateLimiter),
         };
         let policy = Some(NewPolicy { limits: limits.clone(), is_shadow: false });
         let set = |binding: &Binding| {

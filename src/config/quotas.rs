@@ -30,14 +30,6 @@ pub struct QuotaSettings {
     pub objects_max: Option<u64>,
 }
 
-/// Returns the default size quota for objects of a class. Audit logs have none, because they must accept all entries.
-fn object_max_bytes_default(class: Class) -> Option<u64> {
-    match class {
-        Class::RateLimiter => Some(OBJECT_MAX_BYTES_DEFAULT),
-        Class::AuditLogger => None,
-    }
-}
-
 /// Rejects duplicate quotas for one binding.
 pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
@@ -54,7 +46,9 @@ pub(super) fn default_quotas(bindings: &Bindings) -> Quotas {
         let namespace = binding.namespace.id();
         let exempt = record.as_ref().filter(|record| record.namespace == namespace);
         let exempt = exempt.map(|record| record.id);
-        let object_max_bytes = object_max_bytes_default(binding.class);
+        // Audit logs have no size quota, because they must accept all entries.
+        let is_limiter = binding.class == Class::RateLimiter;
+        let object_max_bytes = is_limiter.then_some(OBJECT_MAX_BYTES_DEFAULT);
         (namespace, Quota { object_max_bytes, objects_max: None, exempt })
     };
     bindings.iter().map(quota).collect()
@@ -92,8 +86,11 @@ mod tests {
     #[test]
     fn each_binding_has_a_quota_and_the_record_is_exempt() {
         let bindings = Bindings::default_for("test");
-        let [limiter, audit] = [bindings.default_limiter(), bindings.default_audit()]
-            .map(|one| one.unwrap().namespace.id());
+        let [limiter, audit] = [
+            bindings.default_binding(Class::RateLimiter),
+            bindings.default_binding(Class::AuditLogger),
+        ]
+        .map(|one| one.unwrap().namespace.id());
         let exempt = Some(bindings.admin_log().unwrap().id);
         let unbounded = Quota { object_max_bytes: None, objects_max: None, exempt };
         let bounded = Quota { object_max_bytes: Some(128 << 20), objects_max: None, exempt: None };

@@ -383,11 +383,14 @@ mod tests {
             ]
         "#;
         let bindings = parse(text, None).unwrap();
-        assert_eq!(bindings.default_limiter().unwrap().unique_key, "dev-RateLimiter");
-        assert!(bindings.default_audit().is_none());
+        assert_eq!(
+            bindings.default_binding(Class::RateLimiter).unwrap().unique_key,
+            "dev-RateLimiter"
+        );
+        assert!(bindings.default_binding(Class::AuditLogger).is_none());
         let own = parse(&own(MIGRATIONS), None).unwrap();
-        assert_eq!(own.default_limiter().unwrap().name, "LIMITS");
-        assert_eq!(own.default_audit().unwrap().name, "LOG");
+        assert_eq!(own.default_binding(Class::RateLimiter).unwrap().name, "LIMITS");
+        assert_eq!(own.default_binding(Class::AuditLogger).unwrap().name, "LOG");
     }
 
     #[test]

@@ -139,20 +139,9 @@ impl Bindings {
             .filter(|other| other.unique_key == binding.unique_key && other.name != binding.name)
     }
 
-    /// Returns the binding for the root routes `/check` and `/reset`: `RATE_LIMITER` if it binds limiters, otherwise
-    /// the first binding that does.
-    pub fn default_limiter(&self) -> Option<&Binding> {
-        self.default_binding(Class::RateLimiter)
-    }
-
-    /// Returns the binding for the root routes `/log`, `/query` and `/export`: `AUDIT_LOGGER` if it binds audit logs,
-    /// otherwise the first binding that does.
-    pub fn default_audit(&self) -> Option<&Binding> {
-        self.default_binding(Class::AuditLogger)
-    }
-
-    /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use.
-    pub(crate) fn default_binding(&self, class: Class) -> Option<&Binding> {
+    /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use:
+    /// `RATE_LIMITER` or `AUDIT_LOGGER` if it binds that class, otherwise the first binding that does.
+    pub fn default_binding(&self, class: Class) -> Option<&Binding> {
         let preferred = match class {
             Class::RateLimiter => "RATE_LIMITER",
             Class::AuditLogger => "AUDIT_LOGGER",
@@ -164,13 +153,14 @@ impl Bindings {
     /// under `/check` and `/log`.
     pub fn unique_keys(&self) -> BindingKeys {
         let named = self.iter().map(|binding| (binding.name.as_str(), binding));
-        let at_root = [("/check", self.default_limiter()), ("/log", self.default_audit())];
-        let at_root = at_root.into_iter().filter_map(|(path, binding)| Some((path, binding?)));
+        let at_root = [("/check", Class::RateLimiter), ("/log", Class::AuditLogger)].into_iter();
+        let at_root =
+            at_root.filter_map(|(path, class)| Some((path, self.default_binding(class)?)));
         named.chain(at_root).map(|(name, one)| (name.to_owned(), one.unique_key.clone())).collect()
     }
 
     /// Returns the object that stores the admin audit log, if there is a binding for audit logs.
     pub fn admin_log(&self) -> Option<ObjectRef> {
-        self.default_audit().map(|binding| binding.namespace.object(ADMIN_LOG))
+        self.default_binding(Class::AuditLogger).map(|binding| binding.namespace.object(ADMIN_LOG))
     }
 }

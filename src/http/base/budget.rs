@@ -8,7 +8,7 @@
 //! has disconnected: until the task finishes ([`Permit::run`]), or until the last byte of the memory is freed.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -35,29 +35,18 @@ impl Client {
         Self(client)
     }
 
-    /// Returns the client for an IP address. All addresses of one [`client_network`] are the same client.
+    /// Returns the client for an IP address. An ISP usually assigns an IPv4 address, or the first 64 bits of an IPv6
+    /// address, to one customer, so all addresses of such a network are the same client.
     pub(crate) fn from_address(address: IpAddr) -> Self {
-        Self(match client_network(address) {
+        Self(match address.to_canonical() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-            IpAddr::V6(ip) => ip.octets(),
+            IpAddr::V6(ip) => (u128::from(ip) & !u128::from(u64::MAX)).to_be_bytes(),
         })
     }
 
     /// Returns the client's id, which is identical on every node.
     pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0
-    }
-}
-
-/// Returns the network that an ISP usually assigns to one customer: an IPv4 address, or the first 64 bits of an IPv6
-/// address.
-fn client_network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V4(ip) => ip.into(),
-        IpAddr::V6(ip) => {
-            let network = u128::from(ip) & !u128::from(u64::MAX);
-            Ipv6Addr::from(network).into()
-        }
     }
 }
 

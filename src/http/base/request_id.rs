@@ -24,7 +24,7 @@ tokio::task_local! {
 pub(crate) struct RequestId {
     value: HeaderValue,
     /// The trace id from which the id was generated. `None` if the client sent the id.
-    own: Option<TraceId>,
+    pub(crate) trace_id: Option<TraceId>,
 }
 
 impl RequestId {
@@ -33,7 +33,7 @@ impl RequestId {
         let mut sent = headers.get_all(HEADER).iter();
         match (sent.next(), sent.next()) {
             (Some(value), None) if is_valid_id(value.as_bytes()) => {
-                Self { value: value.clone(), own: None }
+                Self { value: value.clone(), trace_id: None }
             }
             _ => Self::new(),
         }
@@ -44,7 +44,7 @@ impl RequestId {
         let own = TraceId::generate();
         let value =
             HeaderValue::from_bytes(&own.to_hex()).expect("digits are a valid header value");
-        Self { value, own: Some(own) }
+        Self { value, trace_id: Some(own) }
     }
 
     /// Returns the id as a string.
@@ -55,11 +55,6 @@ impl RequestId {
     /// Converts the id into a header value.
     pub(crate) fn into_header(self) -> HeaderValue {
         self.value
-    }
-
-    /// Returns the trace id from which the id was generated, or `None` if the client sent the id.
-    pub(crate) fn trace_id(&self) -> Option<TraceId> {
-        self.own
     }
 
     /// Runs `future` with this as the [`current`] id.
@@ -96,7 +91,7 @@ mod tests {
         let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
         for good in ["1", "01a208b0-f7c2-7000", "a/b:c=\"d\"\\<e>", &longest] {
             let id = of(&[good.as_bytes()]);
-            assert_eq!((id.as_str(), id.trace_id()), (good, None));
+            assert_eq!((id.as_str(), id.trace_id), (good, None));
         }
         let too_long = format!("{longest}x");
         let bad: [&[&[u8]]; 6] =
@@ -104,7 +99,7 @@ mod tests {
         for bad in bad {
             let id = of(bad);
             assert_eq!(id.as_str().len(), 32, "{bad:?}");
-            assert_eq!(id.as_str(), id.trace_id().unwrap().to_string());
+            assert_eq!(id.as_str(), id.trace_id.unwrap().to_string());
         }
         assert_ne!(RequestId::new().as_str(), RequestId::new().as_str());
     }

@@ -62,12 +62,13 @@ macro_rules! write_line {
 impl RequestLog {
     /// Creates a request log that treats requests that take at least `slow` as slow.
     pub(crate) fn new(slow: Duration) -> Self {
+        let throttle = || LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL);
         Self {
             slow,
-            faulty: new_throttle(),
-            failed: new_throttle(),
-            late: new_throttle(),
-            rejected: new_throttle(),
+            faulty: throttle(),
+            failed: throttle(),
+            late: throttle(),
+            rejected: throttle(),
         }
     }
 
@@ -107,10 +108,6 @@ fn is_failed(status: StatusCode, endpoint: &str) -> bool {
 fn is_rejected(status: StatusCode, endpoint: &str) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         && endpoint.starts_with("/admin")
-}
-
-const fn new_throttle() -> LogThrottle {
-    LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL)
 }
 
 #[cfg(test)]

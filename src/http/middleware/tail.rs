@@ -61,7 +61,7 @@ pub(crate) struct Subject {
 
 /// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
-    tail: Tail,
+    pub(crate) tail: Tail,
     pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
     _slot: Arc<Permit>,
 }
@@ -184,13 +184,6 @@ impl Tail {
 impl Subject {
     fn new(object: &ObjectRef, identifier: &str) -> Self {
         Self { name: object.name.clone(), identifier: Some(identifier.to_owned()), status: None }
-    }
-}
-
-impl Watcher {
-    /// Returns a token that is cancelled when the node shuts down.
-    pub(crate) fn shutdown_token(&self) -> CancellationToken {
-        self.tail.shared.ended.clone()
     }
 }
 

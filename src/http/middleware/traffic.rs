@@ -100,7 +100,7 @@ impl Traffic {
         let began = Instant::now();
         let headers = request.headers();
         let (id, parent) = (RequestId::from_headers(headers), parent_context(headers));
-        let traced = self.tracer.start_span(parent, id.trace_id());
+        let traced = self.tracer.start_span(parent, id.trace_id);
         InFlight {
             endpoint: self.endpoint_index(target),
             method: request.method().clone(),

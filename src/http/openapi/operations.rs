@@ -180,12 +180,8 @@ pub(crate) fn describe_settings_change(operation: Operation<'_>) -> Operation<'_
 }
 
 pub(crate) fn add_hold_name_param(operation: Operation<'_>) -> Operation<'_> {
-    operation.path_param(
-        "name",
-        "The legal hold's name, percent-encoded.",
-        name_schema(),
-        "case-17",
-    )
+    let description = "The legal hold's name, percent-encoded.";
+    operation.path_param("name", description, name_schema(), "case-17")
 }
 
 pub(crate) fn describe_revoke_token(operation: Operation<'_>) -> Operation<'_> {

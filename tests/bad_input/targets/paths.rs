@@ -25,7 +25,7 @@ pub fn object(path: &[u8]) -> Verdict {
         Ok(object) => object,
         Err(error) => return assert_client_error(&error, path),
     };
-    let binding = BINDINGS.default_limiter().expect("the default has one");
+    let binding = BINDINGS.default_binding(Class::RateLimiter).expect("the default has one");
     assert_eq!(object.namespace, binding.namespace.id());
     if let Some(name) = &object.name {
         assert!(name.len() <= OBJECT_NAME_BYTES_MAX);

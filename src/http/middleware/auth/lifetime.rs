@@ -46,7 +46,7 @@ async fn wait_until_invalid(bearer: &Bearer, now_ms: impl Fn() -> u64) {
         }
     };
     select! {
-        () = bearer.wait_until_revoked() => {}
+        () = bearer.revoked.cancelled() => {}
         () = expired => {}
     }
 }
@@ -106,7 +106,7 @@ mod tests {
         now.store(2_000, Ordering::Relaxed);
         assert!(timeout(hour, wait_until_invalid(&endless, now_ms)).await.is_err());
         timeout(hour, wait_until_invalid(&ending, now_ms)).await.unwrap();
-        endless.revoke();
+        endless.revoked.cancel();
         timeout(hour, wait_until_invalid(&endless, now_ms)).await.unwrap();
     }
 

@@ -358,9 +358,12 @@ impl Guard {
             Ok(TokenMatch::Stored(_)) | Err(_) => return Err(stale_tokens_error()),
         };
         // Rejected requests count towards the rate limit too, because checking them costs work.
-        if let Err(most) = bearer.check_rate() {
+        if let Err(max) = bearer.check_rate() {
             metrics().http_token_limited.inc();
-            return Err(rate_limit_error(&bearer, most));
+            let name = &bearer.token.name;
+            let why =
+                format!("the token {name:?} is limited to {max} requests a second on each node");
+            return Err(Error::new(Code::TokenRateLimited, why));
         }
         if let Some(route) = target.any_route_for_path()
             && let Err(error) = self.check_access(&bearer.token, route, target)
@@ -452,12 +455,6 @@ fn stale_tokens_error() -> Error {
 fn unauthenticated_error() -> Error {
     let message = "a valid token is needed: Authorization: Bearer tk_…";
     Error::new(Code::Unauthenticated, message)
-}
-
-fn rate_limit_error(bearer: &Bearer, max: u32) -> Error {
-    let name = &bearer.token.name;
-    let message = format!("the token {name:?} is limited to {max} requests a second on each node");
-    Error::new(Code::TokenRateLimited, message)
 }
 
 #[cfg(test)]
@@ -570,7 +567,7 @@ mod tests {
     async fn no_route_takes_a_restricted_token_to_the_admin_audit_log() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
-        let namespace = &guard.bindings.default_audit().unwrap().namespace;
+        let namespace = &guard.bindings.default_binding(Class::AuditLogger).unwrap().namespace;
         let id = namespace.format_id(namespace.object(ADMIN_LOG).id);
         let restricted =
             [token(Scopes::ALL, &["AUDIT_LOGGER"], &[]), token(Scopes::ALL, &[], &["tally"])];

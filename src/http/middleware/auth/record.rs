@@ -12,7 +12,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_propose::Proposer;
 
 use crate::base::{error, json};
-use crate::bindings::{ADMIN_LOG, Bindings};
+use crate::bindings::{ADMIN_LOG, Bindings, Class};
 
 /// Writes the admin audit log.
 pub(crate) struct AdminLog {
@@ -23,7 +23,7 @@ pub(crate) struct AdminLog {
 impl AdminLog {
     pub(super) fn new(proposer: Proposer, bindings: &Bindings) -> Self {
         let shard = bindings
-            .default_audit()
+            .default_binding(Class::AuditLogger)
             .map(|binding| (binding.namespace.object(ADMIN_LOG), *binding.namespace.key()));
         Self { proposer, shard }
     }

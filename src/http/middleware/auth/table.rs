@@ -26,7 +26,8 @@ pub(crate) struct Bearer {
     /// The client to which this token's use of shared resources is charged.
     pub(crate) client: Client,
     pace: Option<TokenLimiter>,
-    revoked: CancellationToken,
+    /// Cancelled when the token is revoked.
+    pub(super) revoked: CancellationToken,
 }
 
 impl Bearer {
@@ -34,16 +35,6 @@ impl Bearer {
         let pace = token.requests_per_second.map(TokenLimiter::new);
         let client = Client::from_token(*token.sha256.first_chunk().expect("32 bytes"));
         Self { id, token, client, pace, revoked: CancellationToken::new() }
-    }
-
-    /// Completes when the token is revoked.
-    pub(super) async fn wait_until_revoked(&self) {
-        self.revoked.cancelled().await;
-    }
-
-    /// Marks the token as revoked, which completes [`Self::wait_until_revoked`].
-    pub(super) fn revoke(&self) {
-        self.revoked.cancel();
     }
 
     /// Counts a request towards the token's rate limit.
@@ -123,7 +114,7 @@ impl TokenTable {
         *self.stored.write() = bearers.clone();
         for (id, bearer) in before {
             if !bearers.get(&id).is_some_and(|kept| Arc::ptr_eq(kept, &bearer)) {
-                bearer.revoke();
+                bearer.revoked.cancel();
             }
         }
         Ok(())
@@ -251,9 +242,9 @@ mod tests {
             panic!("it is stored")
         };
         replace(vec![stored([1; 8], &secret, Some(100))]);
-        assert!(found.wait_until_revoked().now_or_never().is_none(), "another one went");
+        assert!(found.revoked.cancelled().now_or_never().is_none(), "another one went");
         replace(Vec::new());
-        assert!(found.wait_until_revoked().now_or_never().is_some());
+        assert!(found.revoked.cancelled().now_or_never().is_some());
         assert_eq!(find(secret.text(), 0), Err(AuthFailure::Invalid));
         assert_eq!(find(operator.text(), 0).unwrap(), "operator");
     }

@@ -9,7 +9,7 @@ use crate::base::parameters::{TailParameters, invalid_parameter};
 
 /// The conditions that a request must match to be sent to a tail client.
 pub(super) struct Filter {
-    binding: Option<String>,
+    pub(super) binding: Option<String>,
     name: Option<String>,
     endpoint: Option<String>,
     statuses: Vec<RangeInclusive<u16>>,
@@ -31,11 +31,6 @@ impl Filter {
             return Err(invalid_parameter("sample must be a number above 0, and at most 1"));
         }
         Ok(Self { binding, name, endpoint, statuses, sample_rate: sample, sample_credit: 0.0 })
-    }
-
-    /// Returns the binding that the filter selects, if any.
-    pub(super) fn binding(&self) -> Option<&str> {
-        self.binding.as_deref()
     }
 
     /// Returns true if an event matches the filter and is included in the sample.

@@ -39,7 +39,7 @@ pub(crate) async fn tail_requests(
     query: TailParameters,
 ) -> HttpResult {
     let filter = Filter::new(query)?;
-    if let Some(name) = filter.binding() {
+    if let Some(name) = &filter.binding {
         // With a mistyped name, the client would wait forever.
         api.bindings.find(name)?;
     }
@@ -56,7 +56,6 @@ pub(crate) async fn tail_requests(
 
 /// Sends the events that pass `filter`, until the client disconnects or reads nothing for too long, or the node stops.
 async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<Bytes>) {
-    let ended = watcher.shutdown_token();
     // Sent at once, so that the client knows that it gets every request from now on.
     let mut text = HEARTBEAT.to_vec();
     let mut heartbeat_at = Instant::now();
@@ -67,7 +66,7 @@ async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::S
         if !text.is_empty() {
             heartbeat_at = Instant::now() + TAIL_HEARTBEAT_INTERVAL;
             let sent = select! {
-                () = ended.cancelled() => return,
+                () = watcher.tail.wait_for_shutdown() => return,
                 sent = timeout(STREAM_STALL_TIMEOUT, sender.send(text.into())) => sent,
             };
             if !matches!(sent, Ok(Ok(()))) {
@@ -76,7 +75,7 @@ async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::S
         }
         text = Vec::new();
         let next = select! {
-            () = ended.cancelled() => return,
+            () = watcher.tail.wait_for_shutdown() => return,
             () = sender.closed() => return,
             next = timeout_at(heartbeat_at, watcher.events.recv()) => next,
         };

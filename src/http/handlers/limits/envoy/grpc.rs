@@ -24,10 +24,14 @@ use crate::base::error::{self, Cause, LoggedStatus, Problem};
 /// The response message of a gRPC rate limit call.
 pub(super) trait GrpcResponse: Message + Sized + 'static {
     /// Returns true if the response reports that the request is over a limit.
-    fn is_over_limit(&self) -> bool;
+    fn is_over_limit(&self) -> bool {
+        false
+    }
 
     /// Returns a response that denies the request, or `None` if this call cannot deny requests.
-    fn over_limit_response() -> Option<Self>;
+    fn over_limit_response() -> Option<Self> {
+        None
+    }
 }
 
 impl GrpcResponse for RateLimitResponse {
@@ -50,15 +54,7 @@ impl GrpcResponse for ReserveResponse {
     }
 }
 
-impl GrpcResponse for CommitResponse {
-    fn is_over_limit(&self) -> bool {
-        false
-    }
-
-    fn over_limit_response() -> Option<Self> {
-        None
-    }
-}
+impl GrpcResponse for CommitResponse {}
 
 /// A gRPC request that is not yet decoded.
 pub(crate) struct Call {
