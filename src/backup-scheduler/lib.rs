@@ -39,6 +39,7 @@ pub use find::find;
 use name::{Name, sanitize_cluster};
 use schedule::Listing;
 pub use schedule::Schedule;
+pub use store::with_context;
 use store::{Source, Store};
 
 /// How often a newly started node checks whether it is ready.
@@ -107,7 +108,7 @@ impl Backups {
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
         let Status { newest_ms, error, deleted_for_space, .. } = self.status.lock().clone();
-        let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
+        let (url, interval_ms) = (self.store.url.clone(), self.schedule.interval_ms);
         tallykeep_api_types::Backups {
             url,
             newest_time: newest_ms,
@@ -130,10 +131,10 @@ impl Backups {
     pub async fn list_rotations(&self, node: &Node) -> BTreeMap<String, Option<u64>> {
         let cluster = sanitize_cluster(node.cluster());
         let listed = timeout(LIST_TIMEOUT, self.store.list(|name| name.cluster == cluster)).await;
-        let Ok(Ok(mut own)) = listed else { return [(self.store.url().to_owned(), None)].into() };
+        let Ok(Ok(mut own)) = listed else { return [(self.store.url.clone(), None)].into() };
         let others = own.verified.extract_if(.., |it| Some(it.incarnation) != incarnation(node));
         // No node removes the shared files of another incarnation, and the texts are in those.
-        let url = self.store.url().trim_end_matches('/');
+        let url = self.store.url.trim_end_matches('/');
         let others = others.flat_map(|name| {
             [self.store.url_of(&name), format!("{url}/files/{:032x}_*", name.incarnation)]
         });
@@ -169,7 +170,7 @@ impl Backups {
                 }
                 Err(error) => {
                     metrics().backup_failures.inc();
-                    tracing::warn!(url = self.store.url(), %error, "a scheduled backup failed");
+                    tracing::warn!(url = self.store.url, %error, "a scheduled backup failed");
                     self.status.lock().error = Some(error.to_string());
                     self.pause(node, turn * RETRY_TURNS).await;
                 }
@@ -245,14 +246,12 @@ impl Backups {
         for name in self.schedule.obsolete_files(&listing, node.id(), node.now_ms()) {
             match self.store.remove(name).await {
                 Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
-                Err(error) => {
-                    result = Err(store::with_context(format!("cannot remove {name}"), &error))
-                }
+                Err(error) => result = Err(with_context(format!("cannot remove {name}"), &error)),
             }
         }
         if self.status.lock().collected.as_ref() != Some(&listing) {
             let collected = self.store.collect_garbage(incarnation, node.id(), &[]).await;
-            collected.map_err(|error| store::with_context("cannot remove unused files", &error))?;
+            collected.map_err(|error| with_context("cannot remove unused files", &error))?;
             self.status.lock().collected = Some(listing);
         }
         result

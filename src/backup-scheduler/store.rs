@@ -42,7 +42,7 @@ const UPLOADS_MAX: usize = 2;
 /// A directory or a bucket that contains backups.
 #[derive(Clone)]
 pub(crate) struct Store {
-    url: String,
+    pub url: String,
     location: Location,
 }
 
@@ -50,10 +50,6 @@ impl Store {
     /// Creates the store for the directory or bucket at `url`.
     pub fn from_url(url: &str) -> Result<Self, String> {
         Ok(Self { url: url.to_owned(), location: Location::parse(url)? })
-    }
-
-    pub fn url(&self) -> &str {
-        &self.url
     }
 
     /// Returns the backup directory, or `None` for a bucket.
@@ -274,6 +270,6 @@ pub(crate) async fn write_file(
 }
 
 /// Prefixes the message of `error` with `context`.
-pub(crate) fn with_context(context: impl fmt::Display, error: &io::Error) -> io::Error {
+pub fn with_context(context: impl fmt::Display, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{context}: {error}"))
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use indicatif::HumanBytes;
 
 use tallykeep_api_types::cluster::backup::{BackupManifest, File, Reader};
-use tallykeep_backup_scheduler::{BackupFile, find};
+use tallykeep_backup_scheduler::{BackupFile, find, with_context};
 use tallykeep_cli::{outln, transfer_progress_bar};
 use tallykeep_machine::check_version;
 use tallykeep_primitives::time;
@@ -35,7 +35,7 @@ pub async fn verify_backup(source: &Path) -> io::Result<()> {
     let reader = open_backup(&file).await?;
     let (contents, from) = (reader.manifest().clone(), file.clone());
     let id = blocking(move || read_backup(&from, reader, |_, _, _| Ok(()))).await;
-    let id = id.map_err(|error| with_file_name(&file, &error))?;
+    let id = id.map_err(|error| with_context(&file, &error))?;
     outln!("file        {file}");
     outln!("cluster     {}", contents.cluster);
     outln!("entry       {} of term {}", contents.applied, contents.term);
@@ -107,7 +107,7 @@ pub(crate) async fn restore(
         Ok::<_, io::Error>((id, stores))
     });
     let unpacked = unpacked.await.map_err(io::Error::other)?;
-    let (id, stores) = unpacked.map_err(|error| with_file_name(file, &error))?;
+    let (id, stores) = unpacked.map_err(|error| with_context(file, &error))?;
     let (node, nodes) = (settings.id, configured_members(settings));
     let whose = (settings.cluster.as_str(), node);
     tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
@@ -175,7 +175,7 @@ fn unpack(
 async fn open_backup(file: &BackupFile) -> io::Result<Reader<Box<dyn Read + Send>>> {
     let opened = file.clone();
     let read = blocking(move || Reader::open(opened.open()?));
-    read.await.map_err(|error| with_file_name(file, &error))
+    read.await.map_err(|error| with_context(file, &error))
 }
 
 /// Like [`BackupFile::read_all`]. Progress goes to stderr.
@@ -189,9 +189,4 @@ fn read_backup(
         bar.inc(chunk.len() as u64);
         on_chunk(file, offset, chunk)
     })
-}
-
-/// Prefixes an error message with the name of the backup file.
-fn with_file_name(file: &BackupFile, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{file}: {error}"))
 }
