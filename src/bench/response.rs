@@ -1,7 +1,5 @@
 //! Checks that a response has the status and the shape that the API promises.
 
-use std::borrow::Cow;
-
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -67,16 +65,12 @@ pub(super) fn classify(operation: Operation, status: u16, body: &[u8]) -> Comple
         }
         _ => false,
     };
+    let excerpt = || String::from_utf8_lossy(&body[..body.len().min(EXCERPT_BYTES)]);
     match (valid, status) {
         (true, 429) => Completion::Denied,
         (true, _) => Completion::Succeeded,
-        (false, _) => Completion::Invalid(format!("{status}: {}", body_excerpt(body))),
+        (false, _) => Completion::Invalid(format!("{status}: {}", excerpt())),
     }
-}
-
-/// Returns the beginning of a body.
-fn body_excerpt(body: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(&body[..body.len().min(EXCERPT_BYTES)])
 }
 
 #[cfg(test)]

@@ -24,8 +24,7 @@ use super::query::Printer;
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 use crate::nodes::Nodes;
 use crate::terminal::{self, sanitize, to_json};
-use crate::write_error;
-use crate::{Error, errln};
+use crate::{Error, errln, write_error};
 
 /// Arguments of `tallykeep query --follow`.
 #[derive(Clone, Debug, clap::Args)]
@@ -100,7 +99,8 @@ pub(crate) async fn run(
     let mut body = FeedRequest { filter, limit: COMMAND_PAGE_ENTRIES, start, cursor, wait_ms: 0 };
     loop {
         // Create the file before printing, so that nothing is printed if the position cannot be saved.
-        let file = position.as_deref().map(PositionFile::create).transpose()?;
+        let create = |path| PartialFile::create(path).map_err(write_error(path));
+        let file = position.as_deref().map(create).transpose()?;
         let page = select! {
             biased;
             _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
@@ -110,9 +110,10 @@ pub(crate) async fn run(
         if !terminal::print(printer.format_feed(&page.entries).as_bytes())? {
             return Ok(ExitCode::SUCCESS);
         }
-        if let Some(file) = file.filter(|_| body.cursor.as_ref() != Some(&page.cursor)) {
+        let is_new = body.cursor.as_ref() != Some(&page.cursor);
+        if let Some((file, path)) = file.zip(position.as_deref()).filter(|_| is_new) {
             sync_output()?;
-            file.save(&page.cursor)?;
+            save_cursor(file, &page.cursor).map_err(write_error(path))?;
         }
         body.cursor = Some(page.cursor);
         body.wait_ms = (nodes.timeout / 4).min(FOLLOW_WAIT_MAX).as_millis() as u64;
@@ -151,6 +152,13 @@ fn load_cursor(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
+/// Writes `cursor`, and atomically replaces the `--position` file.
+fn save_cursor(mut partial: PartialFile, cursor: &str) -> io::Result<()> {
+    writeln!(partial.file, "{cursor}")?;
+    partial.file.sync_all()?;
+    partial.finish()
+}
+
 /// Returns a handle to standard output if it is a regular file.
 fn stdout_as_file() -> io::Result<Option<File>> {
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -176,23 +184,4 @@ fn output_needs_newline() -> bool {
 fn sync_output() -> Result<(), Error> {
     let synced = stdout_as_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
     synced.map_err(|source| Error::Write { path: "standard output".into(), source })
-}
-
-/// A pending replacement of the `--position` file, which stores the cursor at which to resume the feed.
-struct PositionFile<'a> {
-    path: &'a Path,
-    partial: PartialFile,
-}
-
-impl<'a> PositionFile<'a> {
-    fn create(path: &'a Path) -> Result<Self, Error> {
-        Ok(Self { path, partial: PartialFile::create(path).map_err(write_error(path))? })
-    }
-
-    /// Writes `cursor` and atomically replaces the position file.
-    fn save(self, cursor: &str) -> Result<(), Error> {
-        let Self { path, mut partial } = self;
-        let written = writeln!(partial.file, "{cursor}").and_then(|()| partial.file.sync_all());
-        written.and_then(|()| partial.finish()).map_err(write_error(path))
-    }
 }

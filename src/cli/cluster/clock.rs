@@ -9,7 +9,7 @@ use tallykeep_primitives::bounded::TimeMs;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{format_table, to_json};
-use crate::{Endpoints, Error, out, time};
+use crate::{Endpoints, Error, out, outln, time};
 
 pub(crate) const PATH: [&str; 2] = ["admin", "clock"];
 
@@ -62,12 +62,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         [format!("wall clock of node {}", clock.node), time::format_millis(clock.wall_time)],
         ["skipped, not confirmed".to_owned(), skipped.to_string()],
     ];
-    out!("{}{}", format_table(&rows), format_warnings(&clock));
+    out!("{}", format_table(&rows));
+    for warning in clock.warnings() {
+        outln!("warning: node {}: {warning}", clock.node);
+    }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Formats a node's clock warnings, one per line.
-fn format_warnings(clock: &Clock) -> String {
-    let line = |warning| format!("warning: node {}: {warning}\n", clock.node);
-    clock.warnings().into_iter().map(line).collect()
 }

@@ -29,10 +29,6 @@ impl SortEntry {
         Self { at_ms, id, file, number, text }
     }
 
-    fn size_bytes(&self) -> usize {
-        size_of::<Self>() + self.id.len() + self.text.len()
-    }
-
     /// Appends the entry to a temporary file.
     fn write(&self, writer: &mut impl Write) -> io::Result<()> {
         writer.write_all(&encode_to_vec(self, standard()).map_err(io::Error::other)?)
@@ -67,7 +63,7 @@ impl Sorter {
     /// # Errors
     /// If a temporary file cannot be written.
     pub(super) fn push(&mut self, entry: SortEntry) -> io::Result<()> {
-        self.bytes += entry.size_bytes();
+        self.bytes += size_of::<SortEntry>() + entry.id.len() + entry.text.len();
         self.memory.push(entry);
         if self.bytes < self.bytes_max {
             return Ok(());
