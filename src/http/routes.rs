@@ -14,12 +14,15 @@ use std::sync::{Arc, LazyLock};
 
 use axum::extract::Request;
 use axum::handler::Handler;
+use axum::response::IntoResponse;
 
 use tallykeep_api_types as api;
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::usage::Grant;
 
 use self::entry::{Entry, delete, get, post, put};
+use crate::base::error::Problem;
+use crate::base::parameters::{NoParameters, parse_query};
 use crate::bindings::Class::{AuditLogger, RateLimiter};
 use crate::context::api::Api;
 use crate::handlers::audit::{
@@ -77,14 +80,19 @@ pub(crate) fn documented_routes() -> impl Iterator<Item = (&'static Route, &'sta
 
 /// Calls the handler of a route.
 pub(crate) fn dispatch(route: &Route, request: Request, api: Arc<Api>) -> ResponseFuture {
-    (TABLE[route.index].handler)(request, api)
+    let entry = &TABLE[route.index];
+    // An ignored `?dryRun=true` or `?cost=500` would do something other than the caller meant.
+    match request.uri().query().filter(|_| !entry.accepts_query).map(parse_query::<NoParameters>) {
+        Some(Err(error)) => Box::pin(async { Problem(error).into_response() }),
+        _ => (entry.handler)(request, api),
+    }
 }
 
 /// Builds the route table. `{object}` in a path stands for `{binding}/name/{name}` and for `{binding}/id/{id}`.
 #[rustfmt::skip] // As a table: a route is two lines.
 fn build_route_table() -> Vec<Entry> {
     vec![
-        post("/check", CHECK, check::check).with_object_paths(RateLimiter).accept_idempotency_key()
+        post("/check", CHECK, check::check).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
             .openapi_doc("check", "Count a request against a limit", operations::describe_check),
         post("/check/batch", CHECK, batch::check_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("checkBatch", "Count several requests, in order", operations::describe_check_batch),
@@ -109,7 +117,7 @@ fn build_route_table() -> Vec<Entry> {
         post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
             .openapi_doc("extend", "Extend a reservation",
                 |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
-        post("/reset", CHECK_OR_BILLING, check::reset).with_object_paths(RateLimiter).accept_idempotency_key()
+        post("/reset", CHECK_OR_BILLING, check::reset).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
             .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
                 .response_header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
         get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
@@ -144,7 +152,7 @@ fn build_route_table() -> Vec<Entry> {
         post("/feed", READ, feed::read_feed).object_class(AuditLogger).handler_checks_prefixes().mark_audit_read().allow_tenant_tokens()
             .openapi_doc("feed", "Follow all logs of a binding, in the order of commit",
                 |it| it.request_body::<api::Feed<'_>>().response_body::<api::FeedPage>().error_statuses(&[410])),
-        get("/export", READ, export::export_entries.layer(export::gzip_layer())).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
+        get("/export", READ, export::export_entries.layer(export::gzip_layer())).with_object_paths(AuditLogger).accept_any_query().mark_audit_read().allow_tenant_tokens()
             .openapi_doc("export", "Export the entries of a period", operations::describe_export),
         get("/proof", READ, proof::get_entry_proof).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
             .openapi_doc("proof", "Prove that the log contains an entry", operations::describe_proof),

@@ -241,25 +241,18 @@ async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecoda
 }
 
 #[tokio::test]
-async fn a_route_that_could_be_mistaken_to_have_parameters_rejects_them() {
+async fn only_the_routes_of_the_guide_and_the_probes_ignore_an_unknown_parameter() {
     with_api(async |api| {
-        for (method, path) in [
-            (Method::POST, "/query"),
-            (Method::POST, "/count"),
-            (Method::POST, "/feed"),
-            (Method::GET, "/ledger"),
-            (Method::GET, "/admin/bindings"),
-            (Method::GET, "/admin/settings"),
-            (Method::POST, "/admin/settings"),
-            (Method::POST, "/admin/clock/set"),
-            (Method::DELETE, "/admin/legal-holds/case"),
-            (Method::DELETE, "/admin/tokens/shop"),
-            (Method::POST, "/admin/redactions"),
-            (Method::POST, "/admin/redactions/repeat"),
-            (Method::POST, "/admin/redactions/AUDIT_LOGGER/name/a"),
-        ] {
-            let detail = rejection(&api, &method, path, "dryRun=true").await;
-            assert_eq!(detail, "unknown parameter `dryRun`, there are none", "{path}");
+        for (route, _) in documented_routes() {
+            if ["/check", "/reset", "/healthz", "/readyz"].contains(&route.path) {
+                continue;
+            }
+            let is_log = route.class == Some(Class::AuditLogger);
+            let binding = if is_log { "AUDIT_LOGGER" } else { "RATE_LIMITER" };
+            let path =
+                route.paths().remove(0).0.replace("{binding}", binding).replace(['{', '}'], "");
+            let detail = rejection(&api, &route.method, &path, "other=1").await;
+            assert!(detail.starts_with("unknown parameter `other`"), "{path}: {detail}");
         }
         let ignored = send_to(api, Method::GET, "/healthz?a=%FF&a=1", Body::empty()).await;
         assert_eq!(ignored.status(), 200);

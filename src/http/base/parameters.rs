@@ -1,8 +1,7 @@
 //! The query strings of all routes, and their parser.
 //!
 //! A route's parameters are the fields of a struct, which is an argument of its handler. `/openapi.json` describes the
-//! fields with their doc comments. A handler without such an argument ignores the query string, except under `/admin`,
-//! where every parameter is then rejected.
+//! fields with their doc comments. If a handler has no such argument, `routes.rs` rejects every parameter.
 //!
 //! Two things do not work in these structs: `flatten`, and an `Option` of a primitive number or of `bool`, for which
 //! the parser reads an empty value as `None`. Use [`Integer`], or a default.
@@ -381,7 +380,12 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
         filter.texts.entry(field).or_default().insert(text);
     }
 
-    let options: ExportOptions = parse_query(&others.join("&"))?;
+    let options: ExportOptions = parse_query(&others.join("&")).map_err(|mut error| {
+        if error.message.starts_with("unknown") {
+            error.message.extend(Field::ALL.map(|field| format!(", `{}`", field.name())));
+        }
+        error
+    })?;
     let format = match options.format {
         None | Some(ExportFormat::Json) => Format::Json,
         Some(ExportFormat::Ndjson) => Format::Ndjson,
@@ -473,6 +477,12 @@ mod tests {
             let error = parse_query::<Sample>(&format!("a=1&limit={limit}")).unwrap_err();
             assert!(error.message.starts_with("limit: "), "{limit}: {error}");
         }
+    }
+
+    #[test]
+    fn the_error_for_a_mistyped_filter_lists_the_filters() {
+        let error = parse_export("userid=acme").err().unwrap();
+        assert!(error.message.contains("`userId`"), "{error}");
     }
 
     #[test]

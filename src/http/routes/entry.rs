@@ -5,13 +5,10 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::Method;
-use axum::response::IntoResponse;
 
 use tallykeep_primitives::scopes::Scopes;
 
 use super::extractors::Extractor;
-use crate::base::error::Problem;
-use crate::base::parameters::{NoParameters, parse_query};
 use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::request::ResponseFuture;
@@ -24,6 +21,8 @@ pub(super) struct Entry {
     pub(super) route: Route,
     /// `None` if `/openapi.json` does not describe the route.
     pub(super) doc: Option<Doc>,
+    /// Whether the handler gets requests with query parameters. Otherwise they are rejected.
+    pub(super) accepts_query: bool,
     pub(super) handler: Box<dyn Fn(Request, Arc<Api>) -> ResponseFuture + Send + Sync>,
 }
 
@@ -66,17 +65,12 @@ fn new_route<H: Handler<T, Arc<Api>>, T: Extractor + 'static>(
         returns_entries: false,
         tenant_scopes: Scopes(0),
     };
-    // Some admin routes have `dryRun`. The others must not ignore it.
-    let rejects_query = !T::READS_QUERY && route.admin_resource().is_some();
     let entry = Entry {
         route,
         doc: None,
+        accepts_query: T::READS_QUERY || access == Access::Open,
         handler: Box::new(move |request: Request, api: Arc<Api>| -> ResponseFuture {
-            let query = request.uri().query().filter(|_| rejects_query);
-            match query.map(parse_query::<NoParameters>) {
-                Some(Err(error)) => Box::pin(async { Problem(error).into_response() }),
-                _ => Box::pin(handler.clone().call(request, api)),
-            }
+            Box::pin(handler.clone().call(request, api))
         }),
     };
     RouteBuilder(entry, T::describe)
@@ -99,6 +93,12 @@ impl RouteBuilder {
     /// Sets the class of the objects that the route accesses, without serving it under `/do/{object}`.
     pub(super) fn object_class(mut self, class: Class) -> Self {
         self.0.route.class = Some(class);
+        self
+    }
+
+    /// Leaves the query string to the handler. `/export` parses it, and the guide's `/check` and `/reset` ignore it.
+    pub(super) fn accept_any_query(mut self) -> Self {
+        self.0.accepts_query = true;
         self
     }
 

@@ -15,7 +15,6 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::json::{self, CountBody};
-use crate::base::parameters::NoParameters;
 use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::{Api, ApiState};
@@ -27,7 +26,6 @@ pub(crate) async fn handle_count(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
     let mut body = body.parse(json::parse_count_body)?;

@@ -23,7 +23,7 @@ use crate::base::budget::Permit;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::{LogParameters, NoParameters};
+use crate::base::parameters::LogParameters;
 use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::{Api, ApiState};
@@ -62,7 +62,6 @@ pub(crate) async fn query_entries(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    _: NoParameters,
     body: Payload,
 ) -> HttpResult {
     let mut query = body.parse(json::parse_query_body)?;

@@ -26,7 +26,7 @@ use super::proof::{self, TargetLog};
 use crate::base::budget::Permit;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
-use crate::base::parameters::{ExportParameters, Format, NoParameters, parse_export};
+use crate::base::parameters::{ExportParameters, Format, parse_export};
 use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::context::api::{Api, ApiState};
@@ -58,7 +58,6 @@ pub(crate) async fn export_ledger(
     State(api): ApiState,
     client_budget: ClientBudget,
     _: DetectsTruncation,
-    _: NoParameters,
 ) -> HttpResult {
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let parameters = ExportParameters { format: Format::Ndjson, filter };

@@ -22,7 +22,6 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::json::{self, FeedBody};
-use crate::base::parameters::NoParameters;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
@@ -37,7 +36,6 @@ pub(crate) async fn read_feed(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
-    _: NoParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
