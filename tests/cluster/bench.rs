@@ -43,7 +43,7 @@ async fn each_mix_is_accounted_for() {
     assert!(checks["operations"].get("log").is_none(), "{checks}");
 
     let logs = bench(&cluster, &["--requests-total", "300", "--mix", "log=1"]).await;
-    assert_eq!(number(&logs, "/operations/log/answered"), 300);
+    assert_eq!(number(&logs, "/operations/log/responses"), 300);
     let export = cluster.api().get(1, "/export?format=ndjson").await.text();
     let entries: Vec<Value> =
         export.lines().map(|line| serde_json::from_str(line).expect("an entry")).collect();

@@ -136,7 +136,7 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
     let [held_ms, old_ms, older_ms] = [20, 10, 11].map(|days| now_ms() - days * DAY_MS);
     import(api, ["held1", "held2"].map(|id| (id.to_owned(), held_ms))).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
-    admin(api, Method::PUT, "holds/case", hold).await;
+    admin(api, Method::PUT, "legal-holds/case", hold).await;
     // Two logs with too many extents to be removed at once.
     let ids = (0..REMOVE_EXTENTS_MAX + 2).map(|number| format!("{number:04}"));
     import(api, ids.flat_map(|id| [(id.clone(), old_ms), (id, older_ms)])).await;
