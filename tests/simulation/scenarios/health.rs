@@ -303,9 +303,10 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
             .await
             .expect("a learner");
         sleep(5 * SECOND).await;
-        let promote = || {
-            leader.node.change_membership(Change::Promote { id, instead_of: None, force: false })
-        };
+        // Only a replacement takes two log entries.
+        let instead_of = cluster.followers().next().map(|follower| follower.id);
+        let promote =
+            || leader.node.change_membership(Change::Promote { id, instead_of, force: false });
         let index = async || leader.node.cluster_report().await.membership.index;
         // The first attempt is cancelled between its two log entries.
         tokio::select! {
