@@ -164,8 +164,8 @@ class Operator:
         self.run(put)
 
     def end_hold(self):
-        _put, _list, end = find_command("operations/retention.md", "legal-hold release").splitlines()
-        self.run(end)
+        commands = find_command("operations/retention.md", "legal-hold release")
+        self.run(commands.splitlines()[-1])
 
     def erase(self, user):
         self.world.say(f"{user} is erased")
