@@ -167,7 +167,7 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     let bad = [
         (Method::PUT, "/t", misspelt.as_str(), 400, "invalid_field"),
         (Method::PUT, "/t", unknown.as_str(), 400, "invalid_field"),
-        (Method::PUT, "/a%07", valid.as_str(), 400, "invalid_field"),
+        (Method::PUT, "/a%07", valid.as_str(), 400, "invalid_parameter"),
         (Method::PUT, "/%zz", valid.as_str(), 400, "invalid_parameter"),
         (Method::PUT, "/t?binding=NO", valid.as_str(), 404, "not_found"),
         (Method::PUT, "/t?binding=AUDIT_LOGGER", valid.as_str(), 404, "not_found"),
