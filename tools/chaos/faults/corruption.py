@@ -32,7 +32,7 @@ def flip_bit(file, position, bit):
 
 
 class CorruptTable(Fault):
-    name = "damaged-table"
+    name = "corrupt-table"
     what = "a bit flips in a table file of a running node, and another node needs a snapshot"
     lasts_s = (0.0, 0.0)
     # The files from which the one to corrupt is chosen.
@@ -114,7 +114,7 @@ class CorruptTable(Fault):
 
 
 class CorruptSnapshot(CorruptTable):
-    name = "damaged-snapshot"
+    name = "corrupt-snapshot"
     what = "a bit flips in the snapshot of a running node, and another node needs a snapshot"
     patterns = ("snapshots/**/*",)
 
@@ -123,19 +123,19 @@ class CorruptSnapshot(CorruptTable):
 
 
 class CorruptManifest(CorruptTable):
-    name = "damaged-manifest"
+    name = "corrupt-manifest"
     what = "a bit flips in a MANIFEST of a running node, and another node needs a snapshot"
     patterns = ("state/**/MANIFEST-*", "log/MANIFEST-*")
 
 
 class CorruptCurrent(CorruptTable):
-    name = "damaged-current"
+    name = "corrupt-current"
     what = "a bit flips in a file CURRENT of a running node, and another node needs a snapshot"
     patterns = ("state/**/CURRENT", "log/CURRENT")
 
 
 class CorruptWal(CorruptTable):
-    name = "damaged-wal"
+    name = "corrupt-wal"
     what = (
         "a node starts with a flipped bit in its write-ahead log, and another node needs a snapshot"
     )

@@ -50,7 +50,7 @@ class LostPart(Fault):
 
 
 class CopiedFolder(LostPart):
-    name = "copied-folder"
+    name = "copied-directory"
     what = "a node comes back with another one's directory: it refuses, and rejoins on an empty directory"
 
     def corrupt(self):
