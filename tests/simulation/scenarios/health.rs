@@ -304,19 +304,20 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
             .expect("a learner");
         sleep(5 * SECOND).await;
         // Only a replacement takes two log entries.
-        let instead_of = cluster.followers().next().map(|follower| follower.id);
-        let promote =
-            || leader.node.change_membership(Change::Promote { id, instead_of, force: false });
+        let replaced = cluster.followers().next().map(|follower| follower.id);
+        let promote = |instead_of| {
+            leader.node.change_membership(Change::Promote { id, instead_of, force: false })
+        };
         let index = async || leader.node.cluster_report().await.membership.index;
         // The first attempt is cancelled between its two log entries.
         tokio::select! {
             biased;
             () = async { while !leader.node.voters().contains(&id) { sleep(SECOND / 1000).await; } } => {}
-            _ = promote() => panic!("it was not interrupted"),
+            _ = promote(replaced) => panic!("it was not interrupted"),
         }
         sleep(SECOND / 4).await;
         let half = index().await;
-        promote().await.expect("it votes");
+        promote(None).await.expect("it votes");
         assert!(index().await > half, "the second entry is missing");
     });
 }
