@@ -17,4 +17,11 @@ mkdir -p "$target/upgrade" "$tools"
 ln -sfn "$tools" "$target/upgrade/tools"
 CARGO_TARGET_DIR=$target/upgrade "$sources/scripts/cargo.sh" build --locked --bin tallykeep
 
+# With the same profile. Beside two faster nodes that saturate the machine, an upgraded node would never catch up.
+if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
+  scripts/cargo.sh build --locked --bin tallykeep
+  export TALLYKEEP_OLD_BIN=$target/upgrade/tallykeep-unpatched
+  cp "$target/debug/tallykeep" "$TALLYKEEP_OLD_BIN"
+fi
+
 TALLYKEEP_NEXT_BIN=$target/upgrade/debug/tallykeep scripts/test.sh a_rolling_upgrade -- --ignored
