@@ -165,7 +165,7 @@ function periodsTable(name, periods) {
     ...dates,
     { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
     numberColumn("Allowed", "admitted"),
-    ...["Refunded", "Total", "Overage", "Late"].map((title) => numberColumn(title)),
+    ...["Refunded", "Total", "Overage", "Corrections"].map((title) => numberColumn(title)),
     numberColumn("Allowance", "allowance"),
     { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
   ]);
