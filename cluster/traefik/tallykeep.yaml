@@ -1,7 +1,7 @@
 # Traefik's dynamic configuration: a limit for each client address, by ForwardAuth.
 #
 # ForwardAuth asks with a GET, and tallykeep's /check is a POST; so it asks the second server of
-# cluster/nginx/tallykeep.conf, which turns one into the other. A response other than 2xx goes to the client as it is:
+# cluster/nginx/tallykeep.conf, which converts the method. A response other than 2xx is passed to the client unchanged:
 # 429, Retry-After and X-RateLimit-* are tallykeep's own. The nodes, the CA and the token are set in nginx's file.
 
 http:

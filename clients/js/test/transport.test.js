@@ -407,7 +407,7 @@ test("a response to a GET is streamed, and can be aborted while it is read", asy
   await assert.rejects(reader.read(), { name: "AbortError" });
 });
 
-test("a response that is read late is whole, though nobody holds what the platform gave", async (t) => {
+test("a response that is read late is complete, even after garbage collection", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
   const node = await fakeNode(t, (_, response) => json(response, 200, ALLOWED));

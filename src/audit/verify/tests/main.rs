@@ -103,7 +103,7 @@ fn the_program_prints_the_verdict_and_sets_the_exit_code() {
         let output = program.current_dir(&dir).args(arguments.split(' ')).output().unwrap();
         let text = String::from_utf8_lossy(if code == 0 { &output.stdout } else { &output.stderr });
         assert!(output.status.code() == Some(code) && text.contains(expected), "{output:?}");
-        // The verdict is the same if nobody reads it.
+        // The exit code is the same if the output is a closed pipe.
         let (_, closed) = std::io::pipe().unwrap();
         program.stdout(closed.try_clone().unwrap()).stderr(closed);
         assert_eq!(program.status().unwrap().code(), Some(code), "{arguments}");
