@@ -1218,9 +1218,9 @@ fn show_outcome(outcome: &Outcome) -> String {
                 "ticked: {windows} windows, {entries} entries, {shards} shards{reservations}{more}"
             )
         }
-        Outcome::Rejected(rejection) => format!("not carried out: {rejection:?}"),
+        Outcome::Rejected(rejection) => format!("rejected: {rejection:?}"),
         Outcome::CheckRejected { position, rejection } => {
-            format!("not carried out: {rejection:?}, check {position}")
+            format!("rejected: {rejection:?}, check {position}")
         }
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::LegalHoldSet { existed } => {
@@ -1247,7 +1247,7 @@ fn show_outcome(outcome: &Outcome) -> String {
                 RedactStatus::Earlier { ledger } => {
                     format!("redacted earlier, see ledger {ledger}")
                 }
-                RedactStatus::Rejected(rejection) => format!("not carried out: {rejection:?}"),
+                RedactStatus::Rejected(rejection) => format!("rejected: {rejection:?}"),
             };
             results.iter().map(result).collect::<Vec<_>>().join("; ")
         }
