@@ -81,7 +81,8 @@ pub(crate) fn describe_export(mut operation: Operation<'_>) -> Operation<'_> {
         let name = field.name();
         let item = if field == Field::Tenant { name_schema() } else { json!({"type": "string"}) };
         let description = format!(
-            "Only entries with one of these values of `{name}`, as it was sent or as it is stored."
+            "Only entries whose `{name}` has one of these values. The value that was sent and \
+             the value that was stored both match."
         );
         let schema = json!({"type": "array", "items": item, "maxItems": FILTER_VALUES_MAX});
         operation = operation.query_param(name, &description, schema);
