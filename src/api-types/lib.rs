@@ -31,6 +31,7 @@ pub use cluster::status::*;
 pub use cluster::tokens::*;
 pub use limits::domains::*;
 pub use limits::limiters::*;
+pub use limits::terms::*;
 pub use limits::usage::*;
 pub use read::{json_syntax_error, parse_object, parse_strict, parse_value};
 

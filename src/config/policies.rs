@@ -7,7 +7,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
-use tallykeep_machine::{NewPolicy, SetPolicy};
+use tallykeep_machine::SetPolicy;
 use tallykeep_primitives::bounds::{CHECK_LIMITS_MAX, NAME_BYTES_MAX};
 use tallykeep_primitives::limit::Limits;
 
@@ -69,10 +69,10 @@ pub(super) fn resolve(
             }
             None => bindings.default_binding(Class::RateLimiter),
         };
-        let policy = Some(NewPolicy { limits: limits.clone(), is_shadow: false });
+        let limits = Some(limits.clone());
         let set = |binding: &Binding| {
             let namespace = binding.namespace.id();
-            SetPolicy { namespace, type_: r#type.clone(), policy, revision: None }
+            SetPolicy { namespace, type_: r#type.clone(), limits, revision: None }
         };
         Ok(found.map(set))
     };

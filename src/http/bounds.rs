@@ -66,8 +66,8 @@ pub(crate) const WAITERS_MAX: usize = 1024;
 
 // --- what operators inspect -------------------------------------------------------------------
 
-/// The default and the largest `limit` of a list of exceptions.
-pub(crate) const EXCEPTIONS_LIMIT_MAX: usize = 10_000;
+/// The default and the largest `limit` of a list of terms.
+pub(crate) const TERMS_LIMIT_MAX: usize = 10_000;
 /// The default `limit` of a list of objects, or of one object's contents.
 pub(crate) const OBJECTS_LIMIT_DEFAULT: usize = 100;
 /// Maximum number of pages of objects or object contents that a node reads concurrently. Others wait.

@@ -18,6 +18,7 @@ use axum::response::IntoResponse;
 
 use tallykeep_api_types as api;
 use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::terms::TermsChange;
 use tallykeep_primitives::usage::Grant;
 
 use self::entry::{Entry, delete, get, post, put};
@@ -32,7 +33,7 @@ use crate::handlers::cluster::{
     backup, clock, inspect, join, metrics, settings, status, tail, tokens,
 };
 use crate::handlers::limits::envoy;
-use crate::handlers::limits::{check, grants, reserve, usage};
+use crate::handlers::limits::{check, grants, reserve, terms, usage};
 use crate::handlers::limits::{domains, limiters, policies};
 use crate::handlers::{batch, ui};
 use crate::middleware::request::ResponseFuture;
@@ -52,6 +53,9 @@ const BACKUP: Access = Access::Scopes(Scopes::ADMIN.union(Scopes::BACKUP));
 const BILLING: Access = Access::Scopes(Scopes::BILLING);
 const CHECK_OR_BILLING: Access = Access::Scopes(Scopes::CHECK.union(Scopes::BILLING));
 const READ_OR_BILLING: Access = Access::Scopes(Scopes::READ.union(Scopes::BILLING));
+const BILLING_OR_ADMIN: Access = Access::Scopes(Scopes::BILLING.union(Scopes::ADMIN));
+const READ_BILLING_OR_ADMIN: Access =
+    Access::Scopes(Scopes::READ.union(Scopes::BILLING).union(Scopes::ADMIN));
 const JOIN: Access = Access::Scopes(Scopes::JOIN);
 /// The scopes for read-only routes under `/admin`. The token list and the backup, which contains all data, require
 /// other scopes.
@@ -117,7 +121,7 @@ fn build_route_table() -> Vec<Entry> {
         post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
             .openapi_doc("extend", "Extend a reservation",
                 |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
-        post("/reset", CHECK_OR_BILLING, check::reset).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
+        post("/reset", CHECK, check::reset).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
             .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
                 .response_header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
         get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
@@ -128,8 +132,14 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("createGrant", "Grant prepaid credits",
                 |it| it.strict_request_body::<api::NewGrant>().response_body::<Grant>().error_statuses(&[409])),
         post("/grants/revoke", BILLING, grants::revoke).object_class(RateLimiter).handler_checks_prefixes()
-            .openapi_doc("revokeGrant", "Remove the balance of a grant",
+            .openapi_doc("revokeGrant", "Revoke a grant, wholly or in part",
                 |it| it.strict_request_body::<api::Revocation>().response_body::<Grant>().error_statuses(&[404])),
+        get("/terms", READ_BILLING_OR_ADMIN, terms::show).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("terms", "Show an identifier's terms, and the limits that result from them",
+                |it| it.response_body::<api::TermsResponse>().error_statuses(&[404])),
+        post("/terms", BILLING_OR_ADMIN, terms::change).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("changeTerms", "Set or remove an identifier's plan, overrides, block or billing period",
+                |it| it.strict_request_body::<TermsChange>().response_body::<api::TermsResponse>().error_statuses(&[404, 409])),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .object_class(RateLimiter).accept_idempotency_key().without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)
@@ -272,22 +282,20 @@ fn build_route_table() -> Vec<Entry> {
                     .response_header(200, "ETag", "The policy's `revision` in quotes.", "string")),
         put("/admin/policies/{type}", ADMIN, policies::put)
             .openapi_doc("putPolicy", "Create or change the policy of a type",
-                |it| operations::describe_store_limits(operations::describe_policy_change(it)).strict_request_body::<api::NewPolicy>()),
+                |it| operations::describe_policy_change(it).strict_request_body::<api::NewPolicy>()
+                    .response_body::<api::StoreResponse>().error_statuses(&[409])),
         delete("/admin/policies/{type}", ADMIN, policies::delete)
             .openapi_doc("deletePolicy", "Delete the policy of a type",
                 |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>()),
-        get("/admin/policies/{type}/identifiers", READ_OR_ADMIN, policies::list_exceptions)
-            .openapi_doc("exceptions", "List the identifiers with an exception from the policy",
-                |it| operations::add_policy_params(it).response_body::<api::Exceptions>()),
-        get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain_limits)
-            .openapi_doc("rule", "Show which limits apply to an identifier, and why",
-                |it| operations::add_exception_params(it).response_body::<api::Rule>()),
-        put("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::put_exception)
-            .openapi_doc("putException", "Give an identifier an exception from the policy of its type",
-                |it| operations::describe_store_limits(operations::describe_exception_change(it)).strict_request_body::<api::Exception>()),
-        delete("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::delete_exception)
-            .openapi_doc("deleteException", "Delete the exception that applies to an identifier",
-                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()),
+        put("/admin/policies/{type}/plans/{plan}", ADMIN, policies::put_plan)
+            .openapi_doc("putPlan", "Create or change a plan of a policy",
+                |it| operations::describe_plan_change(it).strict_request_body::<api::NewPlan>().response_body::<api::SuccessResponse>()),
+        delete("/admin/policies/{type}/plans/{plan}", ADMIN, policies::delete_plan)
+            .openapi_doc("deletePlan", "Delete a plan that no identifier has",
+                |it| operations::describe_plan_change(it).response_body::<api::DeleteResponse>()),
+        get("/admin/policies/{type}/terms", READ_OR_ADMIN, policies::list_terms)
+            .openapi_doc("listTerms", "List the identifiers that have terms under a policy",
+                |it| operations::add_policy_params(it).response_body::<api::TermsPage>()),
         get("/admin/tokens", ADMIN, tokens::list)
             .openapi_doc("tokens", "List the API tokens", |it| it.response_body::<api::Tokens>()),
         post("/admin/tokens", ADMIN, tokens::create)

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limits, OnExpiry};
+use tallykeep_primitives::terms::{LimitChanges, TermsChange};
 use tallykeep_tlog::SALT_BYTES;
 
 use super::audit::archive::ArchiveReport;
@@ -21,7 +21,6 @@ use super::cluster::settings::{Seed, Settings};
 use super::cluster::token::{NewToken, TokenClaim, TokenId};
 use super::limits::domain::SetDomains;
 use super::limits::gateway::GatewayChecks;
-use super::limits::policy::Exception;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 
 /// One log entry: everything that the leader proposed together.
@@ -130,8 +129,8 @@ pub enum Operation {
     Import(Import),
     /// Stores or removes the policy of a type.
     SetPolicy(SetPolicy),
-    /// Stores or removes an exception, which overrides a policy for one identifier.
-    SetException(SetException),
+    /// Sets or removes terms of one identifier.
+    SetTerms(Box<SetTerms>),
     /// Records an archiving step that the leader has completed.
     Archive(ArchiveReport),
     /// Creates or ends a legal hold (`PUT` and `DELETE /admin/legal-holds/{name}`).
@@ -180,6 +179,8 @@ pub enum Operation {
     AnnounceSigners(Vec<u64>),
     /// Records an endorsement of the announced keys in the ledger.
     Endorse(Endorsement),
+    /// Stores or removes a plan of a policy.
+    SetPlan(SetPlan),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -228,6 +229,8 @@ pub struct Charge {
     pub check: Check,
     /// When the usage happened, in ms since the Unix epoch. If set, only metered limits count it.
     pub at_ms: Option<u64>,
+    /// The name of the request's token, if clients need tokens and `at_ms` is set.
+    pub author: Option<String>,
 }
 
 /// A grant to create or revoke.
@@ -243,8 +246,20 @@ pub struct ChangeGrant {
     pub id: String,
     /// The name of the request's token, if clients need tokens.
     pub author: Option<String>,
-    /// The grant to create; `None` revokes it.
-    pub new: Option<NewGrant>,
+    /// What to do with the grant.
+    pub action: GrantAction,
+}
+
+/// What a [`ChangeGrant`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GrantAction {
+    /// Creates the grant.
+    Create(NewGrant),
+    /// Lowers the grant's amount, and removes the difference from its balance.
+    Revoke {
+        /// The new amount; 0 revokes the whole grant.
+        amount: u64,
+    },
 }
 
 /// The content of a grant.
@@ -274,19 +289,23 @@ pub struct SetPolicy {
     pub namespace: NamespaceId,
     /// The type, such as `login`.
     pub type_: String,
-    /// The policy; `None` removes it.
-    pub policy: Option<NewPolicy>,
+    /// The policy's limits; `None` removes the policy, with its plans and terms.
+    pub limits: Option<Limits>,
     /// The expected revision of the stored policy, or 0 if none may exist; `None` skips the comparison.
     pub revision: Option<u64>,
 }
 
-/// The content of a policy.
+/// A plan to store or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewPolicy {
-    /// The limits.
-    pub limits: Limits,
-    /// Whether the policy allows every check, and only reports those that it would deny.
-    pub is_shadow: bool,
+pub struct SetPlan {
+    /// The namespace of the policy's limiters.
+    pub namespace: NamespaceId,
+    /// The policy's type.
+    pub type_: String,
+    /// The plan's name.
+    pub name: String,
+    /// How the plan changes the policy's limits; `None` removes the plan.
+    pub limits: Option<LimitChanges>,
 }
 
 /// The public keys with which a node signs the trees of audit shards.
@@ -328,31 +347,15 @@ pub struct CosignedNotes {
     pub notes: BTreeMap<String, String>,
 }
 
-/// An exception to store or remove. An exception overrides a type's policy for one identifier.
+/// A change of one identifier's terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetException {
+pub struct SetTerms {
     /// The namespace of the policy's limiters.
     pub namespace: NamespaceId,
-    /// The policy's type.
-    pub type_: String,
-    /// The identifier.
-    pub identifier: String,
-    /// The new exception, which replaces the timed or the permanent one.
-    pub exception: Option<Exception>,
-    /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
-    pub until_ms: Option<u64>,
-    /// The new billing period; `None` keeps the current one.
-    pub billing_period: Option<BillingPeriod>,
-    /// The expected revision of the current exception, or 0 if none may exist; `None` skips the comparison.
-    pub revision: Option<u64>,
-}
-
-impl SetException {
-    /// Returns true if the command sets nothing. It then removes the timed exception, or else the permanent one, or else
-    /// the billing period.
-    pub fn is_deletion(&self) -> bool {
-        self.exception.is_none() && self.billing_period.is_none()
-    }
+    /// The policy's type, the identifier, and the terms to set or remove.
+    pub change: TermsChange,
+    /// The name of the request's token, if clients need tokens.
+    pub author: Option<String>,
 }
 
 /// A legal hold to create, update or end.
@@ -417,6 +420,8 @@ pub struct Settle {
     pub id: [u8; 16],
     /// The action to apply to the reservation.
     pub settlement: Settlement,
+    /// The name of the request's token, if clients need tokens. A commit after the period's end is a correction.
+    pub author: Option<String>,
 }
 
 /// An action on a reservation: commit, release or extend.
@@ -444,9 +449,9 @@ pub struct Reset {
     pub object: ObjectRef,
     /// The identifier to reset.
     pub identifier: String,
-    /// The type whose metered counts are reset too.
+    /// The type whose policy defines the valid limit names.
     pub type_: Option<String>,
-    /// The name of the only limit to reset; `None` for all limits.
+    /// The name of the only limit to reset; `None` for all unmetered limits.
     pub limit: Option<String>,
 }
 
@@ -474,6 +479,8 @@ pub enum RefundScope {
     Billed {
         /// The policy's type.
         type_: String,
+        /// When the usage happened, in ms since the Unix epoch. If set, only metered limits are refunded.
+        at_ms: Option<u64>,
         /// The name of the request's token, if clients need tokens.
         author: Option<String>,
     },

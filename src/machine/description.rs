@@ -57,8 +57,8 @@ impl Operation {
             Self::Refund(refund) => (1, Ration, Cell(&refund.object, &refund.identifier)),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
-            Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Ration, Other),
-            Self::ChangeGrant(_) => (1, Ration, Other),
+            Self::SetPolicy(_) | Self::SetPlan(_) | Self::SetDomains(_) => (1, Ration, Other),
+            Self::ChangeGrant(_) | Self::SetTerms(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.

@@ -46,7 +46,7 @@ pub const FEED_EXPIRIES_MAX: usize = 64;
 pub const COUNTS_MAX: usize = 32;
 /// Maximum number of an identifier's grants for one limit that have a balance. Every check of the identifier reads them.
 pub const GRANTS_MAX: usize = 100;
-/// How far back the time of a charge may be, in ms: 35 days.
+/// How far back the time of a charge or a refund may be, in ms: 35 days.
 pub const LATE_USAGE_MS_MAX: u64 = 35 * 24 * 60 * 60 * 1000;
 /// How far ahead the time of a charge may be, in ms, because the client's clock may be fast.
 pub const EARLY_USAGE_MS_MAX: u64 = 5 * 60 * 1000;
@@ -60,12 +60,16 @@ pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
 /// Maximum number of policies across all bindings.
 pub const POLICIES_MAX: u64 = 1000;
-/// Maximum number of identifiers with exceptions across all policies: about 250 bytes of memory each.
-pub const EXCEPTIONS_MAX: u64 = 1_000_000;
-/// Maximum number of a deleted policy's exceptions that one tick removes.
-pub const TICK_EXCEPTIONS_MAX: usize = 2_000;
-/// How long a token bucket and an ended exception are kept at most in case the rate has changed, in ms.
+/// Maximum number of plans of one policy.
+pub const PLANS_MAX: usize = 100;
+/// Maximum number of identifiers with terms across all policies: about 250 bytes of memory each.
+pub const TERMS_MAX: u64 = 1_000_000;
+/// Maximum number of identifiers of a deleted policy whose terms one tick removes.
+pub const TICK_TERMS_MAX: usize = 2_000;
+/// How long a token bucket and the row of ended terms are kept at most in case the rate has changed, in ms.
 pub const RATE_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
+/// The retry time that a block without an expiry reports, in ms. An operator may remove the block at any moment.
+pub const BLOCK_RETRY_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of active legal holds.
 pub const LEGAL_HOLDS_MAX: usize = 100;
 /// The interval at which an expired shard is inspected again while a legal hold covers it, in ms.

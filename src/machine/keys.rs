@@ -5,7 +5,8 @@
 //! |---|---|---|
 //! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"billing"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
-//! | register (exception) | `"except"` ‖ policy's number ‖ identifier | 6 + 8 + n |
+//! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
+//! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
 //! | register (a client's idempotency keys) | `"keys/"` ‖ client | 5 + 16 |
@@ -68,8 +69,10 @@ const ACCOUNT: &[u8] = b"accounts";
 pub const POLICIES: &[u8] = b"policies";
 /// The key prefix of the policies' rows.
 const POLICY: &[u8] = b"policy";
-/// The key prefix of the rows of policies' exceptions.
-const EXCEPTION: &[u8] = b"except";
+/// The key prefix of the plans' rows.
+const PLAN: &[u8] = b"plan/";
+/// The key prefix of the rows of identifiers' terms.
+const TERMS: &[u8] = b"terms/";
 /// The key of the row with the reservations' totals. If it is absent, there are no reservations.
 pub const RESERVATIONS: &[u8] = b"reservations";
 /// The key prefix of the rows that count each client's open reservations.
@@ -189,14 +192,25 @@ pub fn policy_range() -> (Vec<u8>, Vec<u8>) {
     (POLICY.to_vec(), [&POLICY[..POLICY.len() - 1], &[POLICY[POLICY.len() - 1] + 1]].concat())
 }
 
-/// Returns the key of an identifier's exceptions: `"except" ‖ policy's number ‖ identifier`.
-pub fn exception_key(policy: u64, identifier: &str) -> Vec<u8> {
-    [EXCEPTION, &policy.to_be_bytes(), identifier.as_bytes()].concat()
+/// Returns the key of a plan: `"plan/" ‖ policy's number ‖ name`.
+pub fn plan_key(policy: u64, name: &str) -> Vec<u8> {
+    [PLAN, &policy.to_be_bytes(), name.as_bytes()].concat()
 }
 
-/// Splits a key of [`exception_key`] into the policy's number and the identifier.
-pub fn split_exception(key: &[u8]) -> Option<(u64, &str)> {
-    let (policy, identifier) = key.strip_prefix(EXCEPTION)?.split_first_chunk()?;
+/// Splits a key of [`plan_key`] into the policy's number and the plan's name.
+pub fn split_plan(key: &[u8]) -> Option<(u64, &str)> {
+    let (policy, name) = key.strip_prefix(PLAN)?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*policy), std::str::from_utf8(name).ok()?))
+}
+
+/// Returns the key of an identifier's terms: `"terms/" ‖ policy's number ‖ identifier`.
+pub fn terms_key(policy: u64, identifier: &str) -> Vec<u8> {
+    [TERMS, &policy.to_be_bytes(), identifier.as_bytes()].concat()
+}
+
+/// Splits a key of [`terms_key`] into the policy's number and the identifier.
+pub fn split_terms(key: &[u8]) -> Option<(u64, &str)> {
+    let (policy, identifier) = key.strip_prefix(TERMS)?.split_first_chunk()?;
     Some((u64::from_be_bytes(*policy), std::str::from_utf8(identifier).ok()?))
 }
 

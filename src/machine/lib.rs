@@ -74,7 +74,7 @@ use cluster::token::TokenTotals;
 use cluster::{clock, settings, token, version};
 use limits::limiter::{Claims, CountMode};
 use limits::reservation::Reservations;
-use limits::{billing, domain, gateway, limiter, policy, reservation, schedule};
+use limits::{billing, domain, gateway, limiter, plan, policy, reservation, schedule, terms};
 
 /// The replicated state machine. This struct is its in-memory state; the rest is in its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -223,10 +223,10 @@ impl Operation {
             Self::Check(check) => {
                 limiter::check(tx, check, CountMode::Checked).map(to_check_outcome)
             }
-            Self::Charge(Charge { check, at_ms: Some(at_ms) }) => {
-                billing::charge_late(tx, check, *at_ms)
+            Self::Charge(Charge { check, at_ms: Some(at_ms), author }) => {
+                billing::charge_late(tx, check, *at_ms, author.as_deref())
             }
-            Self::Charge(Charge { check, at_ms: None }) => {
+            Self::Charge(Charge { check, at_ms: None, .. }) => {
                 limiter::check(tx, check, CountMode::Charged).map(to_check_outcome)
             }
             Self::CheckAll(all) => reservation::check_all(tx, all),
@@ -238,7 +238,8 @@ impl Operation {
             Self::Log(entry) => audit::log(tx, entry),
             Self::Import(import) => import::import(tx, import).map(Outcome::Imported),
             Self::SetPolicy(set) => policy::set(tx, set),
-            Self::SetException(set) => policy::set_exception(tx, set),
+            Self::SetPlan(set) => plan::set(tx, set),
+            Self::SetTerms(set) => terms::set(tx, set),
             Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),

@@ -1,12 +1,14 @@
 //! The results of a batch: an outcome for each command, writes for the store, and events for logs and metrics.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::usage::Grant;
+use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::terms::LimitChanges;
+use tallykeep_primitives::usage::{Grant, Payment};
 
-use super::command::NewPolicy;
-use super::limits::policy::Exceptions;
 use super::object::{NamespaceId, ObjectId};
 use super::table::Write;
 
@@ -36,6 +38,8 @@ pub enum Outcome {
         requests: u64,
         /// The limit names in the request for which the identifier has no count.
         unmatched: Vec<String>,
+        /// What each metered limit has returned, by its name.
+        metered: BTreeMap<String, Payment>,
     },
     /// The entry was appended.
     Logged {
@@ -129,19 +133,19 @@ pub enum Outcome {
     },
     /// A policy was stored or removed.
     PolicySet {
-        /// The previous policy, if any.
-        before: Option<NewPolicy>,
+        /// The limits of the previous policy, if any.
+        before: Option<Limits>,
     },
-    /// An exception was stored or removed.
-    ExceptionSet {
-        /// The identifier's previous exceptions.
-        before: Box<Exceptions>,
+    /// A plan was stored or removed.
+    PlanSet {
+        /// The previous plan, if any.
+        before: Option<LimitChanges>,
     },
     /// A grant was created or revoked.
     Grant {
         /// The grant's current state.
         grant: Box<Grant>,
-        /// Whether nothing changed, because the grant already existed or had already ended.
+        /// Whether nothing changed, because the grant already existed or was already revoked.
         is_replay: bool,
     },
 }
@@ -203,12 +207,12 @@ pub enum RedactStatus {
 /// The decision on one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The decision of the most restrictive limit: the one with the longest wait if the check was denied, otherwise the
-    /// one with the fewest requests remaining.
+    /// The decision of the most restrictive limit that is not soft: the one with the longest wait if the check was denied,
+    /// otherwise the one with the fewest requests remaining.
     pub limit_decision: LimitDecision,
-    /// The name and the decision of each limit; empty if the check has only one.
+    /// The name and the decision of each limit; empty if the check has only one, and it is not soft.
     pub limits: Vec<(Option<String>, LimitDecision)>,
-    /// Whether a shadow policy allowed a request that its limits would deny.
+    /// Whether the request is allowed, although a soft unmetered limit would deny it.
     pub would_deny: bool,
     /// The time of the decision on the cluster's clock, in ms since the Unix epoch.
     pub now_ms: u64,
@@ -217,8 +221,10 @@ pub struct Decision {
 /// The decision of one limit on a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitDecision {
-    /// Whether the limit allows the request.
+    /// Whether the limit allows the request. For a soft unmetered limit: whether it would, if it were enforced.
     pub allowed: bool,
+    /// Whether the limit is soft, so that it does not affect the check's decision.
+    pub is_soft: bool,
     /// Maximum number of requests that the limit allows at once.
     pub limit: u64,
     /// Number of requests that the limit still allows.
@@ -233,16 +239,16 @@ pub struct LimitDecision {
 
 impl LimitDecision {
     /// Returns the item with the most restrictive decision: the longest wait if any is denied, otherwise the fewest
-    /// requests remaining.
-    ///
-    /// # Panics
-    /// If `items` is empty.
-    pub fn strictest<T>(items: &[T], limit_decision: impl Fn(&T) -> &Self) -> &T {
-        let denied = items.iter().filter(|one| !limit_decision(one).allowed);
+    /// requests remaining. Returns `None` if there are no items.
+    pub fn strictest<'a, T>(
+        items: impl IntoIterator<Item = &'a T, IntoIter: Clone>,
+        limit_decision: impl Fn(&T) -> &Self,
+    ) -> Option<&'a T> {
+        let items = items.into_iter();
+        let denied = items.clone().filter(|one| !limit_decision(one).allowed);
         denied
             .max_by_key(|one| limit_decision(one).retry_ms)
-            .or_else(|| items.iter().min_by_key(|one| limit_decision(one).remaining))
-            .expect("at least one decision")
+            .or_else(|| items.min_by_key(|one| limit_decision(one).remaining))
     }
 }
 
@@ -329,9 +335,10 @@ pub enum Rejection {
     ReservationsFull,
     /// The revision of the stored policy or settings differs from the one that the client expects.
     RevisionChanged,
-    /// The maximum number of exceptions has been reached.
-    ExceptionsFull,
-    /// The cost of a check, or the amount of a refund, names a limit that does not exist.
+    /// The maximum number of identifiers with terms has been reached.
+    TermsFull,
+    /// The cost of a check, or the amount of a refund, names a limit that does not exist; or a commit names one
+    /// that was not reserved.
     UnknownLimit,
     /// A check costs more than its limit can ever allow.
     CostExceedsLimit,
@@ -371,8 +378,22 @@ pub enum Rejection {
     NotGrantable,
     /// The identifier has no grant with this id.
     UnknownGrant,
-    /// The time of a charge is too far back or ahead.
+    /// The time of a charge or a refund is too far back or ahead.
     TimeOutOfRange,
+    /// A revocation states a larger amount than the grant was created with.
+    RevocationTooHigh,
+    /// A reset names a metered limit.
+    NotResettable,
+    /// The policy has no plan with this name.
+    UnknownPlan,
+    /// The plan cannot be removed, because stored terms name it.
+    PlanInUse,
+    /// The policy has the maximum number of plans.
+    PlansFull,
+    /// A change of plan is for the end of the period, but no limit is metered or has a calendar period.
+    NoPeriod,
+    /// A change of the billing period would end an open period of a metered limit, and was not confirmed.
+    WouldEndPeriod,
 }
 
 /// The result of a group of commands.

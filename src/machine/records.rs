@@ -18,8 +18,10 @@ use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokenTotals};
 use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
 use super::limits::limiter::Cell;
-use super::limits::policy::{Exceptions, PolicyRecord, PolicyTotals};
+use super::limits::plan::PlanRecord;
+use super::limits::policy::{PolicyRecord, PolicyTotals};
 use super::limits::reservation::{ReservationRecord, ReservationsRecord};
+use super::limits::terms::TermsRecord;
 use super::{NamespaceId, NamespaceSize, ObjectRecord, Outcome, Registers, SettingsRecord};
 
 tallykeep_primitives::records! {
@@ -27,7 +29,6 @@ tallykeep_primitives::records! {
     ArchiveRecord = Format::new("the archive's record");
     BillingRecord = Format::new("the totals of accounts");
     Cell = Format::new("a limiter cell");
-    Exceptions = Format::new("the exceptions of an identifier");
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");
     FinishedGrant = Format::new("a finished grant");
@@ -35,6 +36,8 @@ tallykeep_primitives::records! {
     KeyTotals = Format::new("the totals of idempotency keys");
     ObjectRecord = Format::new("an object");
     PeriodUsage = Format::new("a closed period");
+    PlanRecord = Format::new("a plan");
+    TermsRecord = Format::new("the terms of an identifier");
     PolicyTotals = Format::new("the totals of policies");
     PolicyRecord = Format::new("a policy");
     DryRunCursor = Format::new("the cursor of a dry run");

@@ -20,5 +20,6 @@ mod named_enum;
 pub mod scopes;
 pub mod spreadsheet;
 pub mod terminal;
+pub mod terms;
 pub mod time;
 pub mod usage;

@@ -1,6 +1,7 @@
 //! The types of limits. Commands, policies, settings, the API and the command line share them.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -23,7 +24,8 @@ use crate::{duration, time};
 ///
 /// As text, it is `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A
 /// window can be a calendar period: `1000/day,timezone=Europe/Berlin`. A concurrency limit has no window:
-/// `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`.
+/// `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`. A limit
+/// that never denies: `100/60s,soft`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(rename = "Limit", example = Self::new(100, 60_000))]
@@ -66,7 +68,7 @@ pub struct Limit {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<TimeMs>")]
     pub anchor_time: Option<u64>,
-    /// Whether each identifier gets a usage statement when a period ends. Only in a policy or an exception, for a
+    /// Whether each identifier gets a usage statement when a period ends. Only in a policy, for a
     /// `fixed-window` with a `name`, and a `period` or a window of at least a second.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub metered: bool,
@@ -75,9 +77,18 @@ pub struct Limit {
     #[serde(default, deserialize_with = "parse_alerts", skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
     pub alert_percents: Vec<u16>,
+    /// Low-balance thresholds of a `metered` limit. An entry is written to the usage log whenever an identifier's unused
+    /// allowance plus credits falls to one of these amounts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<Requests>", length(max = ALERTS_MAX))]
+    pub alert_remaining: BTreeSet<u64>,
+    /// Whether the limit never denies. A soft `metered` limit bills overage. Any other soft limit is a trial, which
+    /// reports the requests that it would deny.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub soft: bool,
 }
 
-type Burst = Integer<1, REQUESTS_MAX>;
+pub(crate) type Burst = Integer<1, REQUESTS_MAX>;
 
 fn parse_anchor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
     let day = Integer::<1, 31>::deserialize_opt(from)?;
@@ -107,7 +118,8 @@ impl Serialize for Limit {
             return Self::serialize(self, serializer);
         }
         let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
-        let billing = (self.anchor_day, self.anchor_time, self.metered, &self.alert_percents);
+        let alerts = (&self.alert_percents, &self.alert_remaining);
+        let billing = (self.anchor_day, self.anchor_time, self.metered, alerts, self.soft);
         (requests, window_ms, period, time_zone, algorithm, burst, name, billing)
             .serialize(serializer)
     }
@@ -120,7 +132,7 @@ impl<'de> Deserialize<'de> for Limit {
         }
         let (requests, window_ms, period, time_zone, algorithm, burst, name, billing) =
             Deserialize::deserialize(deserializer)?;
-        let (anchor_day, anchor_time, metered, alert_percents) = billing;
+        let (anchor_day, anchor_time, metered, (alert_percents, alert_remaining), soft) = billing;
         Ok(Self {
             requests,
             window_ms,
@@ -133,6 +145,8 @@ impl<'de> Deserialize<'de> for Limit {
             anchor_time,
             metered,
             alert_percents,
+            alert_remaining,
+            soft,
         })
     }
 }
@@ -203,12 +217,15 @@ impl Limit {
             anchor_time: None,
             metered: false,
             alert_percents: Vec::new(),
+            alert_remaining: BTreeSet::new(),
+            soft: false,
         }
     }
 
-    /// Checks the anchor, `metered` and `alert_percents`.
+    /// Checks the anchor, `metered` and the alerts.
     fn validate_billing_fields(&self) -> Result<(), String> {
         let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
+        let amounts = &self.alert_remaining;
         let last_day = match period {
             Some(Period::Month) => 31,
             Some(Period::Week) => 7,
@@ -226,8 +243,13 @@ impl Limit {
             "metered: only allowed with a period, or a fixed window of at least 1s".to_owned()
         } else if *metered && self.name.is_none() {
             "metered: the limit needs a name".to_owned()
-        } else if !metered && !alerts.is_empty() {
-            "alertPercents: only allowed with metered".to_owned()
+        } else if !metered && (!alerts.is_empty() || !amounts.is_empty()) {
+            "alertPercents, alertRemaining: only allowed with metered".to_owned()
+        } else if self.requests == 0 && !alerts.is_empty() {
+            "alertPercents: not allowed with an allowance of 0; use alertRemaining (alert-remaining=N)"
+                .to_owned()
+        } else if amounts.len() > ALERTS_MAX || amounts.last() > Some(&REQUESTS_MAX) {
+            format!("alertRemaining: expected up to {ALERTS_MAX} integers from 0 to {REQUESTS_MAX}")
         } else if !are_valid {
             format!(
                 "alertPercents: expected up to {ALERTS_MAX} ascending integers from 1 to {ALERT_PERCENT_MAX}"
@@ -238,7 +260,7 @@ impl Limit {
     }
 
     /// Checks that the fields are consistent with each other.
-    fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         let Self { window_ms, period, time_zone, algorithm, burst, name, .. } = self;
         let wrong = match (algorithm, *window_ms > 0, period) {
             (Algorithm::Concurrency, false, None) | (_, true, None) => None,
@@ -260,6 +282,17 @@ impl Limit {
             return Err(format!("name: expected a string of 1 to {LIMIT_NAME_BYTES_MAX} bytes"));
         }
         wrong.map_or_else(|| self.validate_billing_fields(), |wrong| Err(wrong.to_owned()))
+    }
+
+    /// Returns the text by which plans and overrides refer to the limit: its name or, if it has none, its window (`1h`,
+    /// `day` or `concurrency`). It is stored, so its format must not change.
+    pub fn key(&self) -> Cow<'_, str> {
+        match (&self.name, self.period) {
+            (Some(name), _) => name.into(),
+            (None, Some(period)) => period.to_string().into(),
+            (None, None) if self.window_ms == 0 => self.algorithm.to_string().into(),
+            (None, None) => duration::format_ms(self.window_ms).into(),
+        }
     }
 
     /// Returns true if this is an unnamed fixed-window limit with no options, as created by [`Self::new`].
@@ -289,9 +322,9 @@ impl Limit {
     }
 
     /// Returns true if a check with this cost could ever be admitted. A cost of 1 is always valid: a limit of 0 denies
-    /// the check, but that is not an error. So is any cost of a metered limit, which credits may cover.
+    /// the check, but that is not an error. So is any cost of a soft limit, or of a metered one, which credits may cover.
     pub fn can_admit(&self, cost: u64) -> bool {
-        self.metered || cost <= self.capacity().max(1)
+        self.soft || self.metered || cost <= self.capacity().max(1)
     }
 }
 
@@ -324,6 +357,12 @@ impl fmt::Display for Limit {
         }
         for percent in &self.alert_percents {
             write!(formatter, ",alert={percent}%")?;
+        }
+        for amount in &self.alert_remaining {
+            write!(formatter, ",alert-remaining={amount}")?;
+        }
+        if self.soft {
+            formatter.write_str(",soft")?;
         }
         burst.map_or(Ok(()), |burst| write!(formatter, ",burst={burst}"))
     }
@@ -364,6 +403,11 @@ impl FromStr for Limit {
             } else if let Some(share) = part.strip_prefix("alert=") {
                 let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
                 limit.alert_percents.push(percent.ok_or("alert: expected a share such as 80%")?);
+            } else if let Some(amount) = part.strip_prefix("alert-remaining=") {
+                let amount = amount.parse::<Requests>();
+                limit.alert_remaining.insert(amount.map_err(|why| format!("{part}: {why}"))?.get());
+            } else if part == "soft" {
+                limit.soft = true;
             } else if part == "metered" {
                 limit.metered = true;
             } else {
@@ -371,7 +415,8 @@ impl FromStr for Limit {
                 let names = Algorithm::ALL.map(|one| one.to_string()).join(", ");
                 let unknown = || {
                     format!(
-                        "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY|TIME, metered, alert=N%, or one of {names}"
+                        "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY|TIME, soft, metered, alert=N%, \
+                         alert-remaining=N, or one of {names}"
                     )
                 };
                 limit.algorithm = found.ok_or_else(unknown)?;
@@ -553,7 +598,7 @@ struct LimitFields<A> {
 }
 
 impl<'de, A: MapAccess<'de>> LimitFields<A> {
-    const OPTIONAL: [&'static str; 9] = [
+    const OPTIONAL: [&'static str; 11] = [
         "period",
         "timeZone",
         "algorithm",
@@ -563,6 +608,8 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
         "anchorTime",
         "metered",
         "alertPercents",
+        "alertRemaining",
+        "soft",
     ];
 
     fn read(map: A) -> Result<Limit, A::Error> {
@@ -725,6 +772,8 @@ mod tests {
             ("a=1/999ms,metered", "at least 1s"),
             ("a=1/1h,token-bucket,metered", "fixed window"),
             ("a=1/month,alert=80%", "only allowed with metered"),
+            ("a=0/month,metered,alert=80%", "allowance of 0"),
+            ("a=1/month,alert-remaining=0", "only allowed with metered"),
             ("a=1/month,metered,alert=80", "such as 80%"),
             ("a=1/month,metered,alert=90%,alert=80%", "ascending"),
         ] {
@@ -739,6 +788,7 @@ mod tests {
             "1/year,anchor=2027-01-15T10:30:07Z",
             "a=9/month,anchor=31,metered,alert=80%,alert=100%",
             "a=1/2s,metered",
+            "a=0/month,metered,alert-remaining=0,alert-remaining=500,soft",
         ] {
             let limits = Limits::from(text.parse::<Limit>().unwrap());
             assert_eq!(limits.to_string(), text);

@@ -28,8 +28,8 @@ impl Scopes {
     pub const BACKUP: Self = Self(64);
     /// Allows one machine to join the cluster. Only join tokens have this scope.
     pub const JOIN: Self = Self(128);
-    /// Allows changing bills and balances: refunds and resets of metered limits, grants and revocations. Also allows
-    /// reading them.
+    /// Allows changing bills and balances: refunds of metered limits, grants, revocations, and an identifier's plan and
+    /// billing period. Also allows reading them, and the usage logs.
     pub const BILLING: Self = Self(256);
     /// All scopes.
     pub const ALL: Self = Self(511);

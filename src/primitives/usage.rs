@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::bounds::REQUESTS_MAX;
+use crate::terms::Terms;
 
 /// The binding under which clients read the usage logs.
 pub const BINDING: &str = "tallykeep.usage";
@@ -39,16 +40,45 @@ pub struct UsageEntry {
 pub enum Action {
     /// A period has ended.
     Statement(Statement),
-    /// Usage was recorded in a period that already has a statement. The amounts add to those of the statement.
+    /// Usage or a refund was recorded in a period that already has a statement. The amounts add to those of the statement.
     Correction(Statement),
-    /// The total of an open period was lowered by `amount`. The period's statement includes the refund.
-    Refund { limit: String, amount: u64, author: Option<String> },
+    /// The total of the period that contains `time` was lowered by `amount`. A statement or a correction includes it.
+    Refund { limit: String, amount: u64, returned: Payment, time: u64, author: Option<String> },
     /// The `total` of an open period has reached `percent` of its `allowance`.
     Threshold { limit: String, percent: u16, allowance: u64, total: u64 },
+    /// The unused allowance plus the credits have fallen to `remaining`, which is at most `threshold`.
+    LowBalance { limit: String, threshold: u64, remaining: u64 },
+    /// The identifier's terms were changed.
+    Terms { before: Box<Terms>, after: Box<Terms>, author: Option<String> },
     /// A grant was created.
     Grant { grant: Grant, author: Option<String> },
-    /// A grant was revoked. `grant` contains the balance that it lost.
+    /// A grant was revoked, wholly or in part.
     Revocation { grant: Grant, author: Option<String> },
+}
+
+/// How usage was paid for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Payment {
+    /// The part that the period's allowance covered.
+    pub allowance: u64,
+    /// The part that credits covered.
+    pub credits: u64,
+    /// The part that neither covered.
+    pub overage: u64,
+}
+
+impl Payment {
+    /// Returns the sum of the three parts.
+    pub fn total(self) -> u64 {
+        self.allowance.saturating_add(self.credits).saturating_add(self.overage)
+    }
+
+    /// Adds each part of `other`.
+    pub fn add(&mut self, other: Self) {
+        self.allowance = self.allowance.saturating_add(other.allowance);
+        self.credits = self.credits.saturating_add(other.credits);
+        self.overage = self.overage.saturating_add(other.overage);
+    }
 }
 
 /// The usage of one metered limit in one period.
@@ -65,32 +95,37 @@ pub struct Statement {
     pub time_zone: String,
     /// The period's last day, such as `2027-01-31`.
     pub last_date: String,
-    /// The period's allowance: now, or when the period ended. Null if the identifier is unlimited.
-    pub allowance: Option<u64>,
+    /// The period's allowance: now, or when the period ended.
+    pub allowance: u64,
     /// The cost of all admitted checks, charges and final reservations.
     pub admitted: u64,
     /// The sum of the refunds.
     pub refunded: u64,
-    /// `admitted - refunded`.
-    pub total: u64,
-    /// The part of `total` that neither the allowance nor credits covered.
-    pub overage: u64,
-    /// The `total` by date. A refund counts on the day on which it was made, so a day can be negative.
+    /// `admitted - refunded`. It is negative only in a correction.
+    pub total: i64,
+    /// The part of `total` that neither the allowance nor credits covered. It is negative only in a correction.
+    pub overage: i64,
+    /// The `total` by date. A refund counts on the day of its own time, so a day can be negative.
     pub days: BTreeMap<String, i64>,
     /// How the balance of prepaid credits changed; omitted if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credits: Option<Credits>,
     /// Whether a restore may have lost usage or grants of this period.
     pub incomplete: bool,
+    /// The name of the token that recorded usage or a refund after the period had ended; omitted if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
 }
 
-/// The balance of a period, including reserved credits: `opening + granted - used - expired - revoked = closing`.
+/// The credits of a period: `opening + granted + returned - used - expired - revoked = closing`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Credits {
     /// The balance when the period began.
     pub opening: u64,
     /// The amounts of new grants.
     pub granted: u64,
+    /// The credits that refunds returned.
+    pub returned: u64,
     /// The credits that requests used.
     pub used: u64,
     /// The credits that expired.
@@ -105,7 +140,7 @@ pub struct Credits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = serde_json::json!({"id": "pi_3Nx", "limit": "tokens", "state": "active", "amount": 5000,
-    "balance": 3200, "reserved": 0, "createdTime": 1_798_761_600_000_u64, "expiresTime": null}))]
+    "originalAmount": 5000, "balance": 3200, "removed": 0, "createdTime": 1_798_761_600_000_u64, "expiresTime": null}))]
 pub struct Grant {
     /// The id that the grant's creator chose.
     pub id: String,
@@ -113,12 +148,14 @@ pub struct Grant {
     pub limit: String,
     /// Whether the grant can still be used.
     pub state: GrantState,
-    /// The credits that were granted.
+    /// The credits that were granted and not revoked.
     pub amount: u64,
-    /// The credits that are available.
+    /// The `amount` with which the grant was created.
+    pub original_amount: u64,
+    /// The credits that are left.
     pub balance: u64,
-    /// The credits that open reservations hold.
-    pub reserved: u64,
+    /// The credits that the latest revocation removed from `balance`. It cannot remove those that were already used.
+    pub removed: u64,
     /// When the grant was created, in ms since the Unix epoch.
     pub created_time: u64,
     /// When the balance expires, in ms since the Unix epoch; null if it never does.
@@ -129,13 +166,13 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum GrantState {
-    /// The grant has available or reserved credits.
+    /// The grant has credits left.
     Active,
     /// All credits were used.
     Used,
     /// The grant has expired.
     Expired,
-    /// The grant was revoked.
+    /// The whole grant was revoked.
     Revoked,
 }
 
@@ -143,7 +180,7 @@ impl Grant {
     /// Returns the credits that a request can draw at `now_ms`, in ms since the Unix epoch.
     pub fn balance_at(&self, now_ms: u64) -> u64 {
         let is_valid = self.expires_time.is_none_or(|expires_ms| now_ms < expires_ms);
-        if is_valid && self.state == GrantState::Active { self.balance } else { 0 }
+        if is_valid { self.balance } else { 0 }
     }
 }
 
@@ -151,21 +188,22 @@ impl Credits {
     /// Adds the changes in `other`, and recomputes the closing balance.
     pub fn add_changes(&mut self, other: Self) {
         self.granted += other.granted;
+        self.returned += other.returned;
         self.used += other.used;
         self.expired += other.expired;
         self.revoked += other.revoked;
         let removed = self.used + self.expired + self.revoked;
-        self.closing = (self.opening + self.granted).saturating_sub(removed);
+        self.closing = (self.opening + self.granted + self.returned).saturating_sub(removed);
     }
 }
 
 impl Statement {
-    /// Adds a correction of the same period. Sums stop at [`REQUESTS_MAX`].
+    /// Adds a correction of the same period. `admitted` and `refunded` stop at [`REQUESTS_MAX`].
     pub fn add_correction(&mut self, correction: Self) {
         self.admitted = REQUESTS_MAX.min(self.admitted + correction.admitted);
         self.refunded = REQUESTS_MAX.min(self.refunded + correction.refunded);
-        self.overage = REQUESTS_MAX.min(self.overage + correction.overage);
-        self.total = self.admitted - self.refunded;
+        self.overage = self.overage.saturating_add(correction.overage);
+        self.total = self.total.saturating_add(correction.total);
         for (date, amount) in correction.days {
             let total = self.days.entry(date).or_default();
             *total = total.saturating_add(amount);
@@ -186,6 +224,8 @@ impl Action {
             Self::Correction(_) => CORRECTION,
             Self::Refund { .. } => "refund",
             Self::Threshold { .. } => "threshold",
+            Self::LowBalance { .. } => "low_balance",
+            Self::Terms { .. } => "terms",
             Self::Grant { .. } => "grant",
             Self::Revocation { .. } => "revocation",
         }

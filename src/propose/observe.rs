@@ -11,17 +11,13 @@ use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 /// The metric counters for check outcomes. They are cached, because every check increments one of them.
 struct CheckCounters {
     allowed: IntCounter,
-    admitted_by_shadow: IntCounter,
+    would_deny: IntCounter,
     denied: IntCounter,
 }
 
 static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
     let of = |outcome| metrics().checks.with_label_values(&[outcome]);
-    CheckCounters {
-        allowed: of("allowed"),
-        admitted_by_shadow: of("admitted_by_shadow"),
-        denied: of("denied"),
-    }
+    CheckCounters { allowed: of("allowed"), would_deny: of("would_deny"), denied: of("denied") }
 });
 
 /// Updates the metrics for the checks in `outcome`. Skips the stored outcomes of idempotent retries, which were counted
@@ -52,7 +48,7 @@ fn count_atomic_check(decisions: &[Decision]) {
 fn count_check(decision: &Decision) {
     let counter = match (decision.limit_decision.allowed, decision.would_deny) {
         (true, false) => &CHECKS.allowed,
-        (true, true) => &CHECKS.admitted_by_shadow,
+        (true, true) => &CHECKS.would_deny,
         (false, _) => &CHECKS.denied,
     };
     counter.inc();

@@ -37,6 +37,7 @@ struct Slot {
     hash: u64,
     object: ObjectRef,
     identifier: String,
+    would_deny: bool,
     now: Estimate,
     before: Estimate,
 }
@@ -60,6 +61,8 @@ pub struct LimiterDenials {
     pub denied: u64,
     /// The lower bound of the number of denials.
     pub denied_min: u64,
+    /// Whether the checks were allowed, because the limit that would have denied them is soft.
+    pub would_deny: bool,
 }
 
 impl Default for TopK {
@@ -89,15 +92,21 @@ impl TopK {
             _ => return,
         };
         for (check, decision) in checks.iter().zip(decisions) {
-            if !decision.limit_decision.allowed {
-                self.record_denial(&check.object, &check.identifier, decision.now_ms);
+            if !decision.limit_decision.allowed || decision.would_deny {
+                let key = (&*check.identifier, decision.would_deny);
+                self.record_denial(&check.object, key, decision.now_ms);
             }
         }
     }
 
-    /// Counts one denial at the cluster time `now_ms`.
-    fn record_denial(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
-        let hash = self.hashes.hash_one((object.id, identifier));
+    /// Counts one denial at the cluster time `now_ms`. Those of soft limits are counted separately.
+    fn record_denial(
+        &self,
+        object: &ObjectRef,
+        (identifier, would_deny): (&str, bool),
+        now_ms: u64,
+    ) {
+        let hash = self.hashes.hash_one((object.id, identifier, would_deny));
         let mut set = self.sets[hash as usize % self.sets.len()].lock();
         set.start_period(now_ms / TOP_PERIOD_MS);
         if let Some(slot) = set.slots.iter_mut().find(|slot| slot.hash == hash) {
@@ -108,6 +117,7 @@ impl TopK {
             hash,
             object: object.clone(),
             identifier: identifier.to_owned(),
+            would_deny,
             now,
             before,
         };
@@ -141,6 +151,7 @@ impl TopK {
                 identifier: slot.identifier.clone(),
                 denied: slot.denials(),
                 denied_min: slot.denials() - slot.now.error - slot.before.error,
+                would_deny: slot.would_deny,
             }));
         }
         all.sort_by(|one, other| {
@@ -196,12 +207,16 @@ mod tests {
             for number in 0..heavy {
                 // The first limiter has the most denials.
                 if round % (number + 1) == 0 {
-                    top.record_denial(&object("a", &format!("heavy {number}")), "it", 1_000);
+                    top.record_denial(
+                        &object("a", &format!("heavy {number}")),
+                        ("it", false),
+                        1_000,
+                    );
                 }
             }
             for number in 0..20 {
                 let name = format!("light {round} {number}");
-                top.record_denial(&object("a", &name), "it", 1_000);
+                top.record_denial(&object("a", &name), ("it", false), 1_000);
             }
         }
         let (since_ms, found) = top.most_denied(None, heavy as usize, 1_000);
@@ -225,12 +240,12 @@ mod tests {
             found.into_iter().map(|one| (one.identifier, one.denied)).collect::<Vec<_>>()
         };
         let (one, other) = (object("a", "x"), object("b", "x"));
-        (0..3).for_each(|_| top.record_denial(&one, "i", period));
-        (0..2).for_each(|_| top.record_denial(&other, "j", 2 * period));
+        (0..3).for_each(|_| top.record_denial(&one, ("i", false), period));
+        (0..2).for_each(|_| top.record_denial(&other, ("j", false), 2 * period));
         let pair = |name: &str, count| (name.to_owned(), count);
         assert_eq!(counts(2 * period), [pair("i", 3), pair("j", 2)]);
         // A clock that is behind does not return to an earlier period.
-        top.record_denial(&one, "i", period);
+        top.record_denial(&one, ("i", false), period);
         assert_eq!(counts(2 * period), [pair("i", 4), pair("j", 2)]);
         let (since_ms, of_one) = top.most_denied(Some(one.namespace), 9, 2 * period);
         assert_eq!((since_ms, of_one.len()), (period, 1));

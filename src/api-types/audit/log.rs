@@ -192,6 +192,9 @@ pub struct TailedRequest {
     pub identifier: Option<String>,
     /// The HTTP status of the response, or of the individual check in a batch.
     pub status: u16,
+    /// Whether the check was allowed, but a soft limit would have denied it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub would_deny: bool,
     /// The time from the request headers to the response headers, in ms, with a precision of 1 µs.
     pub duration_ms: f64,
     /// The request's id, as in `X-Request-Id`.

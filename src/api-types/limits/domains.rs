@@ -32,21 +32,18 @@ pub struct DomainPolicy {
     #[serde(deserialize_with = "deserialize_limits")]
     #[schemars(with = "Vec<Limit>")]
     pub limits: Limits,
-    /// Whether the policy allows all checks, and only reports those that it would deny.
-    #[serde(default)]
-    pub shadow: bool,
 }
 
 /// The differences between the new and the previous policies of the domains.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"changes": [{"type": "web/remote_address", "before": "50/1m", "after": "100/1m",
-    "fromZero": [], "moved": false, "exceptions": 0}]}))]
+    "fromZero": [], "moved": false, "identifiers": 0}]}))]
 pub struct PolicyChanges {
     /// The changes: first for the policies in the request, in the same order, then for the removed policies.
     pub changes: Vec<PolicyChange>,
 }
 
-/// A policy that is added, changed or removed, or that has stored exceptions.
+/// A policy that is added, changed or removed, or under which identifiers have terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyChange {
@@ -61,8 +58,8 @@ pub struct PolicyChange {
     /// Whether the type contains a wildcard, and its position in the matching order has changed relative to the other
     /// wildcard types that are kept.
     pub moved: bool,
-    /// The number of stored exceptions. They are kept unless the policy is removed.
-    pub exceptions: u64,
+    /// The number of identifiers with terms. Terms and plans are kept unless the policy is removed.
+    pub identifiers: u64,
 }
 
 /// Deserializes a list of limits that may be empty.

@@ -1,15 +1,17 @@
 //! Bodies of `/check`, `/reset`, `/reserve`, `/refund`, `/admin/limiters` and `/admin/policies`.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
-use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::usage::Payment;
 
-use crate::Problem;
+use crate::{Plan, Problem};
 
 /// The body of `/check`. Unknown fields are rejected, unless the check has a `config`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -53,7 +55,7 @@ pub struct Reset {
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
-    /// The name of the only limit to reset; by default all limits.
+    /// The name of the only limit to reset; by default all unmetered limits. A metered limit cannot be reset.
     pub limit: Option<Name>,
     /// Accepted and ignored, because callers may send the body of their check.
     #[schemars(skip)]
@@ -65,14 +67,14 @@ pub struct Reset {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"allowed": true, "remaining": 99, "resetTime": 1_795_442_204_083_u64}))]
 pub struct Decision {
-    /// The decision of the most restrictive limit: the longest wait if the check is denied, otherwise the fewest
-    /// remaining requests.
+    /// The decision of the most restrictive limit that is not soft: the longest wait if the check is denied, otherwise
+    /// the fewest remaining requests.
     #[serde(flatten)]
     pub limit_decision: LimitDecision,
-    /// The decision of each limit, if the check has several.
+    /// The decision of each limit, if the check has several or a soft one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limits: Vec<NamedLimitDecision>,
-    /// Whether the request is over the limits, and is allowed only because they belong to a shadow policy.
+    /// Whether the request is allowed only because an unmetered limit is soft.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub would_deny: bool,
 }
@@ -93,25 +95,29 @@ pub enum CheckResults {
     Together(AtomicDecision),
 }
 
-/// The limits of a type's policy, or those that result from an identifier's exception. A client can enforce them locally while the cluster
-/// is unavailable. All exceptions of an identifier are listed in order of precedence: the first that has not expired
-/// applies, or else the policy.
+/// The limits of a policy, of one of its plans, or of an identifier. A client can enforce them locally while the cluster is
+/// unavailable. An identifier has one element for each stage of its terms, in the order of time: the first that has not
+/// expired applies, or else the policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "wix", "limits": [{"requests": 100, "windowMs": 60000}]}))]
 pub struct AppliedLimits {
     /// The policy's type.
     pub r#type: String,
-    /// The identifier, if these are the limits of one of its exceptions.
+    /// The identifier; omitted for a policy or a plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identifier: Option<String>,
-    /// The limits. Empty if no check is denied, as with a shadow policy. A blocked identifier has a limit of 0
-    /// requests.
-    pub limits: Vec<Limit>,
+    /// The name of the plan, or of the identifier's plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plan: Option<String>,
+    /// The limits, including soft ones, which must not be enforced. A blocked identifier has a limit of 0 requests.
+    /// Omitted for an identifier that has the limits of its `plan`, or else of the policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Vec<Limit>>,
     /// Whether requests are billed, so that a client must report those that it admits by itself.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub metered: bool,
-    /// When the exception expires, in ms since the Unix epoch; missing if it is permanent.
+    /// When the identifier's terms change, in ms since the Unix epoch; omitted if no change is scheduled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_time: Option<u64>,
 }
@@ -144,6 +150,12 @@ pub struct NamedLimitDecision {
     /// The decision.
     #[serde(flatten)]
     pub limit_decision: LimitDecision,
+    /// Whether the limit is soft. It then always allows the request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub soft: bool,
+    /// Whether the limit is soft and unmetered, and would otherwise deny the request.
+    #[serde(rename = "wouldDeny", skip_serializing_if = "std::ops::Not::not")]
+    pub would_deny: bool,
 }
 
 /// The result of one check of a batch.
@@ -236,7 +248,7 @@ pub struct Reserve {
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
-    /// name. Omitted limits are charged the reserved cost.
+    /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
     pub cost: Option<Cost>,
 }
 
@@ -294,6 +306,10 @@ pub struct Refund {
     /// The number of requests to refund in each limit. A JSON object specifies an amount for each limit name. Omitted
     /// limits refund nothing. Metered limits are refunded only if the token has the scope `billing`.
     pub amount: Cost,
+    /// When the refunded usage happened, in ms since the Unix epoch, up to 35 days ago. Only the metered limits are then
+    /// refunded, in the period of that time. Requires the scope `billing`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimeMs>,
 }
 
 /// The result of a refund.
@@ -305,6 +321,9 @@ pub struct RefundResponse {
     /// The limit names in `amount` that had no effect: they have no count, or need the scope `billing`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmatched: Vec<String>,
+    /// What each metered limit has returned, by its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metered: BTreeMap<String, Payment>,
 }
 
 /// The state of a limiter.
@@ -386,6 +405,9 @@ pub struct TopLimiter {
     pub denied: u64,
     /// A lower bound on the number of denied requests.
     pub denied_min: u64,
+    /// Whether the numbers count allowed requests that a soft limit would have denied, instead of denied requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub would_deny: bool,
 }
 
 /// A request to store the limits of a `type`.
@@ -394,12 +416,9 @@ pub struct TopLimiter {
 pub struct NewPolicy {
     /// The limits. A check is counted in all of them, or in none.
     pub limits: Limits,
-    /// Whether the policy allows all checks, and only reports those that it would deny.
-    #[serde(default)]
-    pub shadow: bool,
 }
 
-/// A policy or an exception was stored.
+/// A policy was stored.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"success": true, "fromZero": ["minute=10/1m"]}))]
@@ -416,8 +435,8 @@ pub struct StoreResponse {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "type": "wix", "limits": [{"requests": 100, "windowMs": 60000,
-    "period": null, "timeZone": null, "algorithm": "fixed-window", "burst": null, "name": null}], "shadow": false,
-    "exceptions": 0, "revision": 7, "updatedTime": 1_795_442_144_218_u64}))]
+    "period": null, "timeZone": null, "algorithm": "fixed-window", "burst": null, "name": null}], "plans": [],
+    "identifiers": 0, "revision": 7, "updatedTime": 1_795_442_144_218_u64}))]
 pub struct Policy {
     /// The binding of the limiters that the policy applies to; null if that binding is no longer in the node's
     /// configuration.
@@ -428,107 +447,14 @@ pub struct Policy {
     #[serde(deserialize_with = "super::domains::deserialize_limits")]
     #[schemars(with = "Vec<tallykeep_primitives::limit::Limit>")]
     pub limits: Limits,
-    /// Whether the policy allows all checks, and only reports those that it would deny.
-    pub shadow: bool,
-    /// The number of identifiers with exceptions. One whose exceptions have ended may count for another day.
-    pub exceptions: u64,
-    /// The policy's revision, for `If-Match`. It changes whenever the policy changes.
+    /// The plans, ordered by name.
+    pub plans: Vec<Plan>,
+    /// The number of identifiers with terms. Under a token bucket, one whose terms have ended counts for another day.
+    pub identifiers: u64,
+    /// The policy's revision, for `If-Match`. It changes whenever the policy's limits change.
     pub revision: u64,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_time: u64,
-}
-
-/// Changes the policy of a type for one identifier. It needs one of `limits`, `unlimited` and `blocked`, or a
-/// `billingPeriod`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields, example = json!({"limits": [{"requests": 500, "windowMs": 60000}]}))]
-pub struct Exception {
-    /// Limits that replace the policy's limits of the same names, or are added to them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limits: Option<Limits>,
-    /// Whether all checks are allowed, without being counted.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unlimited: bool,
-    /// Whether all checks are denied.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub blocked: bool,
-    /// When the exception expires, in ms since the Unix epoch. Required for `blocked`; by default it is permanent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<TimeMs>,
-    /// When the periods of all calendar limits begin. Not allowed with `until`. If omitted, it is unchanged.
-    #[serde(default, rename = "billingPeriod", skip_serializing_if = "Option::is_none")]
-    pub billing_period: Option<BillingPeriod>,
-}
-
-/// An identifier with an exception.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ExceptedIdentifier {
-    /// The identifier.
-    pub identifier: String,
-    /// The exception's revision, for `If-Match`. It changes whenever the exception changes.
-    pub revision: u64,
-    /// The exception that applies to the identifier.
-    #[serde(flatten)]
-    pub exception: Exception,
-}
-
-/// The exceptions of a policy, by identifier.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(example = json!({"exceptions": [{"identifier": "user-123", "revision": 8, "unlimited": true}]}))]
-pub struct Exceptions {
-    /// The exceptions that apply now.
-    pub exceptions: Vec<ExceptedIdentifier>,
-    /// The cursor for the next page; omitted on the last page. A page can be short or empty, and still have a cursor.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cursor: Option<String>,
-}
-
-/// The limits that apply to an identifier's checks without a `config`, and whether they come from a policy or an
-/// exception.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(example = json!({"binding": "RATE_LIMITER", "type": "wix", "identifier": "user-123", "source": "exception",
-    "explanation": "the identifier has an exception from the policy of its type: 500/1m", "shadow": false, "revision": 8,
-    "limits": [{"requests": 500, "windowMs": 60000, "period": null, "timeZone": null, "algorithm": "fixed-window",
-    "burst": null, "name": null}]}))]
-pub struct Rule {
-    /// The binding of the limiters.
-    pub binding: String,
-    /// The type of the checks.
-    pub r#type: String,
-    /// The identifier whose requests are counted.
-    pub identifier: String,
-    /// Where the rule comes from.
-    pub source: RuleSource,
-    /// A human-readable description of the rule and its source.
-    pub explanation: String,
-    /// Whether the policy allows all checks, and only reports those that it would deny.
-    pub shadow: bool,
-    /// The revision of the identifier's exceptions, for `If-Match`; 0 if there are none.
-    pub revision: u64,
-    /// The limits that result from the policy and the exceptions; omitted if the identifier is unlimited or blocked.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub limits: Vec<Limit>,
-    /// Whether all checks are allowed, without being counted.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unlimited: bool,
-    /// Whether all checks are denied.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub blocked: bool,
-    /// When the timed exception expires, in ms since the Unix epoch.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<u64>,
-}
-
-/// Where the rule for an identifier comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum RuleSource {
-    /// An exception for the identifier.
-    Exception,
-    /// The policy of the type.
-    Policy,
-    /// The type has no policy.
-    None,
 }
 
 /// The stored policies, grouped by binding and ordered by type.

@@ -2,4 +2,5 @@
 
 pub(crate) mod domains;
 pub(crate) mod limiters;
+pub(crate) mod terms;
 pub(crate) mod usage;

@@ -1,10 +1,12 @@
 //! Bodies of `/usage` and `/grants`.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
+use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::spreadsheet::escape;
 use tallykeep_primitives::time::format_millis;
@@ -26,8 +28,8 @@ pub struct UsagePeriod {
     /// The period and its usage, including corrections.
     #[serde(flatten)]
     pub statement: Statement,
-    /// The part of `total` that corrections added after the statement was written.
-    pub corrections: u64,
+    /// The part of `total` that corrections added after the statement was written. Refunds can make it negative.
+    pub corrections: i64,
     /// The URL paths of the receipts for the period's statement, and for the first 999 corrections that were recorded
     /// after the statement.
     pub receipts: Vec<String>,
@@ -57,24 +59,25 @@ pub struct UsagePage {
 impl UsagePeriod {
     /// The column names for [`Self::to_row`], separated by commas.
     pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,allowance,admitted,refunded,corrections,total,\
-        overage,opening,granted,used,expired,revoked,closing,incomplete";
+        overage,opening,granted,returned,used,expired,revoked,closing,incomplete";
 
     /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula.
     pub fn to_row(&self) -> Vec<String> {
         let Statement { allowance, admitted, refunded, total, overage, .. } = self.statement;
         let Statement { limit, start_time, end_time, credits, incomplete, .. } = &self.statement;
-        let Credits { opening, granted, used, expired, revoked, closing } =
+        let Credits { opening, granted, returned, used, expired, revoked, closing } =
             credits.unwrap_or_default();
         let mut row = Vec::from(
             [&self.r#type, &self.identifier, limit].map(|text| escape(text).into_owned()),
         );
         row.extend([*start_time, *end_time].map(format_millis));
         row.push(if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned());
-        row.push(allowance.map(|allowance| allowance.to_string()).unwrap_or_default());
+        row.extend([allowance, admitted, refunded].map(|sum| sum.to_string()));
+        row.extend([self.corrections, total, overage].map(|sum| sum.to_string()));
         row.extend(
-            [admitted, refunded, self.corrections, total, overage].map(|sum| sum.to_string()),
+            [opening, granted, returned, used, expired, revoked, closing]
+                .map(|sum| sum.to_string()),
         );
-        row.extend([opening, granted, used, expired, revoked, closing].map(|sum| sum.to_string()));
         row.push(incomplete.to_string());
         row
     }
@@ -99,7 +102,7 @@ pub struct NewGrant {
     pub expires_time: Option<TimeMs>,
 }
 
-/// A request to remove the balance of a grant. Repeating it changes nothing.
+/// A request to revoke a grant, wholly or in part. Repeating it changes nothing.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"type": "api", "identifier": "acme", "id": "pi_3Nx"}))]
 pub struct Revocation {
@@ -109,11 +112,15 @@ pub struct Revocation {
     pub identifier: Name,
     /// The grant's id.
     pub id: Name,
+    /// The grant's new amount; by default 0. The difference from its current amount is removed from its balance.
+    pub amount: Option<Requests>,
 }
 
-/// The grants of an identifier.
+/// The credits of an identifier.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Grants {
-    /// The grants with available or reserved credits. Those of one limit are in the order of their use.
+    /// The grants with credits left. Those of one limit are in the order of their use.
     pub grants: Vec<Grant>,
+    /// The credits that refunds have returned and that are not used yet, by limit name. They never expire.
+    pub returned: BTreeMap<String, u64>,
 }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_api_types as api;
 use tallykeep_machine::format::{
-    COUNTS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
+    COUNTS_MAX, LEGAL_HOLDS_MAX, PLANS_MAX, POLICIES_MAX, TERMS_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Rejection};
 use tallykeep_primitives::error::{Code, Error};
@@ -175,8 +175,23 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     match rejection {
         Rejection::ClockDiffers => Code::ClockDiffers.into(),
         Rejection::CostExceedsLimit => Code::CostExceedsLimit.into(),
-        Rejection::ExceptionsFull => {
-            full(Code::ExceptionsFull, EXCEPTIONS_MAX, "identifiers with exceptions")
+        Rejection::TermsFull => full(Code::TermsFull, TERMS_MAX, "identifiers with terms"),
+        Rejection::PlanInUse => Code::PlanInUse.into(),
+        Rejection::PlansFull => full(Code::PlansFull, PLANS_MAX as u64, "plans of this policy"),
+        Rejection::UnknownPlan => Code::UnknownPlan.into(),
+        Rejection::NoPeriod => Error::invalid_field(
+            "pendingPlan: expected a time, because no limit is metered or has a calendar period",
+        ),
+        Rejection::WouldEndPeriod => Error::new(
+            Code::ConfirmationRequired,
+            "this billing period would end the open period of a metered limit, and start a new allowance. Nothing was \
+             changed. If this is intended, confirm it: --yes, or \"confirm\":true",
+        ),
+        Rejection::NotResettable => Error::invalid_field(
+            "limit: a metered limit cannot be reset; refund its usage, or grant credits",
+        ),
+        Rejection::RevocationTooHigh => {
+            Error::invalid_field("amount: expected at most the grant's original amount")
         }
         Rejection::GrantExists => Code::GrantExists.into(),
         Rejection::GrantExpired => {

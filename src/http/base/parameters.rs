@@ -28,7 +28,7 @@ use tallykeep_query::{Filter, Order};
 use super::error::Problem;
 use super::json;
 use super::percent::{percent_decode, percent_decode_bytes};
-use crate::bounds::EXCEPTIONS_LIMIT_MAX;
+use crate::bounds::TERMS_LIMIT_MAX;
 
 /// The parameters of a route.
 pub(crate) trait Parameters: JsonSchema {}
@@ -108,7 +108,7 @@ parameters! {
     }
 
     /// The parameters of `GET /grants`.
-    struct GrantsParameters {
+    struct IdentifierParameters {
         /// As in `/check`.
         #[schemars(example = &"api")]
         r#type: Name,
@@ -207,6 +207,9 @@ parameters! {
         /// Responses with these statuses, such as `429,5xx`.
         #[schemars(pattern("^([1-5]xx|[1-5][0-9][0-9])(,([1-5]xx|[1-5][0-9][0-9]))*$"))]
         status: Option<String>,
+        /// Only the checks that a soft limit would have denied.
+        #[serde(default)]
+        would_deny: bool,
         /// The fraction of requests to send.
         #[serde(default = "sample_all")]
         #[schemars(extend("exclusiveMinimum" = 0, "maximum" = 1))]
@@ -247,21 +250,12 @@ parameters! {
         confirm: bool,
     }
 
-    /// The parameters of the deletion of an exception.
-    struct DeleteExceptionParameters {
-        /// The binding. By default the one that `/check` uses.
-        binding: Option<String>,
-        /// Whether a metered period may end.
-        #[serde(default)]
-        confirm: bool,
-    }
-
-    /// The parameters of the list of exceptions.
-    struct ListExceptionsParameters {
+    /// The parameters of the list of terms.
+    struct ListTermsParameters {
         /// The binding. By default the one that `/check` uses.
         binding: Option<String>,
         /// The maximum number of identifiers.
-        limit: Option<Integer<1, { EXCEPTIONS_LIMIT_MAX as u64 }>>,
+        limit: Option<Integer<1, { TERMS_LIMIT_MAX as u64 }>>,
         /// The `cursor` of the previous page of the same list.
         cursor: Option<String>,
     }

@@ -54,11 +54,13 @@ impl StandardHeaders {
         if decision.limits.is_empty() {
             add(None, limit, &decision.limit_decision);
         }
-        for one in &decision.limits {
+        for one in decision.limits.iter().filter(|one| !one.soft) {
             add(one.name.as_deref(), one.limit, &one.limit_decision);
         }
         for (name, value) in [(POLICY, policy), (AVAILABLE, available)] {
-            headers.insert(name, HeaderValue::try_from(value).expect("it is ASCII"));
+            if !value.is_empty() {
+                headers.insert(name, HeaderValue::try_from(value).expect("it is ASCII"));
+            }
         }
     }
 }
@@ -100,8 +102,11 @@ mod tests {
             name: name.map(Into::into),
             limit,
             limit_decision,
+            soft: name == Some("trial"),
+            would_deny: false,
         };
         let limits = vec![
+            named(Some("trial"), 1, limit_decision(0, 0, None)),
             named(Some("a\"é"), u64::MAX, limit_decision(0, 9_000, Some(3))),
             named(None, 5, limit_decision(5, 0, None)),
             named(None, 7, limit_decision(6, 0, None)),

@@ -66,7 +66,12 @@ pub(crate) async fn check_batch(
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
         }
-        json_response(&CheckResults::Each { results, policies })
+        let would_deny =
+            |one: &_| matches!(one, CheckResult::Decided { decision, .. } if decision.would_deny);
+        let marks: Vec<_> = results.iter().map(would_deny).collect();
+        let mut response = json_response(&CheckResults::Each { results, policies });
+        tail::mark_would_deny(&mut response, marks.into_iter());
+        response
     });
     Ok(tail::attach_subjects(subjects, response.into_response()))
 }
@@ -285,6 +290,7 @@ mod tests {
             reset_ms: 5_000,
             retry_ms: 5_000,
             balance: None,
+            is_soft: false,
         };
         let decision = |limit_decision| Decision {
             limit_decision,

@@ -59,6 +59,10 @@ pub(crate) struct Subject {
     pub(crate) status: Option<u16>,
 }
 
+/// Whether a soft limit would have denied each check of a request, in the order of its [`Subject`]s.
+#[derive(Clone, Default)]
+struct WouldDeny(Vec<bool>);
+
 /// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
     pub(crate) tail: Tail,
@@ -153,17 +157,19 @@ impl Tail {
             id,
             identifier: None,
             status: LoggedStatus::for_response(response).as_u16(),
+            would_deny: false,
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
             request_id: request_id.as_str().to_owned(),
         };
         let subjects = response.extensions_mut().remove::<Vec<Subject>>();
-        for Subject { name, identifier, status } in
-            subjects.unwrap_or_else(|| vec![Subject::default()])
-        {
+        let subjects = subjects.unwrap_or_else(|| vec![Subject::default()]);
+        let WouldDeny(marks) = response.extensions_mut().remove().unwrap_or_default();
+        for (index, Subject { name, identifier, status }) in subjects.into_iter().enumerate() {
             let event = TailedRequest {
                 name: request.name.clone().or(name),
                 identifier,
                 status: status.unwrap_or(request.status),
+                would_deny: marks.get(index) == Some(&true),
                 ..request.clone()
             };
             // The last tail client may have disconnected.
@@ -204,6 +210,13 @@ pub(crate) fn attach_subjects(
         response.extensions_mut().insert(subjects);
     }
     response
+}
+
+/// Records in a response which of its checks a soft limit would have denied, for `/admin/tail`.
+pub(crate) fn mark_would_deny(response: &mut Response, marks: impl Iterator<Item = bool> + Clone) {
+    if marks.clone().any(|would_deny| would_deny) {
+        response.extensions_mut().insert(WouldDeny(marks.collect()));
+    }
 }
 
 #[cfg(test)]

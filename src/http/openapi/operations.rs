@@ -142,11 +142,6 @@ pub(crate) fn describe_policy_change(operation: Operation<'_>) -> Operation<'_> 
     add_if_match_header(add_policy_params(operation))
 }
 
-/// Adds the responses of the routes that store limits.
-pub(crate) fn describe_store_limits(operation: Operation<'_>) -> Operation<'_> {
-    operation.response_body::<api::StoreResponse>().error_statuses(&[409])
-}
-
 fn add_if_match_header(mut operation: Operation<'_>) -> Operation<'_> {
     operation.add_parameter(json!({
         "name": "If-Match", "in": "header", "schema": {"type": "string", "pattern": "^\"[0-9]{1,15}\"$"},
@@ -155,15 +150,12 @@ fn add_if_match_header(mut operation: Operation<'_>) -> Operation<'_> {
     operation.error_statuses(&[412])
 }
 
-/// Adds the parameters of the routes for one identifier of a policy's type.
-pub(crate) fn add_exception_params(operation: Operation<'_>) -> Operation<'_> {
-    let description = "The identifier, percent-encoded.";
-    add_policy_params(operation).path_param("identifier", description, name_schema(), "user-123")
-}
-
-/// Adds the parameters of a route that changes an identifier's exception.
-pub(crate) fn describe_exception_change(operation: Operation<'_>) -> Operation<'_> {
-    add_if_match_header(add_exception_params(operation))
+/// Adds the parameters and the errors of a route that changes one plan.
+pub(crate) fn describe_plan_change(operation: Operation<'_>) -> Operation<'_> {
+    let description = "The plan's name, percent-encoded.";
+    let operation =
+        add_policy_params(operation).path_param("plan", description, name_schema(), "pro");
+    operation.error_statuses(&[404, 409])
 }
 
 pub(crate) fn describe_settings(operation: Operation<'_>) -> Operation<'_> {

@@ -5,7 +5,7 @@
 //!
 //! Windows, tokens and entry timestamps use the date. A jump of the date never deletes data:
 //! - Counts, idempotency keys, reservations and sessions are removed by steady time.
-//! - Audit entries, tokens and exceptions are removed by the *confirmed* date, which excludes skipped time until an
+//! - Audit entries, tokens and terms are removed by the *confirmed* date, which excludes skipped time until an
 //!   operator confirms it.
 
 use std::io;

@@ -5,9 +5,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::limit::Limits;
+
 use super::policy::StoredPolicy;
 use crate::Transaction;
-use crate::command::{NewPolicy, SetPolicy};
+use crate::command::SetPolicy;
 use crate::limits::policy;
 use crate::object::NamespaceId;
 use crate::outcome::Outcome;
@@ -28,8 +30,8 @@ pub struct SetDomains {
 pub struct DomainPolicy {
     /// The policy's type.
     pub type_: String,
-    /// The policy's limits and mode.
-    pub policy: NewPolicy,
+    /// The policy's limits.
+    pub limits: Limits,
     /// The policy's rank in the matching order: among types with patterns, the smallest value is tried first.
     pub position: u32,
 }
@@ -47,7 +49,7 @@ impl SetDomains {
 }
 
 /// Atomically stores the given policies and removes the domains' other policies. A policy that remains keeps its
-/// exceptions.
+/// plans and terms.
 pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome> {
     let namespace = set.namespace;
     let kept: BTreeSet<_> = set.policies.iter().map(|new| &new.type_).collect();
@@ -60,8 +62,8 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome>
         removed.chain(set.policies.iter().map(|new| (&new.type_, Some(new)))).collect();
     tx.run_atomically(changes.len(), |tx| {
         for (type_, new) in changes {
-            let policy = new.map(|new| new.policy.clone());
-            let change = SetPolicy { namespace, type_: type_.clone(), policy, revision: None };
+            let limits = new.map(|new| new.limits.clone());
+            let change = SetPolicy { namespace, type_: type_.clone(), limits, revision: None };
             let outcome = policy::set_with_match_order(tx, &change, new.map(|new| new.position))?;
             if matches!(outcome, Outcome::Rejected(_)) {
                 return Ok((outcome, false));

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::limiter::CountMode;
 use crate::Transaction;
-use crate::command::{Check, CheckLimits};
-use crate::limits::{limiter, policy};
+use crate::command::Check;
+use crate::limits::limiter;
 use crate::outcome::{Decision, Outcome, Rejection};
 
 /// The rate limit checks for one request from a gateway such as Envoy.
@@ -45,7 +45,7 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
         let decided = checks.iter().map(|check| decide(tx, check));
         let decided = decided.collect::<io::Result<Vec<_>>>()?;
         let is_counted = decided.iter().all(|one| match one {
-            // A shadow policy has not fully counted a request that it would deny.
+            // A soft limit has not counted a request that it would deny.
             Ok((one, _)) => one.limit_decision.allowed && !(is_charged && one.would_deny),
             Err(_) => false,
         });
@@ -99,15 +99,11 @@ fn decide(tx: &mut Transaction, check: &Check) -> io::Result<GatewayResult> {
         Ok((decision, _)) => return Ok(Ok((decision, None))),
         Err(rejection) => rejection,
     };
-    let is_shadow = match &check.limits {
-        CheckLimits::Policy(type_) => policy::find(&tx.rows, check.object.namespace, type_)?
-            .is_some_and(|policy| policy.is_shadow),
-        CheckLimits::Own(_) => false,
-    };
     Ok(limiter::peek(tx, check)?.map(|mut decision| {
-        (decision.limit_decision.allowed, decision.would_deny) = (is_shadow, is_shadow);
-        decision.limit_decision.retry_ms =
-            if is_shadow { decision.now_ms } else { decision.limit_decision.reset_ms };
+        let Decision { limit_decision: verdict, limits, would_deny, now_ms } = &mut decision;
+        let is_soft = !limits.is_empty() && limits.iter().all(|(_, one)| one.is_soft);
+        (verdict.allowed, *would_deny) = (is_soft, is_soft);
+        verdict.retry_ms = if is_soft { *now_ms } else { verdict.reset_ms };
         (decision, Some(rejection))
     }))
 }

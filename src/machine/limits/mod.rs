@@ -1,11 +1,13 @@
-//! Rate limits: the algorithms, policies, reservations and billing.
+//! Rate limits: the algorithms, policies, plans, terms, reservations and billing.
 
 pub mod billing;
 mod calendar;
 pub(crate) mod domain;
 pub(crate) mod gateway;
 pub mod limiter;
+pub mod plan;
 pub mod policy;
 pub mod reservation;
 pub mod schedule;
+pub mod terms;
 pub mod usage_log;

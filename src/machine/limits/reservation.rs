@@ -245,7 +245,7 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Resu
 
 /// Commits, releases or extends a reservation. Repeating the request changes nothing.
 pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcome> {
-    let Settle { namespace, object, id, settlement } = settle;
+    let Settle { namespace, object, id, settlement, author } = settle;
     let Some(mut record) = find(&tx.rows, *namespace, *object, id)? else {
         return Ok(Outcome::Rejected(Rejection::UnknownReservation));
     };
@@ -268,9 +268,8 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     };
     let state = match settlement {
         Settlement::Commit { cost } => {
-            if let Some(cost) = cost
-                && !open.has_limits(tx, cost)?
-            {
+            let is_reserved = |name| open.parts.iter().any(|part| part.claims.has_limit(name));
+            if !cost.iter().flat_map(|cost| cost.by_name.keys()).all(|name| is_reserved(name)) {
                 return Ok(Outcome::Rejected(Rejection::UnknownLimit));
             }
             ReservationState::Committed { cost: cost.clone() }
@@ -284,8 +283,10 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     };
     let rejection = tx.run_atomically(open.parts.len(), |tx| {
         let rejection = match &state {
-            ReservationState::Committed { cost } => open.settle(tx, cost.as_ref())?,
-            ReservationState::Released => open.settle(tx, Some(&Cost::new(0)))?,
+            ReservationState::Committed { cost } => {
+                open.settle(tx, cost.as_ref(), author.as_deref())?
+            }
+            ReservationState::Released => open.settle(tx, Some(&Cost::new(0)), None)?,
             _ => open.extend(tx, tx.clock().to_unix_ms(record.expires_ms))?,
         };
         Ok((rejection, rejection.is_none()))
@@ -351,20 +352,6 @@ impl ReservedCounts {
 }
 
 impl Unsettled {
-    /// Returns true if every name in `cost` is a limit of the reservation, or of one of its policies.
-    fn has_limits(&self, tx: &Transaction, cost: &Cost) -> io::Result<bool> {
-        let mut unknown: Vec<_> = cost.by_name.keys().collect();
-        for part in &self.parts {
-            unknown.retain(|name| !part.claims.has_limit(name));
-            if !unknown.is_empty()
-                && let Some(rule) = part.load_rule(tx)?
-            {
-                unknown.retain(|name| !rule.has_limit(name));
-            }
-        }
-        Ok(unknown.is_empty())
-    }
-
     /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
     fn correct_times(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction_since(self.offset_ms) {
@@ -381,13 +368,14 @@ impl Unsettled {
         &mut self,
         tx: &mut Transaction,
         cost: Option<&Cost>,
+        author: Option<&str>,
     ) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for part in &mut self.parts {
             if let Some(rejection) = limiter::settle_reserved(tx, part, cost)? {
                 return Ok(Some(rejection));
             }
-            billing::settle(tx, part, cost)?;
+            billing::settle(tx, part, cost, author)?;
         }
         Ok(None)
     }
@@ -409,7 +397,7 @@ impl Unsettled {
 fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
     if let Some(open) = record.open.as_mut().filter(|open| open.on_expiry == OnExpiry::Release) {
         // Nothing is charged, so no quota can reject the release.
-        open.settle(tx, Some(&Cost::new(0)))?;
+        open.settle(tx, Some(&Cost::new(0)), None)?;
     }
     record.state = ReservationState::Expired;
     schedule_removal(tx, id, record);
@@ -653,7 +641,7 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) ->
     }
     if let Some(open) = &mut record.open {
         if open.on_expiry == OnExpiry::Charge {
-            open.parts.iter_mut().try_for_each(|part| billing::settle(tx, part, None))?;
+            open.parts.iter_mut().try_for_each(|part| billing::settle(tx, part, None, None))?;
         }
         tx.reservations.add_to_open_count(&record.client, -1);
     }

@@ -1,4 +1,4 @@
-//! Work on accounts and exceptions that is due at a date. Ticks run it by the confirmed date, because it cannot be undone if
+//! Work on accounts and terms that is due at a date. Ticks run it by the confirmed date, because it cannot be undone if
 //! the clock turns out to be wrong.
 //!
 //! The row [`keys::SCHEDULE`] contains a lower bound for the keys of all tasks. It is a key rather than a time because many
@@ -6,7 +6,7 @@
 
 use std::io;
 
-use super::{billing, policy};
+use super::{billing, terms};
 use crate::Transaction;
 use crate::keys::{self, Alarm};
 use crate::table::{Row, Table, View, corrupt};
@@ -20,9 +20,9 @@ pub enum Task {
     RemovePeriod,
     /// Removes a finished grant after the usage retention.
     RemoveGrant,
-    /// Removes an identifier's exceptions after they have ended. The task's value is the key of the policy.
-    RemoveExceptions,
-    /// Removes some exceptions of a deleted policy.
+    /// Applies the next change of an identifier's terms, or removes their row. The task's value is the key of the policy.
+    UpdateTerms,
+    /// Removes some terms of a deleted policy.
     RemoveOrphans,
 }
 
@@ -32,7 +32,7 @@ impl Task {
         Self::UpdateAccount,
         Self::RemovePeriod,
         Self::RemoveGrant,
-        Self::RemoveExceptions,
+        Self::UpdateTerms,
         Self::RemoveOrphans,
     ];
 
@@ -98,9 +98,9 @@ pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
             Task::UpdateAccount => billing::update_account(tx, row)?,
             Task::RemovePeriod => tx.rows.delete(Table::Billing, row.to_vec()),
             Task::RemoveGrant => billing::remove_finished_grant(tx, row)?,
-            Task::RemoveExceptions => policy::remove_ended_exceptions(tx, row, value)?,
+            Task::UpdateTerms => terms::update(tx, row, value)?,
             // This is a whole tick's work, and may cancel other tasks in `due`.
-            Task::RemoveOrphans => return policy::remove_orphans(tx, row).map(|()| true),
+            Task::RemoveOrphans => return terms::remove_orphans(tx, row).map(|()| true),
         }
     }
     Ok(due.len() == max)

@@ -55,7 +55,8 @@ codes! {
         "a concurrency limit requires POST /reserve, because a check is never released";
     SlowBody = 400, "slow_body", "the body did not arrive in time";
     TooManyLimits = 400, "too_many_limits", "the identifier already has the maximum number of counters";
-    UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist";
+    UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist, or that was not reserved";
+    UnknownPlan = 400, "unknown_plan", "the policy has no plan with this name";
     Unauthenticated = 401, "unauthenticated", "the token is missing or invalid";
     BindingNotAllowed = 403, "binding_not_allowed", "the token does not allow this binding";
     CrossOrigin = 403, "cross_origin", "another site's web page sent the request to a node without `[auth]`";
@@ -76,7 +77,6 @@ codes! {
         "the cluster's clock is more than 15 minutes from this time: nothing was confirmed";
     ClocksDisagree = 409, "clocks_disagree", "no majority of the nodes' wall clocks agrees";
     ConfirmationRequired = 409, "confirmation_required", "the change is irreversible or restarts a count, and was not confirmed";
-    ExceptionsFull = 409, "exceptions_full", "the maximum number of exceptions has been reached";
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";
@@ -92,12 +92,15 @@ codes! {
     NodeUnreachable = 409, "node_unreachable", "the node is unreachable";
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
     NotCaughtUp = 409, "not_caught_up", "the node has not caught up yet";
+    PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan";
+    PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
         "the reservation has expired: reserve again, with a new idempotency key";
     ReservationSettled = 409, "reservation_settled", "the request conflicts with an earlier commit or release of the reservation",
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";
+    TermsFull = 409, "terms_full", "the maximum number of identifiers with terms has been reached";
     TokenExists = 409, "token_exists", "an active token has this name",
         "an active token has this name: revoke it first, or choose another name";
     TokenUsed = 409, "token_used", "another machine has used this join token, or it predates a restore",
@@ -108,7 +111,7 @@ codes! {
     WouldLoseQuorum = 409, "would_lose_quorum", "too few of the remaining nodes are reachable to form a majority";
     CursorExpired = 410, "cursor_expired", "entries after the feed's cursor expired before they were read";
     ForeignCursor = 410, "foreign_cursor", "the feed's cursor belongs to another cluster, or predates a restore";
-    RevisionChanged = 412, "revision_changed", "the revision of the policy, the exception or the settings does not match `If-Match`",
+    RevisionChanged = 412, "revision_changed", "the revision of the policy or the settings does not match `If-Match`",
         "the revision does not match If-Match; nothing was changed";
     BodyTooLarge = 413, "body_too_large", "the body is too large";
     NotJson = 415, "not_json", "routes under `/admin` require `Content-Type: application/json`";

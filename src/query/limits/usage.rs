@@ -51,7 +51,7 @@ pub struct Period {
     /// The usage, including corrections.
     pub statement: Statement,
     /// The sum of the corrections.
-    pub corrections: u64,
+    pub corrections: i64,
     /// The ids of the statement and of its corrections, up to [`USAGE_ENTRIES_MAX`]. Empty if the period is open.
     pub entries: Vec<String>,
 }
@@ -188,12 +188,11 @@ impl Page<'_> {
             if let Some(rule) = rule.as_ref().filter(|_| now_ms < statement.end_time)
                 && let Some(limit) = rule.find_metered(&statement.limit)
             {
-                statement.allowance = rule.allowance(limit);
+                statement.allowance = limit.requests;
             }
             let Statement { allowance, total, .. } = statement;
-            let has_reached = |percent| {
-                allowance.is_some_and(|allowance| total * 100 >= allowance.saturating_mul(percent))
-            };
+            let has_reached =
+                |percent| i128::from(total) * 100 >= i128::from(allowance) * i128::from(percent);
             if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
                 let (type_, identifier, entries) =
                     (type_.clone(), identifier.to_owned(), Vec::new());

@@ -1,6 +1,7 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::{io, iter};
 
 use axum::extract::State;
 use axum::http::header::RETRY_AFTER;
@@ -11,7 +12,8 @@ use serde::de::DeserializeOwned;
 use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
 use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::limits::policy::{self, Exceptions};
+use tallykeep_machine::limits::terms::TermsRecord;
+use tallykeep_machine::limits::{policy, terms};
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
     Refund, RefundScope, Rejection, Reset,
@@ -20,6 +22,8 @@ use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::terms::Terms;
 use tallykeep_runtime::deadline;
 
 use crate::base::body::Payload;
@@ -84,15 +88,21 @@ pub(crate) async fn refund(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let api::Refund { identifier, r#type, amount } = body.parse_strict()?;
+    let api::Refund { identifier, r#type, amount, time } = body.parse_strict()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     // The response to a refund reveals the policy's limit names.
     r#type.as_ref().map_or(Ok(()), |type_| scope.authorize_policy(type_, &identifier))?;
     let subject = api.tail.capture_subject(&object, &identifier);
     let scope = match r#type.map(Into::into).or_else(|| object.policy_type(&identifier)) {
-        Some(type_) if scope.restrictions.allows_billing() => {
-            RefundScope::Billed { type_, author: scope.restrictions.token_name() }
+        Some(type_) if scope.restrictions.has_scope(Scopes::BILLING) => {
+            let (at_ms, author) = (time.map(TimeMs::get), scope.restrictions.token_name());
+            RefundScope::Billed { type_, at_ms, author }
         }
+        Some(_) if time.is_some() => {
+            let message = "time: requires a token with the scope billing";
+            return Err(Error::new(Code::ScopeMissing, message).into());
+        }
+        None if time.is_some() => return Err(Error::invalid_field("time: requires a type").into()),
         type_ => RefundScope::All(type_),
     };
     let amount = amount.zero_unnamed_limits();
@@ -118,8 +128,6 @@ pub(crate) async fn reset(
     let subject = api.tail.capture_subject(&object, &identifier);
     let type_ = r#type.filter(|type_| scope.authorize_policy(type_, &identifier).is_ok());
     let type_ = type_.map(Into::into).or_else(|| object.policy_type(&identifier));
-    // Resetting a metered limit restores its allowance, so it needs the same scope as a refund.
-    let type_ = type_.filter(|_| scope.restrictions.allows_billing());
     let reset =
         Reset { object, identifier: identifier.into(), type_, limit: limit.map(Into::into) };
     let result = api.proposer.execute(key, Operation::Reset(reset)).await;
@@ -148,8 +156,8 @@ fn to_check_response(
 fn to_refund_response(result: Result<OperationResult>) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
-        Outcome::Refunded { requests, unmatched } => Ok(mark_replayed(
-            json_response(&api::RefundResponse { refunded: requests, unmatched }),
+        Outcome::Refunded { requests, unmatched, metered } => Ok(mark_replayed(
+            json_response(&api::RefundResponse { refunded: requests, unmatched, metered }),
             replayed,
         )),
         other => Err(Problem(error::from_outcome(&other))),
@@ -177,7 +185,8 @@ pub(crate) fn build_charge(scope: &ObjectScope, body: api::Charge) -> Result<Cha
         ));
     }
     let check = build_check(scope, api::Check { identifier, r#type, config, cost })?;
-    Ok(Charge { check, at_ms: time.map(TimeMs::get) })
+    let author = time.and_then(|_| scope.restrictions.token_name());
+    Ok(Charge { check, at_ms: time.map(TimeMs::get), author })
 }
 
 /// Validates the body of a check, and builds its command.
@@ -207,8 +216,8 @@ pub(crate) fn policy_type(check: &Check) -> Option<String> {
     }
 }
 
-/// Returns the policy limits for the `checks` that specify no limits. Each type is listed once, and so are each
-/// identifier's exceptions, in order of precedence.
+/// Returns the policy limits for the `checks` that specify no limits. Each policy, each plan and each identifier
+/// with terms is listed once.
 ///
 /// The limits are read from this node's state, which may be slightly stale. Clients enforce them during an outage, so a
 /// policy that appears to be missing is looked up again after a read barrier.
@@ -216,12 +225,13 @@ pub(crate) async fn read_policy_limits(
     api: &Api,
     checks: Vec<&Check>,
 ) -> Result<Vec<api::AppliedLimits>> {
-    let PolicyLimits { applied, is_complete } = local_policy_limits(api, &checks)?;
+    let PolicyLimits { applied, is_complete } =
+        local_policy_limits(api, &checks).map_err(Error::read_failed)?;
     if is_complete {
         return Ok(applied);
     }
     api.cluster.reads().barrier(deadline::current()).await?;
-    Ok(local_policy_limits(api, &checks)?.applied)
+    Ok(local_policy_limits(api, &checks).map_err(Error::read_failed)?.applied)
 }
 
 /// The limits of the policies that some checks use.
@@ -232,43 +242,52 @@ struct PolicyLimits {
 }
 
 /// Looks up the policy limits for `checks` in this node's state.
-fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<PolicyLimits> {
+fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits> {
     let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
-    let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
-    let mut is_complete = true;
+    let (mut policies, mut shared, mut own) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for Check { object, identifier, limits, .. } in checks {
         let CheckLimits::Policy(type_) = limits else { continue };
-        if has_exceptions.get(type_) == Some(&false) {
-            continue;
+        let policy = match policies.entry(type_) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(policy::find(state, object.namespace, type_)?),
+        };
+        let Some(policy) = policy else { continue };
+        let (record, mut plans) = (terms::find(state, policy, identifier, now_ms)?, vec![None]);
+        if !record.terms.is_empty() {
+            let rule = Rule::new(state, policy.clone(), record)?;
+            let stages = iter::successors(Some(&rule), |rule| rule.next.as_deref());
+            plans.extend(stages.clone().map(|rule| rule.terms.plan.clone()));
+            let stages = stages.filter(|rule| !rule.terms.is_empty());
+            let stages = stages.map(|rule| to_applied_limits(type_, Some(identifier), rule));
+            own.insert((type_, identifier), stages.collect::<Vec<_>>());
         }
-        let found =
-            policy::find_with_exceptions(state, object.namespace, type_, identifier, now_ms);
-        let Some((policy, exceptions)) = found.map_err(Error::read_failed)? else {
-            is_complete = false;
-            continue;
-        };
-        has_exceptions.insert(type_, policy.exceptions > 0);
-        let element = |identifier: Option<&String>, rule: &Rule| api::AppliedLimits {
-            r#type: type_.clone(),
-            identifier: identifier.cloned(),
-            limits: match rule {
-                Rule { is_shadow: true, .. } => Vec::new(),
-                Rule { is_blocked: true, .. } => vec![Limit::new(0, 1000)],
-                _ => rule.active_limits().to_vec(),
-            },
-            metered: rule.is_metered(),
-            expires_time: rule.next.as_ref().map(|next| next.changed_ms),
-        };
-        let plan = || vec![element(None, &Rule::new(policy.clone(), &Exceptions::default()))];
-        applied.entry((type_, None)).or_insert_with(plan);
-        if !exceptions.is_empty() {
-            let rule = Rule::new(policy, &exceptions);
-            let next = rule.next.as_deref().filter(|_| exceptions.has_permanent());
-            let rules = [&rule].into_iter().chain(next).map(|rule| element(Some(identifier), rule));
-            applied.insert((type_, Some(identifier)), rules.collect());
+        for plan in plans {
+            if let Entry::Vacant(new) = shared.entry((type_, plan)) {
+                let terms = Terms { plan: new.key().1.clone(), ..Terms::default() };
+                let rule = Rule::new(state, policy.clone(), TermsRecord { terms, updated_ms: 0 })?;
+                new.insert(to_applied_limits(type_, None, &rule));
+            }
         }
     }
-    Ok(PolicyLimits { applied: applied.into_values().flatten().collect(), is_complete })
+    let applied = shared.into_values().chain(own.into_values().flatten()).collect();
+    Ok(PolicyLimits { applied, is_complete: policies.values().all(Option::is_some) })
+}
+
+/// Describes the rule of an identifier or, without one, of a policy or a plan. A billing period alone gives an identifier no
+/// limits of its own, because a fallback does not follow the cluster's periods.
+fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api::AppliedLimits {
+    let has_limits = identifier.is_none() || !rule.terms.overrides.is_empty();
+    api::AppliedLimits {
+        r#type: type_.to_owned(),
+        identifier: identifier.map(str::to_owned),
+        plan: rule.terms.plan.clone(),
+        limits: match rule.is_blocked() {
+            true => Some(vec![Limit::new(0, 1000)]),
+            false => has_limits.then(|| rule.limits.to_vec()),
+        },
+        metered: rule.is_metered(),
+        expires_time: rule.terms.next_change_ms(),
+    }
 }
 
 /// Returns the error for a check that specifies no limits, and whose type has no policy.
@@ -298,7 +317,9 @@ fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResu
 
 fn decision_response(standard_headers: Option<StandardHeaders>, decision: &Decision) -> HttpResult {
     let shown = to_api_decision(decision);
-    with_limit_headers(standard_headers, json_response(&shown), decision, &shown)
+    let mut response = json_response(&shown);
+    tail::mark_would_deny(&mut response, iter::once(decision.would_deny));
+    with_limit_headers(standard_headers, response, decision, &shown)
 }
 
 /// Adds the status and the rate limit headers of a decision to its response.
@@ -333,7 +354,8 @@ pub(crate) fn to_check_result(decision: &Decision, replayed: bool) -> api::Check
 /// Converts a decision of the state machine to its API representation.
 pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
     let shown = |limit_decision: &LimitDecision| {
-        let LimitDecision { allowed, remaining, reset_ms, retry_ms, balance, .. } = *limit_decision;
+        let LimitDecision { remaining, reset_ms, retry_ms, balance, .. } = *limit_decision;
+        let allowed = limit_decision.allowed || limit_decision.is_soft;
         // Rounded up, and at least one second.
         let seconds =
             || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
@@ -346,6 +368,8 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
         name: name.clone(),
         limit: limit_decision.limit,
         limit_decision: shown(limit_decision),
+        soft: limit_decision.is_soft,
+        would_deny: limit_decision.is_soft && !limit_decision.allowed,
     });
     api::Decision {
         limit_decision: shown(&decision.limit_decision),
@@ -369,6 +393,7 @@ mod tests {
             reset_ms: 1_634_567_890_000,
             retry_ms: 1_634_567_845_001,
             balance: None,
+            is_soft: false,
         },
         limits: Vec::new(),
         would_deny: false,

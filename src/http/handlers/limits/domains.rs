@@ -9,11 +9,11 @@ use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
 use tallykeep_machine::limits::policy::{self, StoredPolicy};
 use tallykeep_machine::{
-    DomainPolicy, NamespaceId, NewPolicy, Operation, Outcome, Rejection, SetDomains, View,
+    DomainPolicy, NamespaceId, Operation, Outcome, Rejection, SetDomains, View,
 };
 use tallykeep_primitives::descriptor::DescriptorType;
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_primitives::limit::{Limit, Limits};
+use tallykeep_primitives::limit::Limit;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
@@ -73,7 +73,7 @@ fn build_command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains>
     let prefixes = names.map(|name| DescriptorType::from_domain(name.as_bytes()).prefix());
     let mut set = SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new() };
     let (mut seen, mut patterns) = (BTreeSet::new(), 0);
-    for tallykeep_api_types::DomainPolicy { r#type, limits, shadow } in domains.policies {
+    for tallykeep_api_types::DomainPolicy { r#type, limits } in domains.policies {
         let type_ = String::from(r#type);
         if !set.contains_type(&type_) {
             return invalid(format!("policies: the type {type_:?} is in none of the domains"));
@@ -84,8 +84,7 @@ fn build_command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains>
         // Only patterns need an order. The others keep their revisions when a policy is put before them.
         patterns += u32::from(has_wildcard(&type_));
         let position = if has_wildcard(&type_) { patterns } else { u32::MAX };
-        let policy = NewPolicy { limits, is_shadow: shadow };
-        set.policies.push(DomainPolicy { type_, policy, position });
+        set.policies.push(DomainPolicy { type_, limits, position });
     }
     Ok(set)
 }
@@ -95,10 +94,6 @@ fn has_wildcard(type_: &str) -> bool {
 }
 
 fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<PolicyChange> {
-    let text = |limits: &Limits, is_shadow| match is_shadow {
-        true => format!("{limits} (shadow)"),
-        false => limits.to_string(),
-    };
     stored.sort_by_key(|old| match_order(&old.record));
     let staying = stored.iter().map(|old| &old.type_);
     let staying =
@@ -107,31 +102,31 @@ fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Pol
     let mut stored: BTreeMap<_, _> =
         stored.into_iter().map(|old| (old.type_, old.record)).collect();
     let mut changes = Vec::new();
-    for DomainPolicy { type_, policy, .. } in new {
+    for DomainPolicy { type_, limits, .. } in new {
         let old = stored.remove(type_);
         let goes_on = |limit: &Limit| {
             old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_counter(limit))
         };
-        let from_zero = policy.limits.iter().filter(|limit| !goes_on(limit));
+        let from_zero = limits.iter().filter(|limit| !goes_on(limit));
         let change = PolicyChange {
             r#type: type_.clone(),
-            before: old.as_ref().map(|old| text(&old.limits, old.is_shadow)),
-            after: Some(text(&policy.limits, policy.is_shadow)),
+            before: old.as_ref().map(|old| old.limits.to_string()),
+            after: Some(limits.to_string()),
             from_zero: from_zero.map(Limit::to_string).collect(),
             moved: old.is_some() && has_wildcard(type_) && staying.next().as_ref() != Some(type_),
-            exceptions: old.map_or(0, |old| old.exceptions),
+            identifiers: old.map_or(0, |old| old.identifiers),
         };
-        if change.before != change.after || change.moved || change.exceptions > 0 {
+        if change.before != change.after || change.moved || change.identifiers > 0 {
             changes.push(change);
         }
     }
     changes.extend(stored.into_iter().map(|(type_, old)| PolicyChange {
         r#type: type_,
-        before: Some(text(&old.limits, old.is_shadow)),
+        before: Some(old.limits.to_string()),
         after: None,
         from_zero: Vec::new(),
         moved: false,
-        exceptions: old.exceptions,
+        identifiers: old.identifiers,
     }));
     changes
 }

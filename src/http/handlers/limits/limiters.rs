@@ -21,7 +21,7 @@ use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
-/// The limits come from the policy of `type` and the identifier's exceptions. By default, `type` is the part of the
+/// The limits come from the policy of `type` and the identifier's terms. By default, `type` is the part of the
 /// object's name before the identifier. Other counts are shown with the limit that last updated them.
 pub(crate) async fn show(
     State(api): ApiState,
@@ -62,7 +62,7 @@ pub(crate) async fn show(
     let mut cell = cell.unwrap_or_default();
     cell.correct_times(&api.cluster.progress().borrow().clock);
     let mut limits = limit_counts(&cell.counters, &account, rule.as_ref(), now_ms);
-    if rule.as_ref().is_some_and(|rule| rule.is_blocked) {
+    if rule.as_ref().is_some_and(Rule::is_blocked) {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }
     Ok(json_response(&Limiter {
@@ -93,6 +93,7 @@ pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters)
             identifier: one.identifier.clone(),
             denied: one.denied,
             denied_min: one.denied_min,
+            would_deny: one.would_deny,
         })
     });
     let limiters = views.collect();

@@ -8,4 +8,5 @@ pub(crate) mod limiters;
 pub(crate) mod policies;
 pub(crate) mod reserve;
 pub(crate) mod restarts;
+pub(crate) mod terms;
 pub(crate) mod usage;

@@ -122,16 +122,21 @@ pub(crate) async fn check_atomically(
         other => return Err(Problem(error::from_outcome(&other))),
     };
     let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
+    let deciding = deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
+    let is_allowed = deciding.limit_decision.allowed;
+    let marks = decisions.iter().map(|decision| is_allowed && decision.would_deny);
+    let would_deny = marks.clone().any(|would_deny| would_deny);
     let result = |decision: &Decision| check::to_check_result(decision, false);
     let shown = AtomicDecision {
-        decision: check::to_api_decision(deciding),
+        decision: api::Decision { would_deny, ..check::to_api_decision(deciding) },
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
         policies,
         reservation: reservation.map(|NewReservation { id, expires_ms }| {
             to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
         }),
     };
-    let response = json_response(&shown);
+    let mut response = json_response(&shown);
+    tail::mark_would_deny(&mut response, marks);
     let response =
         check::with_limit_headers(api.standard_headers, response, deciding, &shown.decision)?;
     Ok(mark_replayed(response, replayed))
@@ -183,7 +188,8 @@ pub(crate) async fn extend_reservation(
 async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement) -> HttpResult {
     let (id, namespace) = (authorize_reservation(api, &scope, uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
-    let settle = Settle { namespace, object, id, settlement };
+    let settle =
+        Settle { namespace, object, id, settlement, author: scope.restrictions.token_name() };
     match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
         Outcome::Settled(reservation) => Ok(json_response(&to_api_reservation(id, reservation))),
         other => Err(Problem(error::from_outcome(&other))),

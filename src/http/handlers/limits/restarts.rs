@@ -1,4 +1,4 @@
-//! Determines which counts would restart from zero, before a change of a policy or an exception is applied.
+//! Determines which counts would restart from zero, before a change of a policy is applied.
 
 use tallykeep_api_types::StoreResponse;
 use tallykeep_primitives::descriptor;

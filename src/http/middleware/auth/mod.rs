@@ -29,6 +29,7 @@ use axum::response::Response;
 use tokio::time::sleep;
 
 use tallykeep_machine::cluster::token;
+use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{ObjectRef, Token, TokenId, TokenPurpose, parse_day};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
@@ -68,15 +69,15 @@ pub(crate) struct Admitted {
     pub(crate) bearer: Option<Arc<Bearer>>,
 }
 
-/// The restrictions of a request's token that handlers enforce: name prefixes, a tenant, and the right to lower
-/// bills. The default has none.
+/// The restrictions of a request's token that handlers enforce: name prefixes, a tenant, and the scopes that only
+/// some bodies need. The default has none.
 #[derive(Clone, Default)]
 pub(crate) struct Restrictions(pub(super) Option<Arc<Bearer>>);
 
 impl Restrictions {
-    /// Returns true if the request may lower bills.
-    pub(crate) fn allows_billing(&self) -> bool {
-        self.0.as_ref().is_none_or(|bearer| bearer.token.scopes.intersects(Scopes::BILLING))
+    /// Returns true if the request's token has `scope`, or the request needs no token.
+    pub(crate) fn has_scope(&self, scope: Scopes) -> bool {
+        self.0.as_ref().is_none_or(|bearer| bearer.token.scopes.intersects(scope))
     }
 
     /// Returns the id of the request's token, if clients need tokens.
@@ -385,7 +386,13 @@ impl Guard {
             );
             return Err(Error::new(Code::TenantNotAllowed, message));
         }
-        let Access::Scopes(scopes) = route.access else { return Ok(()) };
+        let Access::Scopes(mut scopes) = route.access else { return Ok(()) };
+        if scopes.intersects(Scopes::READ)
+            && route.class == Some(Class::AuditLogger)
+            && target.binding_name().is_ok_and(|name| name == Some(usage_log::NAME))
+        {
+            scopes = scopes.union(Scopes::BILLING);
+        }
         if !token.scopes.intersects(scopes) {
             let scopes = scopes.names().collect::<Vec<_>>().join(" or ");
             let message = format!("the token {:?} does not have the scope {scopes}", token.name);
@@ -423,7 +430,7 @@ impl Guard {
             return Err(Error::new(Code::ProtectedObject, message));
         }
         // The names of the usage logs are days, and each has the statements of all identifiers.
-        if binding == Some(tallykeep_machine::limits::usage_log::NAME) {
+        if binding == Some(usage_log::NAME) {
             return check_name(token, None);
         }
         match target.object_name().or(target.object_id()) {

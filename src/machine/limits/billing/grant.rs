@@ -1,6 +1,7 @@
 //! Creates and revokes grants of prepaid credits. A grant is part of its meter while it has credits. Afterwards it is a row of
 //! its own for the usage retention, so that a replayed request finds its id.
 
+use std::cmp::Ordering;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::usage::{Action, Grant, GrantState};
 
 use super::LoadedAccount;
-use crate::command::{ChangeGrant, NewGrant};
+use crate::command::{ChangeGrant, GrantAction, NewGrant};
 use crate::format::GRANTS_MAX;
 use crate::limits::limiter::Rule;
 use crate::limits::schedule::Task;
@@ -28,30 +29,63 @@ pub struct FinishedGrant {
 
 /// Creates or revokes a grant. Repeating either changes nothing.
 pub(crate) fn change_grant(tx: &mut Transaction, change: &ChangeGrant) -> io::Result<Outcome> {
-    let ChangeGrant { namespace, type_, identifier, id, author, new } = change;
-    let mut billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
-    let mut finished: Option<FinishedGrant> =
+    let ChangeGrant { namespace, type_, identifier, id, action, .. } = change;
+    let billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
+    let finished: Option<FinishedGrant> =
         read(&tx.rows, Table::Billing, &keys::grant_key(&billed.key, id))?;
-    let mut grants = billed.account.meters.iter_mut().flat_map(|meter| &mut meter.grants);
-    let known = grants.find(|grant| grant.id == *id).or(finished.as_mut().map(|it| &mut it.grant));
-    Ok(match (known, new) {
-        (None, Some(new)) => create(tx, billed, change, new)?,
-        (None, None) => Outcome::Rejected(Rejection::UnknownGrant),
+    let mut grants = billed.account.meters.iter().flat_map(|meter| &meter.grants);
+    let known = grants.find(|grant| grant.id == *id).or(finished.as_ref().map(|row| &row.grant));
+    let replay = |grant: Grant| Outcome::Grant { grant: grant.into(), is_replay: true };
+    Ok(match (known.cloned(), action) {
+        (None, GrantAction::Create(new)) => create(tx, billed, change, new)?,
+        (None, GrantAction::Revoke { .. }) => Outcome::Rejected(Rejection::UnknownGrant),
         // The expiry is not compared, because a webhook's handler often computes it from the current time.
-        (Some(grant), Some(new)) if (&grant.limit, grant.amount) != (&new.limit, new.amount) => {
-            Outcome::Rejected(Rejection::GrantExists)
+        (Some(grant), GrantAction::Create(new)) => {
+            match (&grant.limit, grant.original_amount) == (&new.limit, new.amount) {
+                true => replay(grant),
+                false => Outcome::Rejected(Rejection::GrantExists),
+            }
         }
-        (Some(grant), None) if grant.state == GrantState::Active => {
-            grant.state = GrantState::Revoked;
-            let revoked = Grant { balance: 0, ..grant.clone() };
-            billed
-                .actions
-                .push(Action::Revocation { grant: grant.clone(), author: author.clone() });
-            billed.write(tx)?;
-            Outcome::Grant { grant: revoked.into(), is_replay: false }
-        }
-        (Some(grant), _) => Outcome::Grant { grant: grant.clone().into(), is_replay: true },
+        (Some(grant), &GrantAction::Revoke { amount }) => match amount.cmp(&grant.amount) {
+            _ if amount > grant.original_amount => Outcome::Rejected(Rejection::RevocationTooHigh),
+            Ordering::Less => revoke(tx, billed, change, (grant, finished), amount)?,
+            Ordering::Equal => replay(grant),
+            // A later revocation has overtaken this one.
+            Ordering::Greater => replay(Grant { removed: 0, ..grant }),
+        },
     })
+}
+
+/// Lowers the amount of `grant` to `amount`. `finished` is the grant's own row, if it has one.
+fn revoke(
+    tx: &mut Transaction,
+    mut billed: LoadedAccount,
+    change: &ChangeGrant,
+    (mut grant, finished): (Grant, Option<FinishedGrant>),
+    amount: u64,
+) -> io::Result<Outcome> {
+    let ChangeGrant { namespace, type_, identifier, id, author, .. } = change;
+    grant.removed = grant.balance.min(grant.amount - amount);
+    (grant.amount, grant.balance) = (amount, grant.balance - grant.removed);
+    grant.state = match grant.state {
+        _ if amount == 0 => GrantState::Revoked,
+        GrantState::Active if grant.balance == 0 => GrantState::Used,
+        state => state,
+    };
+    billed.actions.push(Action::Revocation { grant: grant.clone(), author: author.clone() });
+    if let Some(row) = finished {
+        let row = FinishedGrant { grant: grant.clone(), ..row };
+        tx.rows.write(Table::Billing, keys::grant_key(&billed.key, id), &row);
+    } else if let Some(meter) = billed.account.meters.iter().find(|it| it.name() == grant.limit) {
+        let rule = Rule::load(&tx.rows, *namespace, type_, identifier, tx.now_ms())?;
+        let limit = meter.limit.clone();
+        let mut loaded = billed.meter(&tx.rows, &rule.unwrap_or_default(), &limit);
+        loaded.current_period()?.sums.credits.revoked += grant.removed;
+        let stored = loaded.meter.grants.iter_mut().filter(|stored| stored.id == *id);
+        stored.for_each(|stored| stored.clone_from(&grant));
+    }
+    billed.write(tx)?;
+    Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
 }
 
 fn create(
@@ -73,9 +107,10 @@ fn create(
     }
     let mut loaded = billed.meter(&tx.rows, &rule, limit);
     // This bounds all sums of credits, so that every statement reconciles exactly.
-    let granted: u64 = loaded.meter.periods.iter().map(|period| period.sums.credits.granted).sum();
+    let changes = loaded.meter.periods.iter().map(|period| period.sums.credits);
+    let granted: u64 = changes.map(|credits| credits.granted + credits.returned).sum();
     let credits = amount.saturating_add(loaded.meter.stated_balance + granted);
-    let live = loaded.meter.grants.iter().filter(|grant| grant.balance + grant.reserved > 0);
+    let live = loaded.meter.grants.iter().filter(|grant| grant.balance > 0);
     if credits > REQUESTS_MAX || live.count() >= GRANTS_MAX {
         return Ok(Outcome::Rejected(Rejection::GrantsFull));
     }
@@ -87,8 +122,9 @@ fn create(
         limit: new.limit.clone(),
         state: GrantState::Active,
         amount: *amount,
+        original_amount: *amount,
         balance: *amount,
-        reserved: 0,
+        removed: 0,
         created_time: now_ms,
         expires_time: *expires_ms,
     };

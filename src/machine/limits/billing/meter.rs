@@ -8,7 +8,7 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::calendar::TimeZone;
 use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::{Action, Credits, Grant, GrantState, Statement};
+use tallykeep_primitives::usage::{Action, Credits, Grant, GrantState, Payment, Statement};
 
 use super::BillingRecord;
 use crate::audit::entry::day_name;
@@ -24,12 +24,16 @@ const LATER_PERIODS_MAX: usize = 1024;
 pub struct Meter {
     /// The limit as it last applied. It defines new periods, even after the policy has dropped it.
     pub limit: Limit,
-    /// The allowance of new periods; `None` if the identifier is unlimited.
-    pub allowance: Option<u64>,
     /// The open periods, oldest first. There are several only while statements wait for the clock to be confirmed.
     pub periods: Vec<PeriodUsage>,
-    /// The grants with available or reserved credits, in the order of their use.
+    /// The grants with credits left, in the order of their use.
     pub grants: Vec<Grant>,
+    /// The credits that refunds have returned. They never expire.
+    pub returned: u64,
+    /// The sum of the costs that open reservations hold. It affects only admission.
+    pub holds: u128,
+    /// The unused allowance plus the credits when alerts were last logged.
+    pub last_remaining: u64,
     /// The closing balance of the last statement with credits.
     pub stated_balance: u64,
     /// The end of that statement's period, in ms since the Unix epoch.
@@ -45,14 +49,12 @@ pub struct PeriodUsage {
     pub end_ms: u64,
     /// The time zone of the period's days; `None` for UTC.
     pub time_zone: Option<TimeZone>,
-    /// The allowance; `None` if the identifier is unlimited.
-    pub allowance: Option<u64>,
-    /// The usage that credits did not cover, including overage.
-    pub charged: u64,
-    /// The part of `charged` since the last reset, which counts against the allowance.
-    pub count: u64,
-    /// The part of the allowance that reservations hold.
-    pub reserved: u64,
+    /// The allowance.
+    pub allowance: u64,
+    /// How the period's total was paid for, including what is already in a statement.
+    pub paid: Payment,
+    /// Whether a reservation was made in the period. Its commit must find the period's bounds and allowance.
+    pub was_reserved: bool,
     /// Whether a gateway's peeks are denied, because a cost that it stated did not fit.
     pub is_exhausted: bool,
     /// The total at which the last alert was due. Alerts up to this value are not logged again.
@@ -70,36 +72,27 @@ pub struct PeriodUsage {
 pub struct Sums {
     /// The admitted cost, which stops at [`REQUESTS_MAX`].
     pub admitted: u64,
-    /// The refunded cost.
+    /// The refunded cost, which stops at [`REQUESTS_MAX`].
     pub refunded: u64,
-    /// The cost that neither the allowance nor credits covered.
-    pub overage: u64,
+    /// The change of the overage.
+    pub overage: i64,
     /// The total by local day, in days since the Unix epoch.
     pub days: Vec<(u32, i64)>,
     /// The changes of the balance. The opening and closing balances are computed with the statement.
     pub credits: Credits,
+    /// The name of the last token that changed these sums after the period had ended.
+    pub author: Option<String>,
 }
 
-/// A metered limit that a reservation has consulted.
+/// A metered limit that a reservation includes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeteredClaim {
     /// The limit, as it was when the reservation was made.
     pub limit: Limit,
     /// The reserved cost.
     pub reserved: u64,
-    /// What the reservation still holds for that cost.
-    pub hold: Hold,
-}
-
-/// The allowance and the credits that a reservation holds.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// The start of the period whose allowance is held, in ms since the Unix epoch.
-    pub start_ms: u64,
-    /// The held part of that allowance.
-    pub allowance: u64,
-    /// The held credits, by the id of their grant.
-    pub credits: Vec<(String, u64)>,
+    /// The reservation's part of [`Meter::holds`]: the reserved cost, or 0 after it has expired.
+    pub held: u64,
 }
 
 /// Subtracts at most `max` from `amount`, and returns what was subtracted.
@@ -116,73 +109,127 @@ impl PeriodUsage {
 
     /// Returns true if the period can be dropped without a trace.
     pub(super) fn is_unused(&self) -> bool {
-        self.sums == Sums::default() && self.reserved == 0 && !self.is_exhausted && !self.has_ended
+        self.sums == Sums::default() && !self.was_reserved && !self.is_exhausted && !self.has_ended
+    }
+}
+
+impl Sums {
+    /// Returns the admitted cost minus the refunded cost, which is exact even if those have stopped at their maximum.
+    fn total(&self) -> i64 {
+        self.days.iter().fold(0, |sum, (_, total)| sum.saturating_add(*total))
     }
 
-    /// Returns the part of the allowance that is used or reserved.
-    pub(super) fn occupied(&self) -> u64 {
-        self.count.saturating_add(self.reserved)
-    }
-
-    fn free_allowance(&self) -> u64 {
-        self.allowance.map_or(u64::MAX, |allowance| allowance.saturating_sub(self.occupied()))
-    }
-
-    fn total(&self) -> u64 {
-        self.sums.admitted - self.sums.refunded
-    }
-
-    /// Adds admitted and refunded costs to the sums, on the day of `at_ms`.
-    fn add(&mut self, at_ms: u64, admitted: u64, refunded: u64, overage: u64) {
-        let day = calendar::local_day(self.time_zone.as_ref(), at_ms);
-        let (before, sums) = (self.total(), &mut self.sums);
-        sums.admitted = sums.admitted.saturating_add(admitted).min(REQUESTS_MAX);
-        sums.refunded = sums.admitted.min(sums.refunded + refunded);
-        sums.overage = sums.overage.saturating_add(overage).min(REQUESTS_MAX);
-        let change = self.total().cast_signed() - before.cast_signed();
-        match self.sums.days.iter_mut().rfind(|(known, _)| *known == day) {
-            Some((_, total)) => *total += change,
-            None => self.sums.days.extend((change != 0).then_some((day, change))),
+    /// Adds changes of the total and of the overage on the local `day`. They are negative for a refund.
+    fn add(&mut self, day: u32, total: i64, overage: i64) {
+        let sum = if total < 0 { &mut self.refunded } else { &mut self.admitted };
+        *sum = REQUESTS_MAX.min(*sum + total.unsigned_abs());
+        self.overage += overage;
+        match self.days.iter_mut().rfind(|(known, _)| *known == day) {
+            Some((_, sum)) => *sum = sum.saturating_add(total),
+            None => self.days.extend((total != 0).then_some((day, total))),
         }
     }
 }
 
 impl Meter {
     pub(super) fn new(limit: Limit) -> Self {
-        let (allowance, periods, grants) = (Some(limit.requests), Vec::new(), Vec::new());
-        Self { limit, allowance, periods, grants, stated_balance: 0, stated_until_ms: 0 }
+        Self {
+            last_remaining: limit.requests,
+            limit,
+            periods: Vec::new(),
+            grants: Vec::new(),
+            returned: 0,
+            holds: 0,
+            stated_balance: 0,
+            stated_until_ms: 0,
+        }
     }
 
-    pub(super) fn name(&self) -> &str {
+    /// Returns the name of the meter's limit.
+    pub fn name(&self) -> &str {
         self.limit.name.as_deref().unwrap_or_default()
+    }
+
+    /// Returns true if the meter need not be stored.
+    pub(super) fn is_empty(&self) -> bool {
+        self.periods.is_empty() && self.grants.is_empty() && self.returned == 0 && self.holds == 0
+    }
+
+    /// Returns [`Self::holds`], which only a soft limit can raise beyond a `u64`.
+    pub(super) fn held(&self) -> u64 {
+        self.holds.try_into().unwrap_or(u64::MAX)
     }
 
     /// Returns the credits that a request can draw at `now_ms`.
     pub(super) fn balance_at(&self, now_ms: u64) -> u64 {
-        self.grants.iter().map(|grant| grant.balance_at(now_ms)).sum()
+        self.returned + self.grants.iter().map(|grant| grant.balance_at(now_ms)).sum::<u64>()
     }
 
-    /// Adopts the limit and the allowance that apply at `now_ms` (rule 20).
-    pub(super) fn set_terms(&mut self, limit: &Limit, allowance: Option<u64>, now_ms: u64) {
+    /// Returns the unused allowance plus the credits at `now_ms`, ignoring holds.
+    fn remaining_at(&self, now_ms: u64) -> u64 {
+        let period = self.periods.iter().find(|period| period.contains(now_ms));
+        let used = period.map_or(0, |period| period.paid.allowance);
+        self.limit.requests.saturating_sub(used) + self.balance_at(now_ms)
+    }
+
+    /// Draws at most `max` of the credits that are valid at `now_ms` (rule 15), and returns how many.
+    fn draw_credits(&mut self, max: u64, now_ms: u64) -> u64 {
+        let expiring = self.grants.partition_point(|grant| grant.expires_time.is_some());
+        let (expiring, lasting) = self.grants.split_at_mut(expiring);
+        let expiring = expiring.iter_mut().filter(|grant| grant.balance_at(now_ms) > 0);
+        let balances = expiring.map(|grant| &mut grant.balance).chain([&mut self.returned]);
+        let balances = balances.chain(lasting.iter_mut().map(|grant| &mut grant.balance));
+        balances.fold(0, |drawn, balance| drawn + take(balance, max - drawn))
+    }
+
+    /// Adopts the limit that applies at `now_ms` (rule 17). Returns true if that has ended the open period.
+    pub(super) fn set_limit(&mut self, limit: &Limit, now_ms: u64) -> bool {
+        let mut has_ended = false;
         if let Some(period) = self.periods.iter_mut().find(|period| period.contains(now_ms)) {
             let new_end_ms = (!limit.shares_counter(&self.limit))
                 .then(|| calendar::window_range_ms(limit, now_ms).1);
             match new_end_ms.filter(|end_ms| *end_ms != period.end_ms) {
                 Some(_) if period.start_ms < now_ms => {
-                    (period.end_ms, period.has_ended) = (now_ms, true)
+                    (period.end_ms, period.has_ended, has_ended) = (now_ms, true, true)
                 }
                 // A period that has only just begun cannot end now, so it becomes the new one.
                 end_ms => {
-                    period.is_exhausted &= period.allowance == allowance;
+                    period.is_exhausted &= period.allowance == limit.requests;
                     (period.end_ms, period.allowance) =
-                        (end_ms.unwrap_or(period.end_ms), allowance);
+                        (end_ms.unwrap_or(period.end_ms), limit.requests);
                 }
             }
         }
-        self.allowance = allowance;
         if self.limit != *limit {
             self.limit.clone_from(limit);
         }
+        has_ended
+    }
+
+    /// Checks what must hold whenever the meter is stored.
+    ///
+    /// # Panics
+    /// If an invariant is violated.
+    pub fn assert_invariants(&self) {
+        let Self { periods, grants, .. } = self;
+        assert!(periods.is_sorted_by(|one, next| one.end_ms <= next.start_ms), "overlap: {self:?}");
+        let mut credits = Credits { opening: self.stated_balance, ..Credits::default() };
+        credits.add_changes(Credits::default());
+        for PeriodUsage { start_ms, end_ms, paid, sums, has_statement, .. } in periods {
+            assert!(start_ms < end_ms, "a period is empty: {self:?}");
+            let paid = (paid.total().cast_signed(), paid.overage.cast_signed());
+            let is_paid = *has_statement || paid == (sums.total(), sums.overage);
+            assert!(is_paid, "the statement would differ from what was paid: {self:?}");
+            credits.add_changes(sums.credits);
+        }
+        let balance = self.returned + grants.iter().map(|grant| grant.balance).sum::<u64>();
+        assert_eq!(balance, credits.closing, "the credits do not reconcile: {self:?}");
+        let is_live = |grant: &Grant| {
+            grant.state == GrantState::Active && (1..=grant.amount).contains(&grant.balance)
+        };
+        assert!(grants.iter().all(is_live), "a grant has ended or is overdrawn: {self:?}");
+        let is_ordered = grants.is_sorted_by_key(|grant| grant.expires_time.unwrap_or(u64::MAX));
+        assert!(is_ordered, "the grants are out of order: {self:?}");
     }
 
     /// Returns the statements that the open periods would get now.
@@ -197,12 +244,10 @@ impl Meter {
         period: &mut PeriodUsage,
         record: &BillingRecord,
     ) -> Statement {
-        let Sums { admitted, refunded, overage, days, credits: changes } =
+        let total = period.sums.total();
+        let Sums { admitted, refunded, overage, days, credits: changes, author } =
             mem::take(&mut period.sums);
-        let PeriodUsage { start_ms, end_ms, allowance, charged, reserved, .. } = *period;
-        // The allowance may have been raised since, or returned by a reservation (rule 23).
-        let overage =
-            overage.min(charged.saturating_add(reserved).saturating_sub(allowance.unwrap_or(0)));
+        let PeriodUsage { start_ms, end_ms, allowance, .. } = *period;
         // The balance of a period before the last statement is no longer known.
         let has_balance = self.stated_balance > 0 && self.stated_until_ms < end_ms;
         let credits = (has_balance || changes != Credits::default()).then(|| {
@@ -221,7 +266,7 @@ impl Meter {
             allowance,
             admitted,
             refunded,
-            total: admitted - refunded,
+            total,
             overage,
             days: days.into_iter().map(|(day, total)| (day_name(day), total)).collect(),
             credits,
@@ -229,6 +274,7 @@ impl Meter {
                 .lost_ms
                 .iter()
                 .any(|&(from_ms, to_ms)| from_ms < end_ms && start_ms <= to_ms),
+            author,
         }
     }
 }
@@ -247,7 +293,7 @@ impl LoadedMeter<'_> {
     /// Returns the period that contains `at_ms`. If it is not open, reopens it, or creates it between its neighbours.
     pub(super) fn period_at(&mut self, at_ms: u64) -> io::Result<&mut PeriodUsage> {
         let index = self.meter.periods.partition_point(|period| period.end_ms <= at_ms);
-        let Meter { limit, allowance, periods, .. } = &*self.meter;
+        let Meter { limit, periods, .. } = &*self.meter;
         let next_ms = periods.get(index).map_or(u64::MAX, |next| next.start_ms);
         if at_ms < next_ms {
             let key = |start_ms| keys::period_key(self.account_key, self.meter.name(), start_ms);
@@ -270,7 +316,7 @@ impl LoadedMeter<'_> {
                     start_ms: start_ms.max(previous_ms).max(period.end_ms.min(at_ms)),
                     end_ms: end_ms.min(next_ms),
                     time_zone: limit.time_zone.clone(),
-                    allowance: *allowance,
+                    allowance: limit.requests,
                     ..PeriodUsage::default()
                 };
             }
@@ -287,127 +333,136 @@ impl LoadedMeter<'_> {
     pub(super) fn correct_times(&mut self) -> io::Result<()> {
         let now_ms = self.now_ms;
         let begun = self.meter.periods.partition_point(|period| period.start_ms <= now_ms);
-        for PeriodUsage { charged, count, sums, .. } in self.meter.periods.split_off(begun) {
+        for PeriodUsage { paid, sums, .. } in self.meter.periods.split_off(begun) {
             let period = self.current_period()?;
-            period.charged = period.charged.saturating_add(charged);
-            period.count = period.count.saturating_add(count);
-            period.add(now_ms, sums.admitted, sums.refunded, sums.overage);
+            let day = calendar::local_day(period.time_zone.as_ref(), now_ms);
+            period.paid.add(paid);
+            let refunded = sums.refunded.cast_signed();
+            period.sums.add(day, sums.total() + refunded, sums.overage);
+            period.sums.add(day, -refunded, 0);
             period.sums.credits.add_changes(sums.credits);
         }
         Ok(())
     }
 
-    /// Ends the grants that have expired by `confirmed_ms`, and removes the balance of all ended grants (rule 25).
-    pub(super) fn end_grants(&mut self, confirmed_ms: u64) -> io::Result<()> {
+    /// Removes the balance of the grants that have expired by `confirmed_ms` (rule 21).
+    pub(super) fn expire_grants(&mut self, confirmed_ms: u64) -> io::Result<()> {
         for index in 0..self.meter.grants.len() {
-            let (grant, mut at_ms) = (&mut self.meter.grants[index], self.now_ms);
-            match (grant.state, grant.expires_time) {
-                (GrantState::Active, Some(expires_ms)) if expires_ms <= confirmed_ms => {
-                    (grant.state, at_ms) = (GrantState::Expired, expires_ms - 1)
+            let grant = &mut self.meter.grants[index];
+            if let Some(expires_ms) = grant.expires_time.filter(|at_ms| *at_ms <= confirmed_ms) {
+                grant.state = GrantState::Expired;
+                let lost = mem::take(&mut grant.balance);
+                self.period_at(expires_ms - 1)?.sums.credits.expired += lost;
+            }
+        }
+        Ok(())
+    }
+
+    /// Bills `cost` in the period of `at_ms`: to its allowance, then to credits, and the rest as overage (rule 15).
+    pub(crate) fn bill(&mut self, cost: u64, at_ms: u64, author: Option<&str>) -> io::Result<()> {
+        if cost == 0 {
+            return Ok(());
+        }
+        let PeriodUsage { allowance, paid: before, .. } = *self.period_at(at_ms)?;
+        let allowance = cost.min(allowance.saturating_sub(before.allowance));
+        let credits = self.meter.draw_credits(cost - allowance, self.now_ms);
+        // Charges have no limit, but JSON numbers do.
+        let room = REQUESTS_MAX.saturating_sub(before.total().saturating_add(allowance + credits));
+        let paid = Payment { allowance, credits, overage: room.min(cost - allowance - credits) };
+        self.current_period()?.sums.credits.used += credits;
+        self.record(at_ms, paid, 1, author)?.paid.add(paid);
+        Ok(())
+    }
+
+    /// Lowers the bill of the period of `at_ms` by at most `amount`, and returns what had paid for that (rule 19).
+    pub(crate) fn refund(
+        &mut self,
+        amount: u64,
+        at_ms: u64,
+        author: Option<&str>,
+    ) -> io::Result<Payment> {
+        let paid = &mut self.period_at(at_ms)?.paid;
+        let overage = take(&mut paid.overage, amount);
+        let credits = take(&mut paid.credits, amount - overage);
+        let allowance = take(&mut paid.allowance, amount - overage - credits);
+        let returned = Payment { allowance, credits, overage };
+        if returned.total() > 0 {
+            self.record(at_ms, returned, -1, author)?;
+            self.meter.returned += credits;
+            let current = self.current_period()?;
+            current.sums.credits.returned += credits;
+            current.is_exhausted = false;
+            self.actions.push(Action::Refund {
+                limit: self.meter.name().to_owned(),
+                amount: returned.total(),
+                returned,
+                time: at_ms,
+                author: author.map(str::to_owned),
+            });
+        }
+        Ok(returned)
+    }
+
+    /// Adds a payment to the sums of the period of `at_ms`, or subtracts it if `sign` is -1. Returns the period.
+    fn record(
+        &mut self,
+        at_ms: u64,
+        payment: Payment,
+        sign: i64,
+        author: Option<&str>,
+    ) -> io::Result<&mut PeriodUsage> {
+        let now_ms = self.now_ms;
+        let period = self.period_at(at_ms)?;
+        let day = calendar::local_day(period.time_zone.as_ref(), at_ms);
+        let [total, overage] = [payment.total(), payment.overage].map(u64::cast_signed);
+        period.sums.add(day, sign * total, sign * overage);
+        if period.end_ms <= now_ms && total > 0 {
+            period.sums.author = author.map(str::to_owned);
+        }
+        Ok(period)
+    }
+
+    /// Logs each threshold that the current period's total has newly reached, and each that the remaining allowance and
+    /// credits have newly fallen to (rule 22).
+    pub(super) fn log_alerts(&mut self) {
+        let remaining = self.meter.remaining_at(self.now_ms);
+        let Meter { limit, periods, last_remaining, .. } = self.meter;
+        let name = || limit.key().into_owned();
+        if let Some(period) = periods.iter_mut().find(|one| one.contains(self.now_ms)) {
+            let (allowance, total, alerted) =
+                (period.allowance, period.paid.total(), period.alerted);
+            for &percent in &limit.alert_percents {
+                let due = allowance.saturating_mul(percent.into()).div_ceil(100);
+                if alerted < due && due <= total {
+                    period.alerted = due;
+                    self.actions.push(Action::Threshold {
+                        limit: name(),
+                        percent,
+                        allowance,
+                        total,
+                    });
                 }
-                (GrantState::Active, _) => continue,
-                _ => {}
-            }
-            match (grant.state, mem::take(&mut grant.balance)) {
-                (_, 0) => {}
-                (GrantState::Revoked, lost) => self.period_at(at_ms)?.sums.credits.revoked += lost,
-                (_, lost) => self.period_at(at_ms)?.sums.credits.expired += lost,
             }
         }
-        Ok(())
-    }
-
-    /// Bills `cost` in the period of `at_ms`, and returns what is left of `hold` (rules 23 and 24).
-    pub(crate) fn bill(&mut self, cost: u64, at_ms: u64, hold: Hold) -> io::Result<()> {
-        let period = self.period_at(at_ms)?;
-        let held = if period.start_ms == hold.start_ms { hold.allowance } else { 0 };
-        let held = take(&mut period.reserved, held);
-        let beyond_allowance = cost.saturating_sub(period.free_allowance().max(held));
-
-        let mut overage = beyond_allowance;
-        for grant in &mut self.meter.grants {
-            let held = hold.credits.iter().find(|(id, _)| *id == grant.id);
-            let held = take(&mut grant.reserved, held.map_or(0, |(_, held)| *held));
-            grant.balance += held - take(&mut overage, held);
-        }
-        for grant in &mut self.meter.grants {
-            grant.balance -= take(&mut overage, grant.balance_at(self.now_ms));
-        }
-        let used = beyond_allowance - overage;
-        self.current_period()?.sums.credits.used += used;
-
-        let period = self.period_at(at_ms)?;
-        if period.allowance.is_some() {
-            period.charged = period.charged.saturating_add(cost - used);
-            period.count = period.count.saturating_add(cost - used);
-        }
-        period.add(at_ms, cost, 0, overage);
-        self.log_alerts();
-        Ok(())
-    }
-
-    /// Logs each threshold that the total of the current period has newly reached.
-    fn log_alerts(&mut self) {
-        let Meter { limit, periods, .. } = self.meter;
-        let Some(period) = periods.iter_mut().find(|one| one.contains(self.now_ms)) else { return };
-        let (allowance, total, alerted) =
-            (period.allowance.unwrap_or(0), period.total(), period.alerted);
-        for &percent in &limit.alert_percents {
-            let due = allowance.saturating_mul(percent.into()).div_ceil(100);
-            if alerted < due && due <= total {
-                period.alerted = due;
-                let limit = limit.name.clone().unwrap_or_default();
-                self.actions.push(Action::Threshold { limit, percent, allowance, total });
-            }
+        let crossed = remaining..mem::replace(last_remaining, remaining);
+        for &threshold in limit.alert_remaining.iter().rev().filter(|one| crossed.contains(one)) {
+            self.actions.push(Action::LowBalance { limit: name(), threshold, remaining });
         }
     }
 
-    /// Returns the claim of a new reservation. If `is_held`, the allowance and the credits must cover `cost`, and are held.
-    pub(crate) fn reserve(&mut self, cost: u64, is_held: bool) -> io::Result<MeteredClaim> {
-        let mut left = if is_held { cost } else { 0 };
-        let period = self.current_period()?;
-        let allowance = take(&mut left, period.free_allowance());
-        period.reserved += allowance;
-        let mut hold = Hold { start_ms: period.start_ms, allowance, credits: Vec::new() };
-        for grant in &mut self.meter.grants {
-            let held = take(&mut left, grant.balance_at(self.now_ms));
-            (grant.balance, grant.reserved) = (grant.balance - held, grant.reserved + held);
-            hold.credits.extend((held > 0).then(|| (grant.id.clone(), held)));
-        }
-        Ok(MeteredClaim { limit: self.meter.limit.clone(), reserved: cost, hold })
+    /// Holds `cost` for a new reservation, and returns its claim.
+    pub(crate) fn reserve(&mut self, cost: u64) -> io::Result<MeteredClaim> {
+        self.current_period()?.was_reserved = true;
+        self.meter.holds += u128::from(cost);
+        Ok(MeteredClaim { limit: self.meter.limit.clone(), reserved: cost, held: cost })
     }
 
-    /// Records that a gateway's request with this cost was denied (rule 22). Otherwise a gateway that sends costs after its
+    /// Records that a gateway's request with this cost was denied (rule 23). Otherwise a gateway that sends costs after its
     /// responses would serve for free as long as a remainder is left that covers none of them.
     pub(crate) fn record_denial(&mut self, cost: u64) -> io::Result<()> {
-        let balance = self.meter.balance_at(self.now_ms);
-        let period = self.current_period()?;
-        period.is_exhausted |= (1..cost).contains(&period.free_allowance().saturating_add(balance));
+        let available = self.meter.remaining_at(self.now_ms).saturating_sub(self.meter.held());
+        let is_exhausted = !self.meter.limit.soft && (1..cost).contains(&available);
+        self.current_period()?.is_exhausted |= is_exhausted;
         Ok(())
-    }
-
-    /// Clears the current count (rule 14). Returns true if there was anything to clear.
-    pub(crate) fn reset(&mut self) -> io::Result<bool> {
-        let period = self.current_period()?;
-        Ok((mem::take(&mut period.count) > 0) | mem::take(&mut period.is_exhausted))
-    }
-
-    /// Lowers the current bill by at most `amount` (rule 19), and returns by how much.
-    pub(crate) fn refund(&mut self, amount: u64, author: &Option<String>) -> io::Result<u64> {
-        let now_ms = self.now_ms;
-        let period = self.current_period()?;
-        let amount = amount.min(period.total());
-        if amount > 0 {
-            // What credits have paid for does not come back as allowance, because a new grant may return it too.
-            let overage = take(&mut period.sums.overage, amount);
-            let prepaid = period.total().saturating_sub(period.charged).min(amount - overage);
-            period.add(now_ms, 0, amount, 0);
-            take(&mut period.charged, amount - prepaid);
-            take(&mut period.count, amount - prepaid);
-            period.is_exhausted = false;
-            let (limit, author) = (self.meter.name().to_owned(), author.clone());
-            self.actions.push(Action::Refund { limit, amount, author });
-        }
-        Ok(amount)
     }
 }

@@ -7,8 +7,8 @@
 //! Invariants:
 //! - The write that closes a period logs its sums: as a statement the first time, and as a correction afterwards.
 //! - Periods close and grants expire by the confirmed date, whether a tick or a request comes first.
-//! - The available and reserved credits of a meter equal its stated balance plus the changes in its open periods.
-//! - An account has a row exactly while it has an open period or credits, and one task at [`Account::due_ms`].
+//! - An account has a row exactly while it has an open period, credits or a hold, and one task at [`Account::due_ms`].
+//! - [`Meter::assert_invariants`] lists those of a meter. Debug builds check them at every write.
 
 mod grant;
 mod meter;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::{Action, GrantState, UsageEntry};
+use tallykeep_primitives::usage::{Action, UsageEntry};
 
 use self::meter::LoadedMeter;
 use super::limiter::{self, CountMode, Counters, Rule};
@@ -37,7 +37,7 @@ use crate::{SettingsRecord, Transaction, keys};
 
 pub use grant::FinishedGrant;
 pub(crate) use grant::{change_grant, remove_finished_grant};
-pub use meter::{Hold, Meter, MeteredClaim, PeriodUsage, Sums};
+pub use meter::{Meter, MeteredClaim, PeriodUsage, Sums};
 
 /// The stored state that all accounts share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,13 +89,23 @@ impl Account {
     pub fn due_ms(&self) -> Option<u64> {
         let periods = self.meters.iter().flat_map(|meter| &meter.periods);
         let grants = self.meters.iter().flat_map(|meter| &meter.grants);
-        let active = grants.filter(|grant| grant.state == GrantState::Active);
-        active.filter_map(|grant| grant.expires_time).chain(periods.map(|one| one.end_ms)).min()
+        grants.filter_map(|grant| grant.expires_time).chain(periods.map(|one| one.end_ms)).min()
     }
 
-    /// Returns how much of the allowance of `limit` is used or reserved at `now_ms`.
+    /// Returns the total of the period of `limit` at `now_ms`, plus what reservations hold.
     pub fn count_at(&self, limit: &Limit, now_ms: u64) -> u64 {
-        self.find_period(limit, now_ms).map_or(0, PeriodUsage::occupied)
+        let total = self.find_period(limit, now_ms).map_or(0, |period| period.paid.total());
+        total.saturating_add(self.find_meter(limit).map_or(0, Meter::held)).min(REQUESTS_MAX)
+    }
+
+    /// Returns when the period of `limit` at `now_ms` ends, in ms since the Unix epoch.
+    pub(super) fn period_end_ms(&self, limit: &Limit, now_ms: u64) -> u64 {
+        let period = self.find_period(limit, now_ms);
+        period.map_or_else(|| calendar::window_range_ms(limit, now_ms).1, |one| one.end_ms)
+    }
+
+    fn find_meter(&self, limit: &Limit) -> Option<&Meter> {
+        self.meters.iter().find(|meter| meter.limit.name == limit.name)
     }
 
     fn find_period(&self, limit: &Limit, now_ms: u64) -> Option<&PeriodUsage> {
@@ -103,29 +113,30 @@ impl Account {
         meter.periods.iter().find(|period| period.contains(now_ms))
     }
 
-    /// Decides whether the allowance and the credits of `limit` cover a cost, and reports what would remain.
+    /// Decides whether the allowance and the credits of `limit`, less the holds, cover a cost, and reports what would remain.
     pub(super) fn evaluate(
         &self,
         limit: &Limit,
         (cost, count): (u64, CountMode),
         now_ms: u64,
     ) -> LimitDecision {
-        let meter = self.meters.iter().find(|meter| meter.limit.name == limit.name);
+        let meter = self.find_meter(limit);
         let balance = meter.map_or(0, |meter| meter.balance_at(now_ms));
         let period = self.find_period(limit, now_ms);
-        let free = limit.requests.saturating_sub(period.map_or(0, PeriodUsage::occupied));
-        let available = free.saturating_add(balance);
+        let free = limit.requests.saturating_sub(period.map_or(0, |one| one.paid.allowance));
+        let available = free.saturating_add(balance).saturating_sub(meter.map_or(0, Meter::held));
         let allowed = match count {
+            _ if limit.soft => true,
             CountMode::Charged => true,
             CountMode::Hit if cost == 0 && period.is_some_and(|one| one.is_exhausted) => false,
             _ => cost.max(1) <= available,
         };
         let remaining = available.saturating_sub(if allowed { cost } else { 0 }).min(REQUESTS_MAX);
-        let reset_ms =
-            period.map_or_else(|| calendar::window_range_ms(limit, now_ms).1, |one| one.end_ms);
+        let reset_ms = self.period_end_ms(limit, now_ms);
         let retry_ms = if allowed { now_ms } else { reset_ms };
         let balance = limit.period.map(|_| balance.min(remaining));
-        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms, balance }
+        let (is_soft, limit) = (limit.soft, limit.requests);
+        LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }
     }
 }
 
@@ -140,7 +151,7 @@ pub(super) struct LoadedAccount<'a> {
     /// The time of the stored account's task.
     due_ms: Option<u64>,
     /// The entries to append to the usage log.
-    actions: Vec<Action>,
+    pub(super) actions: Vec<Action>,
 }
 
 impl<'a> LoadedAccount<'a> {
@@ -161,7 +172,7 @@ impl<'a> LoadedAccount<'a> {
         for index in 0..billed.account.meters.len() {
             let mut loaded = billed.meter_at(&tx.rows, index);
             loaded.correct_times()?;
-            loaded.end_grants(tx.confirmed_ms())?;
+            loaded.expire_grants(tx.confirmed_ms())?;
             let Meter { limit, periods, .. } = loaded.meter;
             for period in periods.iter_mut().filter(|one| !one.has_ended && one.end_ms <= now_ms) {
                 // The plan may have changed between the period's last request and its end.
@@ -169,9 +180,20 @@ impl<'a> LoadedAccount<'a> {
                 if let Some(rule) = rule.filter(|rule| rule.changed_ms < period.end_ms)
                     && let Some(limit) = rule.limits.iter().find(|one| one.shares_counter(limit))
                 {
-                    period.allowance = rule.allowance(limit);
+                    period.allowance = limit.requests;
                 }
                 period.has_ended = true;
+            }
+        }
+        // An expiry or a new period may cause an alert, which must follow the current terms.
+        if due_ms.is_some_and(|due_ms| due_ms <= now_ms)
+            && let Some(rule) = Rule::load(&tx.rows, namespace, type_, identifier, now_ms)?
+        {
+            for meter in &mut billed.account.meters {
+                if let Some(limit) = rule.limits.iter().find(|one| one.shares_counter(&meter.limit))
+                {
+                    meter.set_limit(limit, now_ms);
+                }
             }
         }
         Ok(billed)
@@ -193,14 +215,15 @@ impl<'a> LoadedAccount<'a> {
         Ok(Some(billed))
     }
 
-    /// Applies new terms to all existing meters.
-    pub(super) fn with_rule(mut self, rule: &Rule) -> Self {
+    /// Applies `rule` to all existing meters. Returns true if that has ended an open period.
+    pub(super) fn apply_rule(&mut self, rule: &Rule) -> bool {
+        let mut has_ended = false;
         for meter in &mut self.account.meters {
             if let Some(limit) = rule.find_metered(meter.name()) {
-                meter.set_terms(limit, rule.allowance(limit), self.now_ms);
+                has_ended |= meter.set_limit(limit, self.now_ms);
             }
         }
-        self
+        has_ended
     }
 
     /// Returns the meter with the name of `limit`, under the terms of `rule` if that still meters it.
@@ -216,9 +239,12 @@ impl<'a> LoadedAccount<'a> {
             meters.push(Meter::new(limit.clone()));
         }
         if let Some(limit) = rule.find_metered(meters[index].name()) {
-            meters[index].set_terms(limit, rule.allowance(limit), self.now_ms);
+            meters[index].set_limit(limit, self.now_ms);
         }
-        self.meter_at(view, index)
+        let mut loaded = self.meter_at(view, index);
+        // The balance may have risen since the last write, and must be able to fall again.
+        loaded.log_alerts();
+        loaded
     }
 
     fn meter_at<'b>(&'b mut self, view: &'b dyn View, index: usize) -> LoadedMeter<'b> {
@@ -240,11 +266,14 @@ impl<'a> LoadedAccount<'a> {
     /// Closes the periods that have ended, appends to the usage log, and stores or removes the row.
     pub(super) fn write(mut self, tx: &mut Transaction) -> io::Result<()> {
         for index in 0..self.account.meters.len() {
-            self.meter_at(&tx.rows, index).end_grants(tx.confirmed_ms())?;
+            self.meter_at(&tx.rows, index).log_alerts();
             self.close_periods(tx, index)?;
             let grants = &mut self.account.meters[index].grants;
-            for finished in grants.extract_if(.., |grant| grant.balance + grant.reserved == 0) {
+            for finished in grants.extract_if(.., |grant| grant.balance == 0) {
                 grant::store_finished(tx, &self.key, finished)?;
+            }
+            if cfg!(debug_assertions) {
+                self.account.meters[index].assert_invariants();
             }
         }
         let Self { mut account, namespace, identifier, key, was_stored, due_ms, actions, .. } =
@@ -255,7 +284,7 @@ impl<'a> LoadedAccount<'a> {
             usage_log::log(tx, &UsageEntry { r#type, action, user_id, namespace })?;
         }
 
-        account.meters.retain(|meter| !meter.periods.is_empty() || !meter.grants.is_empty());
+        account.meters.retain(|meter| !meter.is_empty());
         if account.due_ms() != due_ms {
             Task::UpdateAccount.cancel(tx, due_ms, &key);
             if let Some(due_ms) = account.due_ms() {
@@ -309,12 +338,21 @@ pub(super) fn update_account(tx: &mut Transaction, key: &[u8]) -> io::Result<()>
     LoadedAccount::read(tx, namespace, &account.type_, identifier)?.write(tx)
 }
 
-/// Bills usage that happened at `at_ms` (rule 21). The decision reports the current periods.
-pub(crate) fn charge_late(tx: &mut Transaction, check: &Check, at_ms: u64) -> io::Result<Outcome> {
-    let now_ms = tx.now_ms();
-    if !(now_ms.saturating_sub(LATE_USAGE_MS_MAX)..=now_ms.saturating_add(EARLY_USAGE_MS_MAX))
+/// Returns true if a charge or a refund may have the time `at_ms`.
+pub(super) fn can_backdate(at_ms: u64, now_ms: u64) -> bool {
+    (now_ms.saturating_sub(LATE_USAGE_MS_MAX)..=now_ms.saturating_add(EARLY_USAGE_MS_MAX))
         .contains(&at_ms)
-    {
+}
+
+/// Bills usage that happened at `at_ms` (rule 18). The decision reports the current periods.
+pub(crate) fn charge_late(
+    tx: &mut Transaction,
+    check: &Check,
+    at_ms: u64,
+    author: Option<&str>,
+) -> io::Result<Outcome> {
+    let now_ms = tx.now_ms();
+    if !can_backdate(at_ms, now_ms) {
         return Ok(Outcome::Rejected(Rejection::TimeOutOfRange));
     }
     let mut rule = match Rule::for_check(&tx.rows, check, now_ms)? {
@@ -337,35 +375,30 @@ pub(crate) fn charge_late(tx: &mut Transaction, check: &Check, at_ms: u64) -> io
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
         // A window that was only opened for the decision must not cut off the one that this charge opens.
         loaded.meter.periods.retain(|period| !period.is_unused());
-        loaded.bill(check.cost.for_limit(limit), at_ms.min(now_ms), Hold::default())?;
+        loaded.bill(check.cost.for_limit(limit), at_ms.min(now_ms), author)?;
     }
     let outcome = report(&billed.account);
     billed.write(tx)?;
     Ok(outcome)
 }
 
-/// Bills a reservation at `cost`, or else at the reserved cost, and returns the rest of what it holds (rules 15 and 16). No
-/// quota applies, because the work is done.
+/// Ends a reservation's holds, and bills `cost`, or else the reserved cost, like a charge at the time of the reservation
+/// (rules 12 and 13). No quota applies, because the work is done.
 pub(super) fn settle(
     tx: &mut Transaction,
     part: &mut ReservedCounts,
     cost: Option<&Cost>,
+    author: Option<&str>,
 ) -> io::Result<()> {
-    let names = cost.iter().flat_map(|cost| cost.by_name.keys());
-    let others: Vec<_> = names.filter(|name| !part.claims.has_limit(name)).collect();
-    let is_billed = !part.claims.metered.is_empty() || !others.is_empty();
-    let Some(type_) = part.policy.as_ref().filter(|_| is_billed) else { return Ok(()) };
+    let is_metered = !part.claims.metered.is_empty();
+    let Some(type_) = part.policy.as_ref().filter(|_| is_metered) else { return Ok(()) };
     let rule = part.load_rule(tx)?.unwrap_or_default();
-    // A commit may name a limit that its reservation did not consult.
-    let others =
-        others.iter().filter_map(|name| Some((rule.find_metered(name)?, 0, Hold::default())));
-    let claims = part.claims.metered.iter_mut();
-    let claims = claims.map(|claim| (&claim.limit, claim.reserved, mem::take(&mut claim.hold)));
     let at_ms = part.created_ms.clamp(tx.now_ms().saturating_sub(LATE_USAGE_MS_MAX), tx.now_ms());
     let mut billed = LoadedAccount::read(tx, part.object.namespace, type_, &part.identifier)?;
-    for (limit, reserved, hold) in claims.chain(others) {
-        let cost = limiter::actual_cost(limit, reserved, cost);
-        billed.meter(&tx.rows, &rule, limit).bill(cost, at_ms, hold)?;
+    for MeteredClaim { limit, reserved, held } in &mut part.claims.metered {
+        let mut loaded = billed.meter(&tx.rows, &rule, limit);
+        loaded.meter.holds -= u128::from(mem::take(held));
+        loaded.bill(limiter::actual_cost(limit, *reserved, cost), at_ms, author)?;
     }
     billed.write(tx)
 }

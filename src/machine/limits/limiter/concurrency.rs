@@ -98,6 +98,7 @@ pub(super) fn acquire(
         reset_ms,
         retry_ms,
         balance: None,
+        is_soft: limit.soft,
     };
     (limit_decision, until_ms.map(|_| state))
 }

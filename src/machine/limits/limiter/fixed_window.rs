@@ -101,6 +101,7 @@ pub(super) fn acquire(
         reset_ms,
         retry_ms,
         balance: None,
+        is_soft: limit.soft,
     };
     (limit_decision, (is_counted || is_longer).then_some(window))
 }

@@ -21,6 +21,7 @@ mod sliding_window;
 mod together;
 mod token_bucket;
 
+use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -89,24 +90,26 @@ struct Request<'a> {
     cost: u64,
     count: CountMode,
     now_ms: u64,
-    /// The policy and exceptions, or the request's own limits, that the limit belongs to, if known.
+    /// The rule that the limit belongs to, if known.
     rule: Option<&'a Rule<'a>>,
 }
 
 /// What a reservation holds of one identifier's limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// The unmetered limits. Empty if the identifier is unlimited, or was admitted only by shadow mode.
+    /// The unmetered limits that have counted the reservation.
     pub unmetered: Vec<LimitClaim>,
-    /// The metered limits that the reservation has consulted.
+    /// The metered limits that the reservation's cost includes, if only with 0.
     pub metered: Vec<MeteredClaim>,
+    /// The names of the soft limits that would have denied the reservation. They do not count its commit either.
+    pub uncounted: Vec<String>,
 }
 
 impl Claims {
     pub(super) fn has_limit(&self, name: &str) -> bool {
         let unmetered = self.unmetered.iter().map(|claim| &claim.limit);
-        let mut limits = unmetered.chain(self.metered.iter().map(|claim| &claim.limit));
-        limits.any(|limit| limit.name.as_deref() == Some(name))
+        let limits = unmetered.chain(self.metered.iter().map(|claim| &claim.limit));
+        limits.flat_map(|limit| &limit.name).chain(&self.uncounted).any(|known| known == name)
     }
 }
 
@@ -256,21 +259,25 @@ fn decide(
         return Ok(rejection.map_or(Ok((decision, claims)), Err));
     }
 
-    let is_held = !decision.would_deny && !rule.is_unlimited;
-    if let (CountMode::Reserved(mark), true) = (count, is_held) {
-        for limit in rule.limits.iter().filter(|limit| !limit.metered).cloned() {
-            let reserved = cost.for_limit(&limit);
-            let mark = (reserved > 0).then_some(mark);
-            claims.unmetered.push(LimitClaim { limit, reserved, requests: reserved, mark });
+    if let CountMode::Reserved(mark) = count {
+        for (index, limit) in rule.limits.iter().cloned().enumerate() {
+            if decision.limits.get(index).is_some_and(|(_, one)| !one.allowed) {
+                claims.uncounted.extend(limit.name);
+            } else if !limit.metered {
+                let reserved = cost.for_limit(&limit);
+                let mark = (reserved > 0).then_some(mark);
+                claims.unmetered.push(LimitClaim { limit, reserved, requests: reserved, mark });
+            }
         }
     }
     if let Some(mut billed) = billed {
-        for limit in rule.metered_limits() {
+        let unchecked = rule.unchecked.iter().filter(|_| matches!(count, CountMode::Reserved(_)));
+        for limit in rule.metered_limits().chain(unchecked) {
             let (mut meter, cost) = (billed.meter(&tx.rows, &rule, limit), cost.for_limit(limit));
             match count {
-                CountMode::Reserved(_) => claims.metered.push(meter.reserve(cost, is_held)?),
+                CountMode::Reserved(_) => claims.metered.push(meter.reserve(cost)?),
                 _ if access == Access::CountDenied => meter.record_denial(cost)?,
-                _ => meter.bill(cost, now_ms, Default::default())?,
+                _ => meter.bill(cost, now_ms, None)?,
             }
         }
         billed.write(tx)?;
@@ -431,25 +438,22 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Opti
     tx.rows.write(Table::Cell, key, &cell);
 }
 
-/// Clears the counts of an identifier, under all limits or under one.
+/// Clears the unmetered counts of an identifier, under all limits or under one.
 pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
     let Reset { object, identifier, type_, limit: name } = reset;
     let is_reset = |limit: &Limit| name.is_none() || limit.name == *name;
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     let counters = &mut loaded.cell.counters;
     counters.remove_expired(tx.now_ms());
-    let mut existed = counters.0.extract_if(.., |one| is_reset(&one.limit)).count() > 0;
-    if let Some(type_) = type_
+    let existed = counters.0.extract_if(.., |one| is_reset(&one.limit)).count() > 0;
+    if let (Some(type_), Some(name), false) = (type_, name, existed)
         && let Some(rule) = Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?
     {
-        if !existed && name.as_ref().is_some_and(|name| !rule.has_limit(name)) {
+        if rule.find_metered(name).is_some() {
+            return Ok(Outcome::Rejected(Rejection::NotResettable));
+        } else if !rule.has_limit(name) {
             return Ok(Outcome::Rejected(Rejection::UnknownLimit));
         }
-        let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
-        for limit in rule.metered_limits().filter(|limit| is_reset(limit)) {
-            existed |= billed.meter(&tx.rows, &rule, limit).reset()?;
-        }
-        billed.write(tx)?;
     }
     // The cell only shrinks, so no quota can reject it.
     loaded.write(tx)?;
@@ -468,8 +472,9 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     // Otherwise the outcome would depend on when ticks run.
     counters.remove_expired(now_ms);
     let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
+    let is_backdated = matches!(scope, RefundScope::Billed { at_ms: Some(_), .. });
     let mut unmatched: Vec<_> =
-        amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
+        amount.by_name.keys().filter(|name| is_backdated || !has_count(name)).cloned().collect();
     let stored = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms);
     let rule = match scope {
         RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::from_config(limits)),
@@ -482,12 +487,19 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     if rule.as_ref().is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
         return Ok(Outcome::Rejected(Rejection::UnknownLimit));
     }
+    if let RefundScope::Billed { at_ms: Some(at_ms), .. } = scope {
+        if rule.is_none() {
+            return Ok(Outcome::Rejected(Rejection::NoPolicy));
+        } else if !billing::can_backdate(*at_ms, now_ms) {
+            return Ok(Outcome::Rejected(Rejection::TimeOutOfRange));
+        }
+    }
     let before = counters.clone();
     let in_scope = |tally: &LimitCounter| match scope {
-        RefundScope::All(_) | RefundScope::Billed { .. } => true,
-        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| {
-            !rule.is_unlimited && rule.limits.iter().any(|one| one.shares_counter(&tally.limit))
-        }),
+        RefundScope::All(_) | RefundScope::Billed { .. } => !is_backdated,
+        RefundScope::Charged(_) => rule
+            .as_ref()
+            .is_some_and(|rule| rule.limits.iter().any(|one| one.shares_counter(&tally.limit))),
     };
     let mut requests = counters.refund(amount, in_scope, now_ms);
     if *counters != before {
@@ -497,17 +509,20 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
             return Ok(Outcome::Rejected(rejection));
         }
     }
-    if let (RefundScope::Billed { type_, author }, Some(rule)) = (scope, &rule) {
+    let mut metered = BTreeMap::new();
+    if let (RefundScope::Billed { type_, at_ms, author }, Some(rule)) = (scope, &rule) {
+        let at_ms = at_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms));
         let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
         for limit in rule.metered_limits().filter(|limit| amount.applies_to(limit)) {
-            let refunded =
-                billed.meter(&tx.rows, rule, limit).refund(amount.for_limit(limit), author)?;
-            requests = requests.max(refunded);
-            unmatched.retain(|name| refunded == 0 || limit.name.as_ref() != Some(name));
+            let mut meter = billed.meter(&tx.rows, rule, limit);
+            let returned = meter.refund(amount.for_limit(limit), at_ms, author.as_deref())?;
+            requests = requests.max(returned.total());
+            unmatched.retain(|name| returned.total() == 0 || *name != limit.key());
+            metered.insert(limit.key().into_owned(), returned);
         }
         billed.write(tx)?;
     }
-    Ok(Outcome::Refunded { requests, unmatched })
+    Ok(Outcome::Refunded { requests, unmatched, metered })
 }
 
 /// Removes expired counters from at most `max` cells that are due, and records the result in `stats`.

@@ -1,40 +1,39 @@
-//! The rule for a check: either its own limits, or a policy as changed by the identifier's exceptions. The numbers in
-//! comments refer to `docs/reference/counting.md`.
+//! The rule for a check: either its own limits, or a policy as changed by the identifier's terms. The numbers in comments
+//! refer to `docs/reference/counting.md`.
 
 use std::borrow::Cow;
 use std::io;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
-use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit};
+use tallykeep_primitives::terms::Terms;
 
 use super::{CountMode, Counter, Counters};
 use crate::command::{Check, CheckLimits};
+use crate::format::BLOCK_RETRY_MS;
 use crate::limits::billing::Account;
-use crate::limits::policy::{self, Exception, Exceptions, PolicyRecord};
+use crate::limits::policy::{self, PolicyRecord};
+use crate::limits::terms::TermsRecord;
+use crate::limits::{plan, terms};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, LimitDecision, Rejection};
-use crate::table::View;
+use crate::table::{View, corrupt};
 
 /// The limits that govern an identifier's requests.
 #[derive(Clone, Debug, Default)]
 pub struct Rule<'a> {
-    /// The limits, even if the identifier is unlimited or blocked.
+    /// The limits, even if the identifier is blocked.
     pub limits: Cow<'a, [Limit]>,
-    /// The limits of exceptions that do not apply, because they would change the window of a metered limit.
-    pub ignored: Vec<Limit>,
+    /// The metered limits that a request names with a cost of 0, but that do not decide it (rule 6).
+    pub unchecked: Vec<Limit>,
     /// Whether the limits are the request's own `config`.
     pub is_config: bool,
-    /// Whether requests are only billed, and not counted.
-    pub is_unlimited: bool,
-    /// Whether checks and reservations are denied until [`Self::next`] applies.
-    pub is_blocked: bool,
-    /// Whether requests that the rule would deny are admitted.
-    pub is_shadow: bool,
-    /// Since when the policy and the exceptions are unchanged, in ms since the Unix epoch; 0 for a `config`.
+    /// The identifier's terms, which `limits` already reflects.
+    pub terms: Terms,
+    /// Since when the policy, the plan and the terms are unchanged, in ms since the Unix epoch; 0 for a `config`.
     pub changed_ms: u64,
-    /// The rule that follows a timed exception. It applies from its `changed_ms` on.
+    /// The rule after the next term has expired or taken effect. It applies from its `changed_ms` on.
     pub next: Option<Box<Rule<'static>>>,
 }
 
@@ -45,21 +44,39 @@ pub(crate) struct RuleDecision {
 }
 
 impl Rule<'static> {
-    /// Applies an identifier's unexpired exceptions to a policy (rules 2 to 6).
-    pub fn new(policy: PolicyRecord, exceptions: &Exceptions) -> Self {
-        let Exceptions { permanent, billing_period, timed, updated_ms, .. } = exceptions;
+    /// Applies an identifier's terms to a policy (rules 1 to 3).
+    ///
+    /// # Errors
+    /// If the view cannot be read or is corrupt.
+    pub fn new(view: &dyn View, policy: PolicyRecord, record: TermsRecord) -> io::Result<Self> {
+        let next = record.terms.next_change_ms().map(|at_ms| {
+            Self::new(view, policy.clone(), record.clone().advanced_to(at_ms)).map(Box::new)
+        });
+        let (next, TermsRecord { terms, updated_ms }) = (next.transpose()?, record);
         let mut limits = Vec::from(policy.limits);
-        limits.iter_mut().for_each(|limit| apply_billing_period(limit, billing_period));
-        let (is_shadow, changed_ms) = (policy.is_shadow, policy.updated_ms.max(*updated_ms));
-        let mut rule = Self { limits: limits.into(), is_shadow, changed_ms, ..Self::default() };
-        if let Some(permanent) = permanent {
-            rule.apply_exception(permanent, billing_period, true);
+        let plan = terms.plan.as_ref().map(|name| {
+            plan::find(view, policy.number, name)?.ok_or_else(|| corrupt("a plan is missing"))
+        });
+        let plan = plan.transpose()?;
+        let plan_ms = plan.as_ref().map_or(0, |plan| plan.updated_ms);
+        let changed_ms = policy.updated_ms.max(plan_ms).max(updated_ms);
+        let layers = plan.iter().map(|plan| &plan.limits).chain([&terms.overrides]);
+        for changes in layers.filter(|changes| !changes.is_empty()) {
+            for limit in &mut limits {
+                if let Some(change) = changes.get(&*limit.key()) {
+                    change.apply(limit);
+                }
+            }
         }
-        if let Some((timed, until_ms)) = timed {
-            rule.next = Some(Box::new(Self { changed_ms: *until_ms, ..rule.clone() }));
-            rule.apply_exception(timed, billing_period, false);
+        if let Some(period) = &terms.billing_period {
+            for limit in limits.iter_mut().filter(|limit| limit.period.is_some()) {
+                limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
+                if period.anchor_time.is_some() {
+                    (limit.anchor_day, limit.anchor_time) = (None, period.anchor_time);
+                }
+            }
         }
-        rule
+        Ok(Self { limits: limits.into(), terms, changed_ms, next, ..Self::default() })
     }
 
     /// Loads the rule for an identifier at `now_ms`. Returns `None` if the type has no policy.
@@ -73,64 +90,10 @@ impl Rule<'static> {
         identifier: &str,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
-        let found = policy::find_with_exceptions(view, namespace, type_, identifier, now_ms)?;
-        Ok(found.map(|(policy, exceptions)| Self::new(policy, &exceptions)))
+        let Some(policy) = policy::find(view, namespace, type_)? else { return Ok(None) };
+        let record = terms::find(view, &policy, identifier, now_ms)?;
+        Self::new(view, policy, record).map(Some)
     }
-
-    fn apply_exception(
-        &mut self,
-        exception: &Exception,
-        billing_period: &BillingPeriod,
-        is_permanent: bool,
-    ) {
-        match exception {
-            Exception::Blocked => self.is_blocked = true,
-            other => self.is_unlimited = *other == Exception::Unlimited,
-        }
-        let limits = self.limits.to_mut();
-        for change in exception.limits() {
-            let mut stated = change.clone();
-            apply_billing_period(&mut stated, billing_period);
-            let is_replaced = |old: &&mut Limit| {
-                old.name == stated.name
-                    && (old.name.is_some() || inherit(&stated, old).shares_counter(old))
-            };
-            let Some(old) = limits.iter_mut().find(is_replaced) else {
-                limits.push(stated);
-                continue;
-            };
-            let new = inherit(&stated, old);
-            let is_new_period = is_permanent && old.period.and(new.period).is_some();
-            match !old.metered || new.shares_counter(old) || is_new_period {
-                true => *old = new,
-                false => self.ignored.push(change.clone()),
-            }
-        }
-    }
-}
-
-fn apply_billing_period(limit: &mut Limit, period: &BillingPeriod) {
-    if limit.period.is_some() {
-        limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
-        if period.anchor_time.is_some() {
-            (limit.anchor_day, limit.anchor_time) = (None, period.anchor_time);
-        }
-    }
-}
-
-/// Completes an exception's limit from the limit `old` that it replaces.
-fn inherit(stated: &Limit, old: &Limit) -> Limit {
-    let mut new = Limit { metered: stated.metered || old.metered, ..stated.clone() };
-    if new.alert_percents.is_empty() {
-        new.alert_percents.clone_from(&old.alert_percents);
-    }
-    if new.period == old.period {
-        new.time_zone = new.time_zone.or_else(|| old.time_zone.clone());
-        if (new.anchor_day, new.anchor_time) == (None, None) {
-            (new.anchor_day, new.anchor_time) = (old.anchor_day, old.anchor_time);
-        }
-    }
-    new
 }
 
 impl<'a> Rule<'a> {
@@ -139,7 +102,7 @@ impl<'a> Rule<'a> {
         Self { limits: limits.into(), is_config: true, ..Self::default() }
     }
 
-    /// Resolves the rule for a check, with only the limits that its cost consults (rules 7 and 8).
+    /// Resolves the rule for a check, with only the limits that its cost consults (rules 5 and 6).
     pub(crate) fn for_check(
         view: &dyn View,
         check: &'a Check,
@@ -157,6 +120,9 @@ impl<'a> Rule<'a> {
             return Ok(Err(Rejection::UnknownLimit));
         }
         let is_free = rule.metered_limits().all(|limit| cost.for_limit(limit) == 0);
+        let is_unchecked =
+            |limit: &&Limit| !is_free && cost.applies_to(limit) && cost.for_limit(limit) == 0;
+        rule.unchecked = rule.metered_limits().filter(is_unchecked).cloned().collect();
         rule.retain_limits(&|limit| {
             !limit.metered || cost.for_limit(limit) > 0 || (is_free && cost.applies_to(limit))
         });
@@ -175,9 +141,14 @@ impl<'a> Rule<'a> {
         self.limits.iter().any(|limit| limit.name.as_deref() == Some(name))
     }
 
-    /// Returns the limits that decide a check, which are none if the identifier is blocked or unlimited.
-    pub fn active_limits(&self) -> &[Limit] {
-        if self.is_blocked || self.is_unlimited { &[] } else { &self.limits }
+    /// Returns true if all checks and reservations are denied.
+    pub fn is_blocked(&self) -> bool {
+        self.terms.block.is_some()
+    }
+
+    /// Returns the limits that can deny a check, which are none if the identifier is blocked.
+    pub fn enforced_limits(&self) -> impl Iterator<Item = &Limit> {
+        self.limits.iter().filter(|limit| !limit.soft && !self.is_blocked())
     }
 
     /// Returns the limits that are billed.
@@ -192,12 +163,9 @@ impl<'a> Rule<'a> {
 
     /// Returns the metered limit with this name.
     pub fn find_metered(&self, name: &str) -> Option<&Limit> {
-        self.metered_limits().find(|limit| limit.name.as_deref() == Some(name))
-    }
-
-    /// Returns the number of requests that `limit` allows in a period, or `None` if the identifier is unlimited.
-    pub fn allowance(&self, limit: &Limit) -> Option<u64> {
-        (!self.is_unlimited).then_some(limit.requests)
+        self.metered_limits()
+            .chain(&self.unchecked)
+            .find(|limit| limit.name.as_deref() == Some(name))
     }
 
     /// Returns true if the request has the form of the Durable Objects guide. A reservation never has: such a request may
@@ -217,8 +185,7 @@ impl<'a> Rule<'a> {
     ) -> Vec<(&Limit, LimitDecision)> {
         let peek =
             |limit| self.evaluate((counters, account), limit, (0, CountMode::Checked), now_ms);
-        let limits = self.limits.iter().filter(|_| !self.is_unlimited);
-        limits.map(|limit| (limit, peek(limit).0)).collect()
+        self.limits.iter().map(|limit| (limit, peek(limit).0)).collect()
     }
 
     /// Evaluates a cost against one limit. Returns the decision, and the new counter if it changes.
@@ -244,48 +211,58 @@ impl<'a> Rule<'a> {
         count: CountMode,
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
-        let until_ms = self.next.as_ref().map_or(u64::MAX, |next| next.changed_ms);
-        let fixed = |allowed, limit, at_ms| {
-            let (remaining, reset_ms, retry_ms) = (limit, at_ms, at_ms);
-            let decision =
-                LimitDecision { allowed, limit, remaining, reset_ms, retry_ms, balance: None };
-            (vec![(None, decision)], false)
-        };
         // A charge records usage that has already happened, so it ignores blocks.
-        let (mut limits, is_changed) = if self.is_blocked && count != CountMode::Charged {
-            fixed(false, 0, until_ms)
-        } else if self.is_unlimited || self.limits.is_empty() {
-            fixed(true, REQUESTS_MAX, now_ms)
+        let is_blocked = self.is_blocked() && count != CountMode::Charged;
+        let (mut limits, is_changed) = if is_blocked || self.limits.is_empty() {
+            (Vec::new(), false)
         } else {
             self.validate(cost, count)?;
             self.acquire(counters, account, cost, count, now_ms)?
         };
-        let mut limit_decision = LimitDecision::strictest(&limits, |(_, one)| one).1;
-        limit_decision.balance = limits.iter().filter_map(|(_, one)| one.balance).min();
-        if limits.len() == 1 {
+        let enforced = || limits.iter().map(|(_, one)| one).filter(|one| !one.is_soft);
+        let mut limit_decision =
+            LimitDecision::strictest(enforced(), |one| one).copied().unwrap_or_else(|| {
+                let limit = if is_blocked { 0 } else { REQUESTS_MAX };
+                let at_ms = self.block_ends_ms(now_ms).filter(|_| is_blocked).unwrap_or(now_ms);
+                let (allowed, remaining, reset_ms, retry_ms) = (!is_blocked, limit, at_ms, at_ms);
+                let (is_soft, balance) = (false, None);
+                LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }
+            });
+        let prepaid = enforced().filter(|one| one.balance.is_some());
+        limit_decision.balance =
+            LimitDecision::strictest(prepaid, |one| one).and_then(|one| one.balance);
+        let would_deny = limit_decision.allowed && limits.iter().any(|(_, one)| !one.allowed);
+        if matches!(&*limits, [(_, only)] if !only.is_soft) {
             limits = Vec::new();
         }
 
-        let LimitDecision { allowed, retry_ms, .. } = &mut limit_decision;
-        let would_deny = !*allowed && self.is_shadow;
-        if would_deny {
-            (*allowed, *retry_ms) = (true, now_ms);
-        } else if let Some(next) = &self.next
+        // The terms may change before the client retries.
+        let (LimitDecision { allowed, retry_ms, .. }, mut next) = (&mut limit_decision, &self.next);
+        while let Some(rule) = next
             && !*allowed
-            && round_retry_ms(*retry_ms, now_ms) >= until_ms
+            && round_retry_ms(*retry_ms, now_ms) >= rule.changed_ms
         {
+            let from_ms = rule.changed_ms;
             // Waiting does not help a cost that can never fit. The retry gets an error instead.
-            let later = next.active_limits().iter().filter(|_| can_ever_allow(&next.limits, cost));
+            let later = rule.enforced_limits().filter(|_| can_ever_allow(&rule.limits, cost));
             let later = later.map(|limit| {
-                next.evaluate((counters, account), limit, (cost.for_limit(limit), count), until_ms)
+                rule.evaluate((counters, account), limit, (cost.for_limit(limit), count), from_ms)
             });
-            *retry_ms = later.map(|(one, _)| one.retry_ms).fold(until_ms, u64::max);
+            let unblocked_ms = rule.block_ends_ms(from_ms).unwrap_or(from_ms);
+            *retry_ms = later.map(|(one, _)| one.retry_ms).fold(unblocked_ms, u64::max);
+            next = &rule.next;
         }
         let decision = Decision { limit_decision, limits, would_deny, now_ms };
         Ok(RuleDecision { decision, is_changed })
     }
 
-    /// Counts a request in all limits or in none. Returns the decision of each limit, and whether a counter has changed.
+    /// Returns when a client that is blocked at `now_ms` should retry, or `None` if there is no block.
+    fn block_ends_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(self.terms.block?.expires_time.unwrap_or(now_ms.saturating_add(BLOCK_RETRY_MS)))
+    }
+
+    /// Counts a request in all limits or in none, except that a soft limit omits a request that it would deny. Returns the
+    /// decision of each limit, and whether a counter has changed.
     fn acquire(
         &self,
         counters: &mut Counters,
@@ -300,13 +277,10 @@ impl<'a> Rule<'a> {
             .iter()
             .map(|limit| evaluate(limit, (cost.for_limit(limit), count)))
             .collect();
-        if all.iter().any(|(one, _)| !one.allowed) {
-            // Each limit reports what remains after the denial, or after the charge that a shadow policy makes of it.
-            let is_charged = self.is_shadow && count.reservation_number().is_none();
+        if all.iter().any(|(one, _)| !one.allowed && !one.is_soft) {
+            // Each limit reports what remains after the denial.
             for (limit, (one, counter)) in self.limits.iter().zip(&mut all) {
-                let cost = if is_charged && limit.metered { cost.for_limit(limit) } else { 0 };
-                let (after, changed) =
-                    evaluate(limit, (cost, if cost > 0 { CountMode::Charged } else { count }));
+                let (after, changed) = evaluate(limit, (0, count));
                 *one = LimitDecision { allowed: one.allowed, retry_ms: one.retry_ms, ..after };
                 *counter = changed;
             }
@@ -322,13 +296,13 @@ impl<'a> Rule<'a> {
         Ok((decisions, is_changed))
     }
 
-    /// Validates that the limits can decide a request with this cost and mode. A shadow policy accepts any cost.
+    /// Validates that the limits can decide a request with this cost and mode.
     fn validate(&self, cost: &Cost, count: CountMode) -> Result<(), Rejection> {
         // A plain check is never released, so it may only peek at a concurrency limit.
-        let needs_end =
-            |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.for_limit(one) > 0;
+        let needs_end = |one: &Limit| {
+            one.algorithm == Algorithm::Concurrency && !one.soft && cost.for_limit(one) > 0
+        };
         match count {
-            _ if self.is_shadow => Ok(()),
             CountMode::Checked if self.limits.iter().any(needs_end) => Err(Rejection::OnlyReserved),
             // The other limits count it.
             CountMode::Charged if self.limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),

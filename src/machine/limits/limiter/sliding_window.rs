@@ -141,8 +141,15 @@ pub(super) fn acquire(
     let remaining = u64::try_from(free / u128::from(window_ms)).expect("at most `requests`");
     let remaining = remaining.saturating_sub(counted);
     let reset_ms = if (state.previous, state.count) == (0, 0) { now_ms } else { state.ends_ms() };
-    let limit_decision =
-        LimitDecision { allowed, limit: requests, remaining, reset_ms, retry_ms, balance: None };
+    let limit_decision = LimitDecision {
+        allowed,
+        limit: requests,
+        remaining,
+        reset_ms,
+        retry_ms,
+        balance: None,
+        is_soft: limit.soft,
+    };
     (limit_decision, is_counted.then_some(state))
 }
 

@@ -1,7 +1,7 @@
 //! Computes when a denied set of atomic checks will be admitted.
 //!
-//! The longest individual wait is not enough: checks of one identifier compete for capacity, and an exception can
-//! expire in the meantime. So the checks are simulated on copies of their counters, at each retry time that a denial
+//! The longest individual wait is not enough: checks of one identifier compete for capacity, and terms can
+//! change in the meantime. So the checks are simulated on copies of their counters, at each retry time that a denial
 //! reports.
 //!
 //! Metered limits are left out, because they deny until their period ends, which the individual wait already includes.
@@ -19,7 +19,7 @@ use crate::outcome::Decision;
 use crate::table::View;
 
 /// Maximum number of simulations used to find the exact retry time of an atomic check. Two are usually enough, plus one
-/// or two for each exception that expires during the wait. But a token bucket that is checked at two different rates
+/// or two for each change of terms during the wait. But a token bucket that is checked at two different rates
 /// may need any number. After this many, the same number of simulations follows, and each doubles the wait.
 const EXACT_TRIALS_MAX: usize = 24;
 
@@ -90,7 +90,8 @@ fn cell_key(check: &Check) -> (ObjectId, &str) {
 }
 
 /// Simulates the checks at `at_ms`, and returns those that would be denied, with their retry times. Returns an empty
-/// list if any check is rejected. Checks with a limit of 0 are omitted, because waiting does not help them.
+/// list if any check is rejected. Checks with a limit of 0 or a permanent block are omitted, because waiting does not
+/// help them.
 fn simulate_checks<'a>(
     view: &dyn View,
     checks: &'a [Check],
@@ -106,7 +107,8 @@ fn simulate_checks<'a>(
         let Ok(decided) = rule.decide(counters, &account, &check.cost, count, at_ms) else {
             return Ok(Vec::new());
         };
-        let (limit_decision, is_blocked) = (decided.decision.limit_decision, rule.is_blocked);
+        let is_blocked = rule.terms.block.is_some_and(|block| block.expires_time.is_some());
+        let limit_decision = decided.decision.limit_decision;
         if limit_decision.allowed || (limit_decision.limit == 0 && !is_blocked) {
             continue;
         }

@@ -133,6 +133,7 @@ pub(super) fn acquire(
         reset_ms,
         retry_ms,
         balance: None,
+        is_soft: limit.soft,
     };
     if is_counted {
         bucket.pending.add(before, after - before, count.reservation_number());

@@ -13,6 +13,8 @@ pub(super) struct Filter {
     name: Option<String>,
     endpoint: Option<String>,
     statuses: Vec<RangeInclusive<u16>>,
+    /// Whether only the checks that a soft limit would have denied are sent.
+    would_deny: bool,
     /// The fraction of the matching events that is sent, evenly spread.
     sample_rate: f64,
     /// An accumulator that grows by `sample_rate` with each matching event. Each time it reaches 1, an event is sent.
@@ -22,7 +24,7 @@ pub(super) struct Filter {
 impl Filter {
     /// Checks the parameters, and creates their filter.
     pub(super) fn new(query: TailParameters) -> Result<Self> {
-        let TailParameters { binding, name, endpoint, status, sample } = query;
+        let TailParameters { binding, name, endpoint, status, would_deny, sample } = query;
         let statuses = match status {
             None => Vec::new(),
             Some(list) => list.split(',').map(parse_status).collect::<Result<_>>()?,
@@ -30,7 +32,15 @@ impl Filter {
         if !(sample > 0.0 && sample <= 1.0) {
             return Err(invalid_parameter("sample must be a number above 0, and at most 1"));
         }
-        Ok(Self { binding, name, endpoint, statuses, sample_rate: sample, sample_credit: 0.0 })
+        Ok(Self {
+            binding,
+            name,
+            endpoint,
+            statuses,
+            would_deny,
+            sample_rate: sample,
+            sample_credit: 0.0,
+        })
     }
 
     /// Returns true if an event matches the filter and is included in the sample.
@@ -46,6 +56,7 @@ impl Filter {
             })
             && (self.statuses.is_empty()
                 || self.statuses.iter().any(|status| status.contains(&event.status)))
+            && (event.would_deny || !self.would_deny)
             && self.should_sample_next()
     }
 

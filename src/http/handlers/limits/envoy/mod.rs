@@ -137,6 +137,7 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
                 object: None,
                 id: id.into_bytes(),
                 settlement: Settlement::Commit { cost },
+                author: scope.restrictions.token_name(),
             };
             match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
                 Outcome::Settled(_) => return Ok(CommitResponse { reservation_released: true }),
@@ -160,7 +161,7 @@ pub(crate) struct IdentifierMismatch {
 }
 
 /// Checks whether an Envoy descriptor can produce `identifier` under the policy of `type_`. If not, returns the reason,
-/// because an exception for that identifier would never apply.
+/// because terms for that identifier would never apply.
 ///
 /// # Errors
 /// If the newest state cannot be read.

@@ -28,7 +28,7 @@ struct Rule {
     check: Check,
     /// The number of requests that the descriptor refunds.
     refund: u64,
-    /// The effective limits, which the response reports.
+    /// The enforced limits, which the response reports.
     limits: Vec<limit::Limit>,
 }
 
@@ -117,15 +117,10 @@ impl Rules {
         let mut decisions = decisions.iter();
         let statuses = self.by_descriptor.iter().map(|rules| {
             let decided: Vec<_> = rules.iter().zip(&mut decisions).collect();
-            if decided.is_empty() {
-                return DescriptorStatus {
-                    code: response_code(true),
-                    ..DescriptorStatus::default()
-                };
+            match LimitDecision::strictest(&decided, |(_, decision)| &decision.limit_decision) {
+                Some((rule, decision)) => descriptor_status(&rule.limits, decision, wait_ms),
+                None => DescriptorStatus { code: response_code(true), ..Default::default() },
             }
-            let (rule, decision) =
-                LimitDecision::strictest(&decided, |(_, decision)| &decision.limit_decision);
-            descriptor_status(&rule.limits, decision, wait_ms)
         });
         RateLimitResponse { statuses: statuses.collect(), overall_code: response_code(is_allowed) }
     }
@@ -140,7 +135,7 @@ fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
     Some(limit.into())
 }
 
-/// Returns the effective limits of a policy for an identifier, or `None` if it has neither limits nor a block.
+/// Returns the enforced limits of a policy for an identifier, or `None` if it has neither limits nor a block.
 fn effective_limits(
     view: &dyn View,
     namespace: NamespaceId,
@@ -151,7 +146,8 @@ fn effective_limits(
         // The policy has just been removed. The state machine will report this, and the request is matched again.
         return Ok(Some(Vec::new()));
     };
-    Ok((rule.is_blocked || !rule.limits.is_empty()).then(|| rule.active_limits().to_vec()))
+    Ok((rule.is_blocked() || !rule.limits.is_empty())
+        .then(|| rule.enforced_limits().cloned().collect()))
 }
 
 fn response_code(is_allowed: bool) -> i32 {
@@ -167,8 +163,8 @@ fn descriptor_status(
 ) -> DescriptorStatus {
     let Decision { limit_decision, limits: each, now_ms, .. } = decision;
     let counts = |one: &LimitDecision| (one.limit, one.remaining, one.reset_ms);
-    let deciding =
-        each.iter().position(|(_, one)| counts(one) == counts(limit_decision)).unwrap_or(0);
+    let mut enforced = each.iter().filter(|(_, one)| !one.is_soft);
+    let deciding = enforced.position(|(_, one)| counts(one) == counts(limit_decision)).unwrap_or(0);
     let number = |number| u32::try_from(number).unwrap_or(u32::MAX);
     let limit = limits.get(deciding).map(|limit| Limit {
         requests_per_unit: number(limit.requests),

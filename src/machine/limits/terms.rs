@@ -1,0 +1,223 @@
+//! The stored [`Terms`] of identifiers. [`Rule`] applies them to a policy.
+//!
+//! Invariants:
+//! - A term expires or takes effect at its time, whether or not a tick has rewritten its row.
+//! - A row has one task, at [`TermsRecord::due_ms`].
+//! - Every change that a request makes is in the usage log.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_primitives::codec;
+use tallykeep_primitives::limit::Algorithm;
+use tallykeep_primitives::terms::Terms;
+use tallykeep_primitives::usage::Action;
+
+use super::billing::LoadedAccount;
+use super::limiter::Rule;
+use super::plan;
+use super::policy::{self, PolicyRecord};
+use super::schedule::Task;
+use crate::command::SetTerms;
+use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_TERMS_MAX};
+use crate::outcome::{Outcome, Rejection};
+use crate::table::{Table, View, corrupt, read};
+use crate::{Transaction, keys};
+
+/// The row of an identifier's terms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TermsRecord {
+    /// The terms.
+    pub terms: Terms,
+    /// When they last changed, in ms since the Unix epoch. Token buckets need this time, so under a policy that has one,
+    /// the row outlives its terms.
+    pub updated_ms: u64,
+}
+
+impl TermsRecord {
+    /// Returns when the terms next change, or their empty row is removed, in ms since the Unix epoch.
+    pub fn due_ms(&self) -> Option<u64> {
+        let removal_ms =
+            self.terms.is_empty().then(|| self.updated_ms.saturating_add(RATE_KEPT_MS));
+        self.terms.next_change_ms().or(removal_ms)
+    }
+
+    /// Returns the record as it is at `now_ms`, which is the default once its row is due for removal.
+    #[must_use]
+    pub fn advanced_to(mut self, now_ms: u64) -> Self {
+        while let Some(due_ms) = self.due_ms().filter(|due_ms| *due_ms <= now_ms) {
+            if self.terms.is_empty() {
+                return Self::default();
+            }
+            self.terms.advance_to(due_ms);
+            self.updated_ms = due_ms;
+        }
+        self
+    }
+}
+
+/// Sets and removes terms. The type must have a policy. Repeating the command changes nothing.
+pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> io::Result<Outcome> {
+    let SetTerms { namespace, change, author } = set;
+    let (type_, identifier, now_ms) = (&*change.r#type, &*change.identifier, tx.now_ms());
+    let reject = |rejection| Ok(Outcome::Rejected(rejection));
+    let Some(policy) = policy::find(&tx.rows, *namespace, type_)? else {
+        return reject(Rejection::NoPolicy);
+    };
+    let key = keys::terms_key(policy.number, identifier);
+    let stored: Option<TermsRecord> = read(&tx.rows, Table::Register, &key)?;
+    let before = stored.clone().unwrap_or_default().advanced_to(now_ms).terms;
+    let mut terms = before.clone();
+    change.apply(&mut terms);
+    terms.advance_to(now_ms);
+    for name in terms.plans() {
+        if plan::find(&tx.rows, policy.number, name)?.is_none() {
+            return reject(Rejection::UnknownPlan);
+        }
+    }
+    // Overrides outlive the limits that they name.
+    if terms.overrides.len() > COUNTS_MAX {
+        return reject(Rejection::LimitsFull);
+    }
+
+    // Loaded under the old terms, with which its past periods have ended.
+    let mut billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
+    let mut record = TermsRecord { terms, updated_ms: now_ms };
+    let rule = Rule::new(&tx.rows, policy.clone(), record.clone())?;
+    let has_moved = record.terms.billing_period != before.billing_period;
+    if billed.apply_rule(&rule) && has_moved && !change.confirm {
+        return reject(Rejection::WouldEndPeriod);
+    }
+    if let Some(pending) = record.terms.pending_plan.as_mut().filter(|one| one.at_period_end)
+        && (has_moved || change.pending_plan.is_some())
+    {
+        let limits = rule.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
+        let ends = limits.map(|limit| (limit.metered, billed.account.period_end_ms(limit, now_ms)));
+        match ends.max() {
+            Some((_, end_ms)) => pending.time = end_ms,
+            None if change.pending_plan.is_some() => return reject(Rejection::NoPeriod),
+            None => {}
+        }
+    }
+    if record.terms == before {
+        return Ok(Outcome::Done);
+    }
+    if stored.is_none() && policy::load_totals(&tx.rows)?.identifiers >= TERMS_MAX {
+        return reject(Rejection::TermsFull);
+    }
+    let after = record.terms.clone().into();
+    billed.actions.push(Action::Terms { before: before.into(), after, author: author.clone() });
+    replace_row(tx, (keys::policy_key(*namespace, type_), policy), key, stored, record)?;
+    billed.write(tx)?;
+    Ok(Outcome::Done)
+}
+
+/// Replaces the row `key`, which contains `old`, and updates its task and the counts of its policy and plans.
+fn replace_row(
+    tx: &mut Transaction,
+    (policy_key, mut policy): (Vec<u8>, PolicyRecord),
+    key: Vec<u8>,
+    old: Option<TermsRecord>,
+    new: TermsRecord,
+) -> io::Result<()> {
+    let has_bucket = policy.limits.iter().any(|limit| limit.algorithm == Algorithm::TokenBucket);
+    let is_stored = !new.terms.is_empty() || (has_bucket && new != TermsRecord::default());
+    for (record, delta) in old.iter().map(|old| (old, -1)).chain([(&new, 1)]) {
+        for name in record.terms.plans() {
+            plan::add_identifiers(tx, policy.number, name, delta)?;
+        }
+    }
+    Task::UpdateTerms.cancel(tx, old.as_ref().and_then(TermsRecord::due_ms), &key);
+    if let Some(due_ms) = new.due_ms().filter(|_| is_stored) {
+        Task::UpdateTerms.schedule(tx, due_ms, &key, &policy_key)?;
+    }
+    let delta = i64::from(is_stored) - i64::from(old.is_some());
+    if delta != 0 {
+        policy.identifiers = policy.identifiers.saturating_add_signed(delta);
+        tx.rows.write(Table::Register, policy_key, &policy);
+        add_to_total(tx, delta)?;
+    }
+    match is_stored {
+        true => tx.rows.write(Table::Register, key, &new),
+        false => tx.rows.delete(Table::Register, key),
+    }
+    Ok(())
+}
+
+fn add_to_total(tx: &mut Transaction, delta: i64) -> io::Result<()> {
+    let mut all = policy::load_totals(&tx.rows)?;
+    all.identifiers = all.identifiers.saturating_add_signed(delta);
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    Ok(())
+}
+
+/// Applies the change that is due in the row `key`. Later changes wait for their own tasks, because a period that ends
+/// before them must still find the terms that applied to it.
+pub(super) fn update(tx: &mut Transaction, key: &[u8], policy_key: &[u8]) -> io::Result<()> {
+    let (number, _) = split_key(key)?;
+    let policy: Option<PolicyRecord> = read(&tx.rows, Table::Register, policy_key)?;
+    let Some(policy) = policy.filter(|policy| policy.number == number) else {
+        tx.rows.delete(Table::Register, key.to_vec());
+        return add_to_total(tx, -1);
+    };
+    let old: Option<TermsRecord> = read(&tx.rows, Table::Register, key)?;
+    let old = old.ok_or_else(|| corrupt("an alarm refers to missing terms"))?;
+    let new = old.clone().advanced_to(old.due_ms().unwrap_or_default());
+    replace_row(tx, (policy_key.to_vec(), policy), key.to_vec(), Some(old), new)
+}
+
+/// Removes some terms of a deleted policy, from the key `first` on, and schedules the removal of the rest.
+pub(super) fn remove_orphans(tx: &mut Transaction, first: &[u8]) -> io::Result<()> {
+    let to = keys::terms_key(split_key(first)?.0 + 1, "");
+    let rows = tx.rows.scan(Table::Register, first, &to, TICK_TERMS_MAX)?;
+    if let Some((last, _)) = rows.get(TICK_TERMS_MAX - 1) {
+        Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), last, &[])?;
+    }
+    for (key, value) in rows {
+        Task::UpdateTerms.cancel(tx, codec::decode_stored::<TermsRecord>(&value)?.due_ms(), &key);
+        tx.rows.delete(Table::Register, key);
+        add_to_total(tx, -1)?;
+    }
+    Ok(())
+}
+
+fn split_key(key: &[u8]) -> io::Result<(u64, &str)> {
+    keys::split_terms(key).ok_or_else(|| corrupt("invalid key of terms"))
+}
+
+/// Reads an identifier's terms as they are at `now_ms`.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn find(
+    view: &dyn View,
+    policy: &PolicyRecord,
+    identifier: &str,
+    now_ms: u64,
+) -> io::Result<TermsRecord> {
+    let row: Option<TermsRecord> = match policy.identifiers {
+        0 => None,
+        _ => read(view, Table::Register, &keys::terms_key(policy.number, identifier))?,
+    };
+    Ok(row.map(|row| row.advanced_to(now_ms)).unwrap_or_default())
+}
+
+/// Lists up to `limit` identifiers of a policy, from `first` on, with their terms at `now_ms`, which may be empty.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn list(
+    view: &dyn View,
+    policy: &PolicyRecord,
+    (first, limit): (&str, usize),
+    now_ms: u64,
+) -> io::Result<Vec<(String, Terms)>> {
+    let (from, to) =
+        (keys::terms_key(policy.number, first), keys::terms_key(policy.number + 1, ""));
+    let rows = view.scan(Table::Register, &from, &to, limit)?.into_iter().map(|(key, value)| {
+        let record = codec::decode_stored::<TermsRecord>(&value)?.advanced_to(now_ms);
+        Ok((split_key(&key)?.1.to_owned(), record.terms))
+    });
+    rows.collect()
+}

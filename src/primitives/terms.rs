@@ -1,0 +1,348 @@
+//! Plans and terms: how the limits of a policy differ between identifiers. The state machine, the usage logs, the API and
+//! the command line share these types.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::bounded::{Name, Requests, TimeMs};
+use crate::bounds::{ALERT_PERCENT_MAX, ALERTS_MAX};
+use crate::calendar::BillingPeriod;
+use crate::limit::{Algorithm, Burst, Limit};
+
+/// Changes of a policy's limits, by [`Limit::key`].
+pub type LimitChanges = BTreeMap<String, LimitChange>;
+
+/// What a plan or an override changes in one limit. Null and omitted fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields, example = json!({"requests": 600}))]
+pub struct LimitChange {
+    /// The number of requests that are admitted per window, or the allowance of a metered limit.
+    #[serde(deserialize_with = "Requests::deserialize_opt")]
+    #[schemars(with = "Option<Requests>")]
+    pub requests: Option<u64>,
+    /// The maximum number of requests that a `token-bucket` admits at once.
+    #[serde(deserialize_with = "Burst::deserialize_opt")]
+    #[schemars(with = "Option<Burst>")]
+    pub burst: Option<u64>,
+    /// Whether the limit counts without denying.
+    pub soft: Option<bool>,
+    /// Replaces the `alertPercents` of a metered limit.
+    #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
+    pub alert_percents: Option<Vec<u16>>,
+    /// Replaces the `alertRemaining` of a metered limit.
+    #[schemars(with = "Option<Vec<Requests>>", length(max = ALERTS_MAX))]
+    pub alert_remaining: Option<BTreeSet<u64>>,
+    /// When an override expires, in ms since the Unix epoch; by default never. Not allowed in a plan.
+    #[serde(deserialize_with = "TimeMs::deserialize_opt")]
+    #[schemars(with = "Option<TimeMs>")]
+    pub expires_time: Option<u64>,
+}
+
+impl LimitChange {
+    fn set_fields(&self, limit: &mut Limit) {
+        limit.requests = self.requests.unwrap_or(limit.requests);
+        limit.burst = self.burst.or(limit.burst);
+        limit.soft = self.soft.unwrap_or(limit.soft);
+        if let Some(percents) = &self.alert_percents {
+            limit.alert_percents.clone_from(percents);
+        } else if limit.requests == 0 {
+            limit.alert_percents.clear();
+        }
+        if let Some(amounts) = &self.alert_remaining {
+            limit.alert_remaining.clone_from(amounts);
+        }
+    }
+
+    /// Applies the change. The policy may have been edited since, so fields that no longer fit the limit are ignored.
+    pub fn apply(&self, limit: &mut Limit) {
+        self.set_fields(limit);
+        limit.burst.take_if(|_| limit.algorithm != Algorithm::TokenBucket);
+        if !limit.metered || limit.requests == 0 {
+            limit.alert_percents.clear();
+        }
+        if !limit.metered {
+            limit.alert_remaining.clear();
+        }
+    }
+
+    /// Checks that `limits` contains a limit with this `key`, and that every field of the change fits it.
+    ///
+    /// # Errors
+    /// A message that says what is wrong.
+    pub fn validate(&self, key: &str, limits: &[Limit]) -> Result<(), String> {
+        let Some(mut limit) = limits.iter().find(|limit| limit.key() == key).cloned() else {
+            let keys: Vec<_> = limits.iter().map(Limit::key).collect();
+            return Err(format!("the policy has no limit {key:.64}; it has {keys:?}"));
+        };
+        self.set_fields(&mut limit);
+        limit.validate().map_err(|why| format!("{key}: {why}"))
+    }
+
+    /// Parses `LIMIT=CHANGE[,CHANGE...]`, such as `tokens=10000,soft,alert=80%`, into the limit's key and its change.
+    ///
+    /// # Errors
+    /// A message that says what is expected.
+    pub fn parse(text: &str) -> Result<(String, Self), String> {
+        let expected = || {
+            format!(
+                "{text:?}: expected a limit's name and its changes, without a window, such as minute=600. A change is an \
+                 amount, soft, hard, burst=N, alert=N%, alert-remaining=N or no-alerts. A limit without a name is called \
+                 by its window, as in 1h=20"
+            )
+        };
+        let parse_amount = |text: &str| text.parse().map(Requests::get).map_err(|_| expected());
+        let (key, parts) = text.split_once('=').ok_or_else(expected)?;
+        let mut change = Self::default();
+        for part in parts.split(',') {
+            match part.split_once('=') {
+                Some(("burst", burst)) => change.burst = Some(parse_amount(burst)?),
+                Some(("alert", share)) => {
+                    let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
+                    change
+                        .alert_percents
+                        .get_or_insert_default()
+                        .push(percent.ok_or_else(expected)?);
+                }
+                Some(("alert-remaining", amount)) => {
+                    change.alert_remaining.get_or_insert_default().insert(parse_amount(amount)?);
+                }
+                _ if part == "soft" || part == "hard" => change.soft = Some(part == "soft"),
+                _ if part == "no-alerts" => {
+                    change.alert_percents.get_or_insert_default();
+                    change.alert_remaining.get_or_insert_default();
+                }
+                _ => change.requests = Some(parse_amount(part)?),
+            }
+        }
+        Ok((key.to_owned(), change))
+    }
+}
+
+/// Formats the part of [`LimitChange::parse`]'s text that follows the `=`.
+impl fmt::Display for LimitChange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { alert_percents: percents, alert_remaining: amounts, .. } = self;
+        let mut parts = Vec::from_iter(self.requests.map(|requests| requests.to_string()));
+        parts.extend(self.soft.map(|soft| if soft { "soft" } else { "hard" }.to_owned()));
+        parts.extend(self.burst.map(|burst| format!("burst={burst}")));
+        if percents.as_ref().is_some_and(Vec::is_empty)
+            || amounts.as_ref().is_some_and(BTreeSet::is_empty)
+        {
+            parts.push("no-alerts".to_owned());
+        }
+        parts.extend(percents.iter().flatten().map(|percent| format!("alert={percent}%")));
+        parts.extend(amounts.iter().flatten().map(|amount| format!("alert-remaining={amount}")));
+        formatter.write_str(&parts.join(","))
+    }
+}
+
+/// The terms of one identifier under a policy. Each is set and removed independently of the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Terms {
+    /// The plan; null if the policy's own limits apply.
+    pub plan: Option<String>,
+    /// The change of plan that has not taken effect yet, if any.
+    pub pending_plan: Option<PendingPlan>,
+    /// The changes that apply on top of the plan, by limit name.
+    pub overrides: LimitChanges,
+    /// The block, if all checks and reservations are denied.
+    pub block: Option<Block>,
+    /// When the identifier's calendar periods begin; null if they begin as each limit defines.
+    pub billing_period: Option<BillingPeriod>,
+}
+
+/// A change of plan that takes effect later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PendingPlan {
+    /// The next plan; null for the policy's own limits.
+    pub plan: Option<String>,
+    /// When it takes effect, in ms since the Unix epoch.
+    pub time: u64,
+    /// Whether `time` is the end of the current period, and moves with the identifier's billing period.
+    pub at_period_end: bool,
+}
+
+/// Denies all checks and reservations of an identifier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields)]
+pub struct Block {
+    /// When the block expires, in ms since the Unix epoch; by default never.
+    #[serde(deserialize_with = "TimeMs::deserialize_opt")]
+    #[schemars(with = "Option<TimeMs>")]
+    pub expires_time: Option<u64>,
+}
+
+impl Terms {
+    /// Returns true if the policy applies unchanged, now and later.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the names of the current and the pending plan.
+    pub fn plans(&self) -> BTreeSet<&str> {
+        let pending = self.pending_plan.iter().flat_map(|pending| &pending.plan);
+        self.plan.iter().chain(pending).map(String::as_str).collect()
+    }
+
+    /// Returns when the next term expires or takes effect, in ms since the Unix epoch.
+    pub fn next_change_ms(&self) -> Option<u64> {
+        let overrides = self.overrides.values().filter_map(|change| change.expires_time);
+        let block = self.block.and_then(|block| block.expires_time);
+        overrides.chain(block).chain(self.pending_plan.as_ref().map(|pending| pending.time)).min()
+    }
+
+    /// Removes the terms that have expired by `now_ms`, and applies the pending plan if it is due.
+    pub fn advance_to(&mut self, now_ms: u64) {
+        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        self.overrides.retain(|_, change| !is_due(change.expires_time));
+        self.block.take_if(|block| is_due(block.expires_time));
+        if let Some(pending) = self.pending_plan.take_if(|pending| pending.time <= now_ms) {
+            self.plan = pending.plan;
+        }
+    }
+}
+
+/// Sets or removes some terms of an identifier, atomically. Null and omitted fields change nothing, and neither does
+/// repeating the request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(deny_unknown_fields, example = json!({"type": "api", "identifier": "acme", "overrides": {"calls": {"requests": 600}}}))]
+pub struct TermsChange {
+    /// The policy's type.
+    pub r#type: Name,
+    /// The identifier.
+    pub identifier: Name,
+    /// The plan that applies from now on.
+    pub plan: Option<Name>,
+    /// The change of plan that takes effect later. It replaces the one that is pending.
+    pub pending_plan: Option<NewPendingPlan>,
+    /// Overrides, by limit name. Each replaces the previous override of its limit. Requires the scope `admin`.
+    #[serde(default)]
+    pub overrides: LimitChanges,
+    /// Blocks the identifier. Requires the scope `admin`.
+    pub block: Option<Block>,
+    /// When the identifier's calendar periods begin.
+    pub billing_period: Option<BillingPeriod>,
+    /// The terms to remove. Removing `block` requires the scope `admin`.
+    #[serde(default)]
+    pub remove: Vec<Term>,
+    /// The names of the limits whose overrides are removed. Requires the scope `admin`.
+    #[serde(default)]
+    pub remove_overrides: Vec<Name>,
+    /// Confirms that a change of the billing period ends an open period of a metered limit, and starts a new allowance.
+    #[serde(default)]
+    pub confirm: bool,
+}
+
+/// A request for a change of plan that takes effect later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct NewPendingPlan {
+    /// The next plan; by default none, so that the policy's own limits apply.
+    pub plan: Option<Name>,
+    /// When it takes effect, in ms since the Unix epoch; by default at the end of the current period.
+    pub time: Option<TimeMs>,
+}
+
+/// A term other than an override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Term {
+    /// The current plan.
+    Plan,
+    /// The pending change of plan.
+    PendingPlan,
+    /// The block.
+    Block,
+    /// The billing period.
+    BillingPeriod,
+}
+
+impl TermsChange {
+    /// Creates a request that changes nothing.
+    pub fn new(r#type: Name, identifier: Name) -> Self {
+        let (plan, pending_plan, overrides, block, billing_period) = Default::default();
+        let (remove, remove_overrides, confirm) = Default::default();
+        Self {
+            r#type,
+            identifier,
+            plan,
+            pending_plan,
+            overrides,
+            block,
+            billing_period,
+            remove,
+            remove_overrides,
+            confirm,
+        }
+    }
+
+    /// Applies the removals, and then the new terms. The caller must set the time of a plan that is pending for the end of
+    /// the period.
+    pub fn apply(&self, terms: &mut Terms) {
+        for term in &self.remove {
+            match term {
+                Term::Plan => terms.plan = None,
+                Term::PendingPlan => terms.pending_plan = None,
+                Term::Block => terms.block = None,
+                Term::BillingPeriod => terms.billing_period = None,
+            }
+        }
+        terms.overrides.retain(|key, _| !self.remove_overrides.iter().any(|name| **name == **key));
+        terms.overrides.extend(self.overrides.clone());
+        terms.plan = self.plan.clone().map(String::from).or(terms.plan.take());
+        terms.block = self.block.or(terms.block);
+        terms.billing_period = self.billing_period.clone().or(terms.billing_period.take());
+        if let Some(NewPendingPlan { plan, time }) = self.pending_plan.clone() {
+            let (plan, at_period_end) = (plan.map(String::from), time.is_none());
+            let time = time.map_or(u64::MAX, TimeMs::get);
+            terms.pending_plan = Some(PendingPlan { plan, time, at_period_end });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_is_parsed_as_it_is_formatted() {
+        for text in
+            ["a=5", "1h=soft", "a=0,hard,burst=3,alert=80%,alert-remaining=0", "a=no-alerts"]
+        {
+            let (key, change) = LimitChange::parse(text).unwrap();
+            assert_eq!(format!("{key}={change}"), text);
+        }
+        for text in ["5", "a=", "a=5/1m", "a=5,metered", "a=alert=5"] {
+            assert!(LimitChange::parse(text).unwrap_err().contains("without a window"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_change_must_fit_its_limit() {
+        let limits = ["5/60s", "a=10/month,metered,alert=80%"].map(|text| text.parse().unwrap());
+        let validate = |text| {
+            let (key, change) = LimitChange::parse(text).unwrap();
+            change.validate(&key, &limits)
+        };
+        for text in ["1m=9", "a=0", "a=0,alert-remaining=0"] {
+            assert_eq!(validate(text), Ok(()), "{text}");
+        }
+        for (text, part) in [
+            ("b=1", r#"it has ["1m", "a"]"#),
+            ("1m=burst=2", "only allowed with token-bucket"),
+            ("1m=alert-remaining=0", "only allowed with metered"),
+            ("a=0,alert=50%", "allowance of 0"),
+        ] {
+            assert!(validate(text).unwrap_err().contains(part), "{text}");
+        }
+    }
+}
