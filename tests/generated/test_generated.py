@@ -127,7 +127,7 @@ def test_a_generated_client_works(
         "policy tokens 5000000000 token-bucket",
         "exception 7",
         "cost 0 true 5000000000",
-        "reserved held 1000000000",
+        "reserved open 1000000000",
         "committed committed",
         "atomic true 2",
         "item 200 -",
