@@ -1,4 +1,4 @@
-/** Describes limits, policies and exceptions in words. */
+/** Describes limits, policies, plans and terms in words. */
 
 import { formatCount, utcSecond } from "./format.js";
 
@@ -28,8 +28,9 @@ export function describeRate(limit) {
   return `${limit.name ? `${limit.name}: ` : ""}${formatCount(limit.requests)} ${describeWindow(limit)}`;
 }
 
-/** Describes the options of a limit or of a billing period: `metered, alerts at 80%`. */
-export function describeOptions({ algorithm, burst, period, anchorDay, anchorTime, timeZone, metered, alertPercents }) {
+/** Describes the options of a limit, of a change to a limit, or of a billing period: `metered, alerts at 80%`. */
+export function describeOptions(limit) {
+  const { algorithm, burst, period, anchorDay, anchorTime, timeZone, metered, alertPercents, alertRemaining } = limit;
   const options = [
     { "sliding-window": "sliding window", "token-bucket": "token bucket" }[algorithm],
     burst && `bursts of up to ${formatCount(burst)}`,
@@ -38,6 +39,8 @@ export function describeOptions({ algorithm, burst, period, anchorDay, anchorTim
     timeZone && `${timeZone} time`,
     metered && "metered",
     alertPercents?.length && `alerts at ${alertPercents.join("% and ")}%`,
+    alertRemaining?.length && `alerts at ${alertRemaining.map(formatCount).join(" and ")} remaining`,
+    { true: "soft", false: "hard" }[limit.soft],
   ];
   return options.filter(Boolean).join(", ");
 }
@@ -47,27 +50,51 @@ function describeLimit(limit) {
   return describeRate(limit) + (options && ` (${options})`);
 }
 
-/** Describes a policy or an exception, as a list of lines. */
-export function describeRule({ limits, blocked, unlimited, shadow, billingPeriod }) {
-  const lines = [
-    ...(limits ?? []).map(describeLimit),
-    blocked ? "Blocked" : (unlimited || limits?.length === 0) && "Unlimited",
-    billingPeriod && `Billing period: ${describeOptions(billingPeriod) || "default"}`,
-    shadow && "Shadow policy: allows every check",
-  ];
-  return lines.filter(Boolean);
+/** Describes the limits of a policy, as a list of lines. */
+export const describeLimits = ({ limits }) => (limits.length > 0 ? limits.map(describeLimit) : ["No limits"]);
+
+/** Describes what a plan or an override changes in one limit: `10,000, soft`. */
+function describeChange(change) {
+  const amount = change.requests !== null && formatCount(change.requests);
+  const percents = change.alertPercents?.length === 0 && "no percentage alerts";
+  const remaining = change.alertRemaining?.length === 0 && "no low-balance alerts";
+  return [amount, describeOptions(change), percents, remaining].filter(Boolean).join(", ") || "unchanged";
 }
+
+/** Describes what a plan changes, as a list of lines. */
+export const describePlan = ({ limits }) =>
+  Object.entries(limits).map(([key, one]) => `${key}: ${describeChange(one)}`);
+
+/** Lists the terms that are set, each with its title, its value in words, and the request fields that remove it. */
+export function listTerms({ plan, pendingPlan: next, overrides, block, billingPeriod }) {
+  const until = ({ expiresTime }) => (expiresTime ? `until ${utcSecond(expiresTime)}` : "until removed");
+  const term = (name, title, text) => ({ title, text, removal: { remove: [name] } });
+  const override = (key, text) => ({ title: `Override of ${key}`, text, removal: { removeOverrides: [key] } });
+  return [
+    plan && term("plan", "Plan", plan),
+    next && term("pendingPlan", "Pending plan", `${next.plan ?? "none"}, from ${utcSecond(next.time)}`),
+    ...Object.entries(overrides).map(([key, change]) => override(key, `${describeChange(change)}, ${until(change)}`)),
+    block && term("block", "Block", until(block)),
+    billingPeriod && term("billingPeriod", "Billing period", describeOptions(billingPeriod) || "default"),
+  ].filter(Boolean);
+}
+
+/** Describes an identifier's terms, as a list of lines. */
+export const describeTerms = (terms) => listTerms(terms).map(({ title, text }) => `${title}: ${text}`);
 
 /** Replaces the limits in a node's message with their descriptions. */
 export function rewordLimits(text) {
   return text.replace(SYNTAX, (rule, name) => describeLimit(parseLimit({ rule, name })));
 }
 
-/** Parses `rule`, a limit that a node reports in the command line's syntax. Its `name` can contain any character. */
+/**
+ * Parses `rule`, a limit that a node reports in the command line's syntax. Its `name` can contain any character. The
+ * result's `key` identifies the limit in plans and overrides.
+ */
 export function parseLimit({ rule, name }) {
   const [rate, ...options] = rule.slice(name ? name.length + 1 : 0).split(",");
   const [requests, window = ""] = rate.split("/");
-  const limit = { name, requests: Number(requests), windowMs: 0, alertPercents: [] };
+  const limit = { name, requests: Number(requests), windowMs: 0, alertPercents: [], alertRemaining: [] };
   if (PERIODS.includes(window)) limit.period = window;
   for (const [, number, unit] of window.matchAll(/(\d+)(year|month|day|ms|h|m|s)/g)) {
     limit.windowMs += number * SYNTAX_UNITS_MS[unit];
@@ -78,8 +105,9 @@ export function parseLimit({ rule, name }) {
     else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
     else if (key === "anchor") limit.anchorTime = Date.parse(value);
     else if (key === "alert") limit.alertPercents.push(Number.parseInt(value, 10));
-    else if (key === "metered") limit.metered = true;
+    else if (key === "alert-remaining") limit.alertRemaining.push(Number(value));
+    else if (key === "metered" || key === "soft") limit[key] = true;
     else if (key) limit.algorithm = key;
   }
-  return limit;
+  return { ...limit, key: name ?? (window || limit.algorithm) };
 }

@@ -5,12 +5,9 @@ import { field, h, searchForm, select, textInput } from "../dom.js";
 import { parseExact } from "../exact.js";
 import { bindingSelect } from "../list.js";
 
-const ADMIN_LOG = "tallykeep.system";
-const LOGS = Object.entries({
-  "": "Default audit log",
-  [ADMIN_LOG]: "Admin audit log",
-  "tallykeep.usage": "Usage log",
-});
+export const ADMIN_LOG = "tallykeep.system";
+export const USAGE_LOG = "tallykeep.usage";
+const LOGS = Object.entries({ "": "Default audit log", [ADMIN_LOG]: "Admin audit log", [USAGE_LOG]: "Usage log" });
 const ORDERS = Object.entries({ "": "Newest first", asc: "Oldest first" });
 const RANGE_DEFAULT_MS = 86_400_000;
 const RANGES = [

@@ -1,31 +1,21 @@
-/** The card for one identifier under one type: whether it is denied, its counts, grants and usage periods. */
+/** The card for one identifier under one type: whether it is denied, its terms, counts, credits and usage periods. */
 
 import { Chart } from "../chart.js";
 import { actions, banner, button, factList, h } from "../dom.js";
-import {
-  NONE,
-  utcSecond,
-  formatCount,
-  dateLabel,
-  safeText,
-  toSentence,
-  usageBar,
-  timeTag,
-  escapeText,
-} from "../format.js";
-import { describeOptions, describeRate, parseLimit, rewordLimits } from "../limits.js";
+import { NONE, utcSecond, formatCount, dateLabel, safeText, usageBar, timeTag, escapeText } from "../format.js";
+import { describeOptions, describeRate, listTerms, parseLimit } from "../limits.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { confirmGrant, confirmRefund, confirmReset, confirmRevoke } from "./limiter-change.js";
-import { editException, removeException } from "./policy-change.js";
+import { removeTerm, setTerm } from "./policy-change.js";
 
 const CHART_DAYS = 31;
 const DAY_MS = 86_400_000;
-const SOURCES = { none: "No policy", policy: "Policy", exception: "Exception" };
 
 /** Returns the most that a limit allows at once. The node reports it only for the limits of policies. */
 const capacity = (count) => count.limit ?? parseLimit(count).burst ?? parseLimit(count).requests;
 const remainder = (count) => count.remaining ?? Math.max(0, capacity(count) - count.count);
+const isDenying = (count) => count.remaining === 0 && !parseLimit(count).soft;
 const quoteLimit = (count) => `“${escapeText(describeRate(parseLimit(count)))}”`;
 
 function numberColumn(title, key = title.toLowerCase()) {
@@ -33,7 +23,7 @@ function numberColumn(title, key = title.toLowerCase()) {
 }
 
 export function isDenied({ rule, limiter }) {
-  return Boolean(rule.blocked) || limiter.limits.some(({ remaining }) => remaining === 0);
+  return Boolean(rule.block) || limiter.limits.some(isDenying);
 }
 
 /**
@@ -41,63 +31,63 @@ export function isDenied({ rule, limiter }) {
  * charts.
  */
 export function customerCard(found, status, done, signal) {
-  const { rule, limiter, periods, grants, exceptions } = found;
-  const { binding, type, identifier, source } = rule;
-  const isCounted = limiter.limits.some((limit) => limit.count > 0);
-  // A bill can exist without a count: after a reset, or if credits paid for it.
+  const { rule, policy, limiter, periods, credits } = found;
+  const { binding, type, identifier } = rule;
+  const terms = policy ? listTerms(rule) : [];
+  const unmetered = limiter.limits.filter((count) => !parseLimit(count).metered);
+  const isCounted = (counts) => counts.some(({ count }) => count > 0);
+  // A bill can outlast its limit, and then has no count.
   const isBilled = periods.some((period) => period.status === "open" && period.total > 0);
   const grantable = rule.limits?.filter(({ metered, period }) => metered && period) ?? [];
   const names = [...new Set(periods.map(({ limit }) => limit))];
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
-  // The first clause repeats the limits. The others say what follows a timed exception, and what is ignored.
-  const notes = rule.explanation?.split("; ").slice(1).join("; ");
   const title = safeText(type ?? limiter.name ?? limiter.id, 512);
-  const pill = h("span", { class: "pill" }, SOURCES[source], rule.until && [", ends ", timeTag(rule.until)]);
-  const heading = source === "none" ? title : h("a", { href: link(["policies", binding, type]) }, title);
+  const pill = h("span", { class: "pill" }, policy ? safeText(rule.plan ?? "Policy") : "No policy");
+  const heading = policy ? h("a", { href: link(["policies", binding, type]) }, title) : title;
+  const refund = () => confirmRefund(limiter, identifier, status, done);
+  const reset = () => confirmReset({ ...limiter, limits: unmetered }, identifier, status, done);
   return h(
     "section",
-    { class: "card", "data-revision": rule.revision },
+    { class: "card" },
     h("h2", {}, heading, pill, h("code", { class: "note" }, binding)),
     actions(
-      source !== "none" &&
-        button(source === "exception" ? "Change the exception…" : "Set an exception…", () =>
-          editException(rule, exceptions, status, done),
-        ),
-      source === "exception" && button("Remove the exception…", () => removeException(rule, status, done), "danger"),
+      policy && button("Set a term…", () => setTerm(found, status, done)),
       grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable, status, done)),
-      (isCounted || isBilled) && button("Refund…", () => confirmRefund(limiter, identifier, status, done)),
-      isCounted && button("Reset…", () => confirmReset(limiter, identifier, status, done), "danger"),
+      (isCounted(limiter.limits) || isBilled) && button("Refund…", refund),
+      isCounted(unmetered) && button("Reset…", reset, "danger"),
     ),
     decisionBanner(found),
-    notes && h("p", { class: "note" }, toSentence(escapeText(rewordLimits(notes)))),
     limiter.limits.length > 0 && countsTable(limiter.limits),
+    terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term, status, done)),
     names.map((name) => daysChart(name, periodsOf(name), signal)),
-    grants.length > 0 && grantsTable(grants, (grant) => confirmRevoke(rule, grant, status, done)),
+    credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant, status, done)),
     names.map((name) => periodsTable(name, periodsOf(name))),
   );
 }
 
 /** Renders how the next check would be decided, and why. */
 function decisionBanner(found) {
-  const { rule, limiter, denials } = found;
-  const [state, denied] = rule.shadow ? ["warn", "Allowed only because this is a shadow policy."] : ["bad", "Denied."];
-  if (rule.blocked) return banner(state, denied, "This customer is blocked. The block ends ", timeTag(rule.until), ".");
+  const { rule, limiter, denials, softDenials } = found;
+  const end = rule.block?.expiresTime ? [" The block ends ", timeTag(rule.block.expiresTime), "."] : [];
+  if (rule.block) return banner("bad", "Denied.", "This customer is blocked.", end);
   const explain = (counts) => counts.flatMap((count) => explainDenial(count, found));
-  const full = limiter.limits.filter(({ remaining }) => remaining === 0);
-  if (full.length > 0) return banner(state, denied, explain(full));
-  const own = limiter.limits.filter((count) => remainder(count) === 0);
+  if (isDenied(found)) return banner("bad", "Denied.", explain(limiter.limits.filter(isDenying)));
+  const full = limiter.limits.filter((count) => remainder(count) === 0);
+  const own = full.filter((count) => !parseLimit(count).soft);
   if (own.length > 0) return banner("warn", "Denied if a check specifies this limit.", explain(own));
-  if (rule.unlimited) return banner("ok", "Allowed.", "This customer has no limit.");
-  // The next cost is unknown, and so are the denials of other nodes. An identifier with limits is therefore never green.
-  const outcome = rule.shadow ? "reported by the shadow policy" : "denied";
-  const condition = `A check or reservation is ${outcome} if it costs more than what remains`;
-  if (denials === 0) return banner("neutral", "Within all limits.", `${condition}.`);
+  // The next cost is unknown, and so are the denials of other nodes. An identifier is therefore never green.
+  const condition = "A check or reservation is denied if it costs more than what remains of a limit that is not soft";
   const left = limiter.limits.map((count) => `${formatCount(remainder(count))} of ${quoteLimit(count)}`).join(", ");
-  return banner("warn", `Recent denials on this node: ${formatCount(denials)}.`, condition, left && `: ${left}`, ".");
+  const title = `Recent denials on this node: ${formatCount(denials)}.`;
+  if (denials > 0) return banner("warn", title, `${condition}.`, left && ` Remaining: ${left}.`);
+  const spared =
+    softDenials > 0 && `Recent requests on this node that it would have denied: ${formatCount(softDenials)}.`;
+  if (full.length > 0 || spared) return banner("warn", "Allowed because a limit is soft.", explain(full), spared);
+  return banner("neutral", "Within all limits.", `${condition}.`);
 }
 
 /** Explains why nothing remains of a limit. */
-function explainDenial(count, { grants, periods }) {
+function explainDenial(count, { credits, periods }) {
   const name = quoteLimit(count);
   if (count.algorithm === "concurrency") return `Open reservations hold all of the limit ${name}. `;
   const reset = count.resetTime ? ["It resets ", timeTag(count.resetTime), ". "] : [];
@@ -105,7 +95,7 @@ function explainDenial(count, { grants, periods }) {
   // A reservation is counted immediately, but billed only when it is committed.
   const billed = periods.find(({ limit, endTime }) => limit === count.name && endTime === count.resetTime)?.total ?? 0;
   const isAllowanceHeld = billed < Math.min(count.count, count.limit);
-  const isHeld = isAllowanceHeld || grants.some(({ limit, reserved }) => limit === count.name && reserved > 0);
+  const isHeld = isAllowanceHeld || credits.some(({ limit }) => limit === count.name);
   if (isHeld) return [`Open reservations hold the rest of the allowance ${name} and of any credits. `, ...reset];
   return [`The allowance ${name} is used up, and no credits remain. `, ...reset];
 }
@@ -116,22 +106,31 @@ function countsTable(counts) {
     const notes = [describeOptions(limit), count.limit === null && "specified by a check or by an earlier policy"];
     return [safeText(describeRate(limit)), h("div", { class: "note" }, notes.filter(Boolean).join(", "))];
   };
+  const usage = (count) => usageBar(count.count, capacity(count), count.balance || parseLimit(count).soft);
   return staticTable("Limits", counts, [
     { title: "Limit", cell: describe },
-    { title: "Used", kind: "wide", cell: (count) => usageBar(count.count, capacity(count), count.balance) },
+    { title: "Used", kind: "wide", cell: usage },
     numberColumn("Credits", "balance"),
     { title: "Remaining", kind: "number", cell: (count) => formatCount(remainder(count)) },
     { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
   ]);
 }
 
-function grantsTable(grants, revoke) {
-  return staticTable("Credits, in the order of use", grants, [
-    { title: "Grant", cell: ({ id }) => safeText(id) },
+function termsTable(terms, remove) {
+  return staticTable("Terms", terms, [
+    { title: "Term", cell: ({ title }) => safeText(title) },
+    { title: "Value", cell: ({ text }) => safeText(text, 1024) },
+    { title: "Actions", cell: (term) => button("Remove…", () => remove(term), "danger") },
+  ]);
+}
+
+function creditsTable(credits, revoke) {
+  return staticTable("Credits, in the order of use", credits, [
+    { title: "Grant", cell: ({ id }) => (id ? safeText(id) : h("em", {}, "Returned by refunds")) },
     { title: "Limit", cell: ({ limit }) => safeText(limit) },
-    ...["Amount", "Balance", "Reserved"].map((title) => numberColumn(title)),
+    ...["Amount", "Balance"].map((title) => numberColumn(title)),
     { title: "Expires", kind: "brief", cell: ({ expiresTime }) => (expiresTime ? timeTag(expiresTime) : NONE) },
-    { title: "Actions", cell: (row) => row.state !== "revoked" && button("Revoke…", () => revoke(row), "danger") },
+    { title: "Actions", cell: (row) => row.id && button("Revoke…", () => revoke(row), "danger") },
   ]);
 }
 
@@ -172,7 +171,7 @@ function periodsTable(name, periods) {
   const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));
   const credits = staticTable("Credits by period", balances, [
     ...dates,
-    ...["Opening", "Granted", "Used", "Expired", "Revoked", "Closing"].map((title) => numberColumn(title)),
+    ...["Opening", "Granted", "Returned", "Used", "Expired", "Revoked", "Closing"].map((title) => numberColumn(title)),
   ]);
   const warning = periods.some(({ incomplete }) => incomplete) && h("strong", {}, " (incomplete after a restore)");
   const summary = h("summary", {}, "Billing periods for ", safeText(name), warning);

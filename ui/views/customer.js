@@ -3,13 +3,12 @@
 import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.js";
 import { field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeLines, safeText } from "../format.js";
-import { describeRule } from "../limits.js";
+import { describeLimits, listTerms } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { customerCard, isDenied } from "./customer-card.js";
-import { policyPath } from "./policy-change.js";
-import { exceptionHistory } from "./policy-history.js";
+import { termsHistory } from "./policy-history.js";
 
 /** Number of limiters that are looked up concurrently. There can be a thousand policies. */
 const CONCURRENCY = 4;
@@ -45,12 +44,11 @@ export function mount(container, { query }, viewSignal) {
     load();
   }
 
-  // The policy of the requested type is shown even if it is unused, so that an exception can be set.
-  const isShown = ({ rule, limiter, periods, grants, denials }) =>
-    rule.source === "exception" ||
-    (rule.source === "policy" && rule.type === type) ||
+  // The policy of the requested type is shown even if it is unused, so that terms can be set.
+  const isShown = ({ rule, policy, limiter, periods, credits, denials, softDenials }) =>
+    (policy && (rule.type === type || listTerms(rule).length > 0)) ||
     limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
-    periods.length + grants.length + denials > 0;
+    periods.length + credits.length + denials + softDenials > 0;
 
   async function load() {
     search.abort();
@@ -61,8 +59,8 @@ export function mount(container, { query }, viewSignal) {
       const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, signal)));
       const found = searches.flatMap(({ found }) => found);
       const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
-      const unused = found.filter((one) => !isShown(one) && one.rule.source === "policy");
-      // Cards that look unchanged must be replaced too, because their buttons hold a revision.
+      const unused = found.filter((one) => !isShown(one) && one.policy);
+      // Cards that look unchanged must be replaced too, because their buttons hold the data that was loaded.
       results.replaceChildren();
       fill(
         results,
@@ -71,7 +69,7 @@ export function mount(container, { query }, viewSignal) {
         searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
         searches.some((one) => one.isSampled) && typeForm(query),
         unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
-        exceptionHistory(identifier, signal),
+        termsHistory(identifier, signal),
       );
     } catch (error) {
       if (!signal.aborted) results.replaceChildren(problemBox(error, load));
@@ -110,15 +108,17 @@ async function searchBinding(binding, query, signal) {
   async function lookUp(path) {
     const limiter = await get(`admin/limiters/${encodePath(binding)}/${path}`, { identifier });
     const { type } = limiter;
-    const [rule, { grants }] = await Promise.all([
-      type ? get(policyPath({ binding, type, identifier })) : { binding, identifier, source: "none" },
-      type ? get("grants", { binding, type, identifier }) : { grants: [] },
+    const policy = policies.find((one) => one.binding === binding && one.type === type);
+    const customer = { binding, type, identifier };
+    const [terms, credits] = await Promise.all([
+      policy && get("terms", customer),
+      type ? get("grants", customer).then(listCredits) : [],
     ]);
-    // Only the list has the stored changes. Its cursor is the first identifier of a page.
-    const list = () => get(`admin/policies/${encodePath(type)}/identifiers`, { binding, cursor: identifier, limit: 1 });
-    const { exceptions = [] } = rule.source === "exception" ? await list() : {};
-    const denials = denied.find(({ id }) => id === limiter.id)?.deniedMin ?? 0;
-    return { rule, limiter, grants, exceptions, denials, periods: usage.periods.filter((one) => one.type === type) };
+    const countDenials = (isSoft) =>
+      denied.find(({ id, wouldDeny = false }) => id === limiter.id && wouldDeny === isSoft)?.deniedMin ?? 0;
+    const [denials, softDenials] = [false, true].map(countDenials);
+    const periods = usage.periods.filter((one) => one.type === type);
+    return { rule: { ...customer, ...terms }, policy, limiter, credits, denials, softDenials, periods };
   }
   // A limiter can be found both by its name and by its id.
   const found = new Map();
@@ -126,6 +126,12 @@ async function searchBinding(binding, query, signal) {
     for (const one of await Promise.all(paths.splice(0, CONCURRENCY).map(lookUp))) found.set(one.limiter.id, one);
   }
   return { found: [...found.values()], isTruncated: Boolean(usage.cursor), isSampled: Boolean(sample.cursor) };
+}
+
+/** Lists the grants and the returned credits, which have no id, in the order of their use. */
+function listCredits({ grants, returned }) {
+  const balances = Object.entries(returned).map(([limit, balance]) => ({ limit, balance }));
+  return [...grants.filter((one) => one.expiresTime), ...balances, ...grants.filter((one) => !one.expiresTime)];
 }
 
 function typeForm({ identifier, type }) {
@@ -141,6 +147,6 @@ function unusedTable(rules) {
   return staticTable("Policies without usage", rules, [
     { title: "Type", cell: (rule) => h("a", { href: page(rule) }, safeText(rule.type, 512)) },
     { title: "Binding", kind: "code", cell: (rule) => rule.binding },
-    { title: "Limits", cell: (rule) => safeLines(describeRule(rule)) },
+    { title: "Limits", cell: (rule) => safeLines(describeLimits(rule)) },
   ]);
 }

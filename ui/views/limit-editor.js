@@ -1,4 +1,4 @@
-/** The form for the limits of a policy or an exception. The node validates whether their options are compatible. */
+/** The form for the limits of a policy. The node validates whether their options are compatible. */
 
 import { actions, button, field, h, numberInput, select, textInput } from "../dom.js";
 import { PERIODS, UNITS_MS, splitWindow } from "../limits.js";
@@ -35,11 +35,28 @@ function limitFields(limit) {
     field("First day", numberInput("anchorDay", limit.anchorDay, { max: 31, placeholder: 1 })),
     field("Or anchor time (UTC)", h("input", { name: "anchorTime", type: "datetime-local", step: 1, value: anchor })),
     field("Metered", h("input", { name: "metered", type: "checkbox", checked: limit.metered })),
-    field("Alerts at (%)", textInput("alerts", limit.alertPercents?.join(", "), { pattern: "[\\d, %]*" })),
+    field("Soft", h("input", { name: "soft", type: "checkbox", checked: limit.soft })),
+    alertFields(limit),
     button("Remove", () => group.remove(), "quiet"),
   );
   disableUnusedFields(group.elements);
   return group;
+}
+
+/** Renders the fields for the alerts of a limit or an override. An override can remove alerts with `none`. */
+export function alertFields({ alertPercents, alertRemaining }) {
+  // The pattern rejects `1,000`, which would otherwise be read as two amounts.
+  const attributes = { pattern: "none|\\d+%?((, +| +)\\d+%?)*", title: "Numbers such as 80, 100" };
+  const input = (name, list) => textInput(name, list && (list.join(", ") || "none"), attributes);
+  return [
+    field("Alerts at (%)", input("percents", alertPercents)),
+    field("Alerts at (remaining)", input("remaining", alertRemaining)),
+  ];
+}
+
+export function readAlerts({ percents, remaining }) {
+  const read = (input) => (input?.value ? (input.value.match(/\d+/g) ?? []).map(Number) : undefined);
+  return { alertPercents: read(percents), alertRemaining: read(remaining) };
 }
 
 function disableUnusedFields({ algorithm, unit, window, burst, timeZone, anchorDay, anchorTime }) {
@@ -63,6 +80,7 @@ export function readLimits(editor) {
     anchorDay: read(inputs.anchorDay, Number),
     anchorTime: read(inputs.anchorTime, (time) => Date.parse(`${time}Z`)),
     metered: inputs.metered.checked,
-    alertPercents: inputs.alerts.value.match(/\d+/g)?.map(Number),
+    soft: inputs.soft.checked,
+    ...readAlerts(inputs),
   }));
 }

@@ -37,12 +37,12 @@ export function confirmRefund({ binding, id, type, limits }, identifier, status,
   });
 }
 
-/** Asks the user for confirmation, and resets all counts or those of one limit. */
+/** Asks the user for confirmation, and resets all unmetered counts or those of one limit. */
 export function confirmReset({ binding, id, type, limits }, identifier, status, done) {
-  const limit = limitSelect(limits, ["", "all limits"]);
+  const limit = limitSelect(limits, ["", "all unmetered limits"]);
   confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
-    intro: ["The count of ", subject(identifier), " is cleared irreversibly. Its bill and its credits do not change."],
+    intro: ["The count of ", subject(identifier), " is cleared irreversibly. Metered limits do not change."],
     fields: field("Limit", limit),
     async apply() {
       await postJson(`do/${encodePath(binding, "id", id)}/reset`, {
@@ -80,8 +80,8 @@ export function confirmRevoke({ binding, type, identifier }, { id }, status, don
     isDanger: true,
     intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This requires the scope billing."],
     async apply() {
-      await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id });
-      return "The grant was revoked.";
+      const { removed } = await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id });
+      return `The grant was revoked. Credits removed: ${formatCount(removed)}.`;
     },
   });
 }

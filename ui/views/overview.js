@@ -54,6 +54,7 @@ function mostDenied(signal) {
       const table = staticTable(`Most denied in the last ${formatDuration(Date.now() - sinceTime)}`, limiters, [
         { title: "Identifier", cell: customerLink },
         { title: "Limiter", cell: (row) => safeText(row.name ?? row.id) },
+        { title: "Outcome", cell: (row) => (row.wouldDeny ? "Allowed, but a soft limit would deny" : "Denied") },
         { title: "Denials (estimated)", kind: "number", cell: (row) => formatCount(row.denied) },
       ]);
       patch(element, limiters.length ? table : emptyBox("This node has not denied any checks recently."));

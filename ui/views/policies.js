@@ -3,7 +3,7 @@
 import { listBindings, getJson } from "../api.js";
 import { actions, button, fill, h } from "../dom.js";
 import { NONE, formatCount, safeLines, safeText, timeTag } from "../format.js";
-import { describeRule } from "../limits.js";
+import { describeLimits } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
@@ -29,8 +29,9 @@ export function mount(container, { rest: [binding, type] }, signal) {
     columns: [
       { title: "Type", cell: (row) => policyLink(row, safeText(row.type, 512)) },
       { title: "Binding", kind: "code", cell: (row) => row.binding ?? NONE },
-      { title: "Limits", cell: (row) => safeLines(describeRule(row)) },
-      { title: "Exceptions", kind: "number", cell: (row) => policyLink(row, formatCount(row.exceptions)) },
+      { title: "Limits", cell: (row) => safeLines(describeLimits(row)) },
+      { title: "Plans", cell: (row) => safeText(row.plans.map(({ name }) => name).join(", ") || undefined) },
+      { title: "With terms", kind: "number", cell: (row) => policyLink(row, formatCount(row.identifiers)) },
       { title: "Updated", cell: (row) => timeTag(row.updatedTime) },
       { title: "Actions", cell: (row) => row.binding !== null && policyActions(row) },
     ],

@@ -1,26 +1,16 @@
-/** The dialogs that change policies and exceptions. */
+/** The dialogs that change policies and terms. */
 
-import { encodePath, request, withQuery } from "../api.js";
+import { encodePath, postJson, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
-import { formatCount } from "../format.js";
-import { limitEditor, readLimits } from "./limit-editor.js";
+import { field, h, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
+import { escapeText, formatCount } from "../format.js";
+import { parseLimit } from "../limits.js";
+import { alertFields, limitEditor, readAlerts, readLimits } from "./limit-editor.js";
 
-const SHADOW = [
-  ["no", "Enforce: deny checks that exceed a limit"],
-  ["yes", "Shadow: allow every check, and report those that exceed a limit"],
-];
-const EXCEPTIONS = [
-  ["limits", "Replace or add limits, and keep the others"],
-  ["unlimited", "Unlimited: allow every check"],
-  ["blocked", "Blocked: deny every check"],
-  ["billingPeriod", "Set the billing period of all calendar limits"],
-];
+const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: never denies" });
 
-/** Returns the API path of a policy or, if `identifier` is set, of that identifier's exception. */
-export function policyPath({ binding, type, identifier }, confirm) {
-  const names = identifier === undefined ? [type] : [type, "identifiers", identifier];
-  return withQuery(`admin/policies/${encodePath(...names)}`, { binding, confirm });
+export function policyPath({ binding, type }, confirm) {
+  return withQuery(`admin/policies/${encodePath(type)}`, { binding, confirm });
 }
 
 /**
@@ -32,18 +22,16 @@ export function editPolicy(policy, bindings, status, done) {
   const binding = select({ name: "binding" }, names, policy.binding);
   const type = textInput("type", policy.type, { required: true });
   const limits = limitEditor(policy.limits);
-  const shadow = select({ name: "shadow" }, SHADOW, policy.shadow ? "yes" : "no");
   confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", status, done, {
     intro: [
       "The policy applies immediately to checks of ",
       isNew ? "its type" : subject(policy.type),
       " that specify no limits.",
     ],
-    fields: [isNew && field("Binding", binding), isNew && field("Type", type), limits, field("Mode", shadow)],
+    fields: [isNew && field("Binding", binding), isNew && field("Type", type), limits],
     async apply(confirm) {
-      const body = { limits: readLimits(limits), shadow: shadow.value === "yes" };
       const path = policyPath({ binding: binding.value, type: type.value }, confirm);
-      await request(path, { method: "PUT", body, revision: policy.revision });
+      await request(path, { method: "PUT", body: { limits: readLimits(limits) }, revision: policy.revision });
       return "The policy was saved.";
     },
   });
@@ -55,7 +43,8 @@ export function deletePolicy(policy, status, done) {
     intro: [
       "Checks of the type ",
       subject(policy.type),
-      ` will need limits of their own. Exceptions that are deleted too: ${formatCount(policy.exceptions)}.`,
+      " will need limits of their own. ",
+      `Its plans are deleted too, and so are its customers' terms: ${formatCount(policy.identifiers)}.`,
     ],
     async apply() {
       await request(policyPath(policy), { method: "DELETE", revision: policy.revision });
@@ -64,62 +53,94 @@ export function deletePolicy(policy, status, done) {
   });
 }
 
-/**
- * Opens the dialog that sets an exception for one identifier. It starts from the stored `exceptions`, the timed one
- * first, because saving the resulting limits of `rule` would shield the identifier from later changes of the policy.
- */
-export function editException(rule, exceptions, status, done) {
-  const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => exceptions[0]?.[name]);
-  const kind = select({ name: "kind", onchange: choose }, EXCEPTIONS, currentKind);
-  // A new exception starts as a replacement of one limit, because an additional limit could never allow more.
-  const { name, windowMs, period, algorithm } = rule.limits?.find(({ metered }) => metered) ?? rule.limits?.[0] ?? {};
-  const limits = limitEditor(exceptions[0]?.limits ?? [{ name, windowMs, period, algorithm }]);
-  const help =
-    "A limit replaces the policy's limit with the same name, and inherits its metering and any empty billing options. " +
-    "A limit with a new name applies in addition.";
-  limits.prepend(h("p", { class: "note" }, help));
-  const until = timeInput("until", rule.until, Date.now());
-  const anchor = timeInput("anchor", exceptions.at(-1)?.billingPeriod?.anchorTime);
-  const zone = textInput("zone", exceptions.at(-1)?.billingPeriod?.timeZone);
-  const fields = [
-    field("Exception", kind),
-    limits,
-    field("Until (required for a block)", until),
-    field("Start of one period, in your local time (optional)", anchor),
-    field("Time zone, such as Europe/Berlin (optional)", zone),
+const futureTime = (label, ms) => field(label, timeInput("time", ms, Date.now()));
+const readNumber = (input) => (input?.value ? input.valueAsNumber : undefined);
+
+// The form of a term has a `title`, `fields` that show the stored value, and `read`, which returns the request fields.
+
+function planForms({ plan: current, pendingPlan: next }, plans) {
+  const names = plans.map(({ name }) => [name, escapeText(name)]);
+  const fields = [field("Plan", select({ name: "plan" }, names, current))];
+  const pendingFields = [
+    field("Next plan", select({ name: "plan" }, [["", "No plan"], ...names], next?.plan)),
+    futureTime("From (by default the end of the period)", next?.atPeriodEnd ? undefined : next?.time),
   ];
-  function choose() {
-    limits.disabled = kind.value !== "limits";
-    until.required = kind.value === "blocked";
-    until.disabled = kind.value === "billingPeriod";
-    anchor.disabled = zone.disabled = !until.disabled;
+  const readPending = ({ plan, time }) => ({ pendingPlan: { plan: plan.value || undefined, time: readTime(time) } });
+  return [
+    { title: "Plan", fields, read: ({ plan }) => ({ plan: plan.value }) },
+    { title: "Pending plan", fields: pendingFields, read: readPending },
+  ];
+}
+
+function blockForm({ block }) {
+  const fields = [futureTime("Until (optional)", block?.expiresTime)];
+  return { title: "Block", fields, read: ({ time }) => ({ block: { expiresTime: readTime(time) } }) };
+}
+
+function billingPeriodForm({ billingPeriod }) {
+  const anchor = timeInput("anchor", billingPeriod?.anchorTime);
+  const zone = textInput("zone", billingPeriod?.timeZone);
+  const fields = [
+    field("Start of one period, in your local time", anchor),
+    field("Time zone, such as Europe/Berlin", zone),
+  ];
+  const read = () => ({ billingPeriod: { anchorTime: readTime(anchor), timeZone: zone.value || undefined } });
+  return { title: "Billing period", fields, read };
+}
+
+/** Shows only the stored `change`. Saving the resulting limit would shield it from later edits of the plan or policy. */
+function overrideForm({ key, algorithm, metered }, change) {
+  const fields = [
+    h("p", { class: "note" }, "An empty field keeps the value of the plan, or else of the policy."),
+    field("Amount", numberInput("requests", change.requests, { min: 0 })),
+    algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
+    field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
+    ...(metered ? alertFields(change) : []),
+    futureTime("Until (optional)", change.expiresTime),
+  ];
+  function read(inputs) {
+    const amounts = { requests: readNumber(inputs.requests), burst: readNumber(inputs.burst) };
+    const soft = inputs.soft.value ? inputs.soft.value === "true" : undefined;
+    return { overrides: { [key]: { ...amounts, soft, ...readAlerts(inputs), expiresTime: readTime(inputs.time) } } };
   }
-  choose();
-  confirmChange("Set an exception?", "Set", status, done, {
-    intro: [
-      "This replaces the permanent exception of ",
-      subject(rule.identifier),
-      " or, with an end time, the timed one. A billing period is set independently of both.",
-    ],
-    fields,
+  return { title: `Override of ${escapeText(key)}`, fields, read };
+}
+
+function changeTerms({ binding, type, identifier }, change, confirm) {
+  return postJson(withQuery("terms", { binding }), { type, identifier, ...change, confirm });
+}
+
+/** Opens the dialog that sets one term of the identifier on a customer's card. */
+export function setTerm({ rule, policy: { plans }, limiter }, status, done) {
+  const limits = limiter.limits.filter(({ limit }) => limit !== null).map(parseLimit);
+  const overrides = limits.map((limit) => overrideForm(limit, rule.overrides[limit.key] ?? {}));
+  const forms = [
+    plans.length > 0 ? planForms(rule, plans) : [],
+    overrides,
+    blockForm(rule),
+    billingPeriodForm(rule),
+  ].flat();
+  const group = h("fieldset", { class: "stack" }, forms[0].fields);
+  const onchange = () => group.replaceChildren(...forms[choice.value].fields.filter(Boolean));
+  const choice = select({ name: "term", onchange }, [...forms.map(({ title }) => title).entries()]);
+  confirmChange("Set a term?", "Set", status, done, {
+    intro: ["This replaces one term of ", subject(rule.identifier), ", and changes no other."],
+    fields: [field("Term", choice), group],
     async apply(confirm) {
-      const what = kind.value === "limits" ? { limits: readLimits(limits) } : { [kind.value]: true };
-      const billingPeriod = { anchorTime: readTime(anchor), timeZone: zone.value || undefined };
-      const body = kind.value === "billingPeriod" ? { billingPeriod } : { ...what, until: readTime(until) };
-      await request(policyPath(rule, confirm), { method: "PUT", body, revision: rule.revision });
-      return "The exception was saved.";
+      await changeTerms(rule, forms[choice.value].read(group.elements), confirm);
+      return "The term was saved.";
     },
   });
 }
 
-export function removeException(rule, status, done) {
-  const what = rule.until ? "timed exception" : "permanent exception, or else the billing period,";
-  confirmChange("Remove this exception?", "Remove", status, done, {
+/** Asks the user for confirmation, and removes one of the terms that `listTerms` returns. */
+export function removeTerm(rule, { title, removal }, status, done) {
+  confirmChange("Remove this term?", "Remove", status, done, {
     isDanger: true,
-    intro: [`This removes the ${what} of `, subject(rule.identifier), "."],
+    intro: [subject(rule.identifier), " loses the term ", subject(title), ", and keeps all others."],
     async apply(confirm) {
-      await request(policyPath(rule, confirm), { method: "DELETE", revision: rule.revision });
-      return "The exception was removed.";
+      await changeTerms(rule, removal, confirm);
+      return "The term was removed.";
     },
   });
 }

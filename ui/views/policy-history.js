@@ -1,11 +1,12 @@
-/** The change history of policies and exceptions, read from the admin audit log. */
+/** The change history of policies and plans, from the admin audit log, and of terms, from the usage log. */
 
-import { listBindings, encodePath, postJson } from "../api.js";
-import { utcSecond, safeLines, safeText, timeTag } from "../format.js";
-import { describeRule, rewordLimits } from "../limits.js";
+import { listBindings, postJson } from "../api.js";
+import { safeLines, safeText, timeTag } from "../format.js";
+import { describeLimits, describePlan, describeTerms, rewordLimits } from "../limits.js";
 import { pagedList } from "../list.js";
+import { ADMIN_LOG, USAGE_LOG, logPath } from "./audit-filter.js";
 
-/** Renders the changes to a policy, including those made by imports of Envoy domains. */
+/** Renders the changes to a policy and its plans, including those made by imports of Envoy domains. */
 export function policyHistory({ binding, type }, signal) {
   const imported = (entry) => {
     const { target, what } = entry.details;
@@ -18,44 +19,49 @@ export function policyHistory({ binding, type }, signal) {
       after: [rewordLimits(after ?? "None")],
     }));
   };
+  const details = { "what.changed.binding": binding, "what.changed.type": type };
   return historyTable(signal, {
-    searches: [findChanges({ kind: "policy", binding, type }), { filter: { action: "policies.post" }, rows: imported }],
+    log: ADMIN_LOG,
+    searches: [
+      { filter: { action: ["policies.put", "policies.delete"], details }, rows: toPolicyRows },
+      { filter: { action: "policies.post" }, rows: imported },
+    ],
+    author: ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip),
     caption: "History",
     none: "The admin audit log contains no changes to this policy.",
   });
 }
 
-/** Renders the changes to an identifier's exceptions, across all policies. */
-export function exceptionHistory(identifier, signal) {
+function toPolicyRows(entry) {
+  const { what } = entry.details;
+  const { kind, plan } = what.changed;
+  const describe = kind === "plan" ? (stored) => [`Plan ${plan}`, ...describePlan(stored)] : describeLimits;
+  const text = (stored) => (stored ? describe(stored) : []);
+  return [{ entry, before: text(what.before), after: text(entry.action === "policies.put" && what) }];
+}
+
+/** Renders the changes to an identifier's terms, across all policies. A row omits the terms that did not change. */
+export function termsHistory(identifier, signal) {
+  const rows = (entry) => {
+    const [before, after] = [entry.details.before, entry.details.after].map(describeTerms);
+    const without = (lines, others) => lines.filter((line) => !others.includes(line));
+    return [{ entry, before: without(before, after), after: without(after, before) }];
+  };
   return historyTable(signal, {
-    searches: [findChanges({ identifier })],
-    caption: "History of exceptions",
-    none: "The admin audit log contains no changes to this customer's exceptions.",
-    columns: [{ title: "Type", cell: ({ entry }) => safeText(entry.details.what.changed.type) }],
+    log: USAGE_LOG,
+    searches: [{ filter: { action: "terms", userId: identifier }, rows }],
+    author: ({ details }) => details.author,
+    caption: "History of terms",
+    none: "The usage log contains no changes to this customer's terms.",
+    columns: [{ title: "Type", cell: ({ entry }) => safeText(entry.type) }],
   });
 }
 
-/** Builds a search for the entries whose `what.changed` contains the fields of `changed`. */
-function findChanges(changed) {
-  const details = Object.fromEntries(Object.entries(changed).map(([name, value]) => [`what.changed.${name}`, value]));
-  const text = (rule) => {
-    if (rule === null) return ["None"];
-    return describeRule(rule).concat(rule.until ? `Until ${utcSecond(rule.until)}` : []);
-  };
-  const rows = (entry) => {
-    const { what } = entry.details;
-    const before = what.before === undefined ? ["Not recorded"] : text(what.before);
-    return [{ entry, before, after: text(entry.action === "policies.delete" ? null : what) }];
-  };
-  return { filter: { action: ["policies.put", "policies.delete"], details }, rows };
-}
-
-function historyTable(signal, { searches, columns = [], ...options }) {
+function historyTable(signal, { log, searches, author, columns = [], ...options }) {
   /** Fetches one page of each search. A finished search has the cursor `null`. */
   async function read(cursors = []) {
-    const [binding] = await listBindings("AuditLogger", signal);
-    if (binding === undefined) return { rows: [] };
-    const path = `do/${encodePath(binding)}/name/tallykeep.system/query`;
+    if (log === ADMIN_LOG && (await listBindings("AuditLogger", signal)).length === 0) return { rows: [] };
+    const path = await logPath(log, "query");
     const pages = await Promise.all(
       searches.map(({ filter }, index) =>
         cursors[index] === null ? { entries: [] } : postJson(path, { ...filter, cursor: cursors[index] }, { signal }),
@@ -68,7 +74,7 @@ function historyTable(signal, { searches, columns = [], ...options }) {
       cursor: next.some(Boolean) && next,
     };
   }
-  const who = ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip);
+  const cell = (lines) => safeLines(lines.length > 0 ? lines : ["None"]);
   return pagedList({
     ...options,
     signal,
@@ -77,10 +83,10 @@ function historyTable(signal, { searches, columns = [], ...options }) {
     key: ({ entry }) => entry.id,
     columns: [
       { title: "Time", kind: "brief", cell: ({ entry }) => timeTag(entry.timestamp) },
-      { title: "Changed by", kind: "brief", cell: ({ entry }) => safeText(who(entry)) },
+      { title: "Changed by", kind: "brief", cell: ({ entry }) => safeText(author(entry)) },
       ...columns,
-      { title: "Before", cell: ({ before }) => safeLines(before) },
-      { title: "After", cell: ({ after }) => safeLines(after) },
+      { title: "Before", cell: ({ before }) => cell(before) },
+      { title: "After", cell: ({ after }) => cell(after) },
     ],
   });
 }

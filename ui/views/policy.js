@@ -1,21 +1,21 @@
-/** The view of one policy: its limits, its change history, and its exceptions. */
+/** The view of one policy: its limits, its plans, its customers' terms, and its change history. */
 
 import { getJson, withQuery } from "../api.js";
 import { factList, fill, h } from "../dom.js";
-import { NONE, safeLines, safeText, timeTag } from "../format.js";
-import { describeRule } from "../limits.js";
+import { formatCount, safeLines, safeText, timeTag } from "../format.js";
+import { describeLimits, describePlan, describeTerms } from "../limits.js";
 import { pagedList } from "../list.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { staticTable } from "../table.js";
 import { customerLink } from "./customer.js";
 import { policyPath } from "./policy-change.js";
 import { policyHistory } from "./policy-history.js";
 
-const PAGE_EXCEPTIONS = 100;
+const PAGE_IDENTIFIERS = 100;
 
 export function mountPolicy(container, { binding, type }, signal) {
-  const summary = h("div", {}, loadingBox());
-  const excepted = h("div", {});
-  fill(container, summary, excepted, policyHistory({ binding, type }, signal));
+  const summary = h("div", { class: "stack" }, loadingBox());
+  fill(container, summary, policyHistory({ binding, type }, signal));
 
   async function load() {
     try {
@@ -23,11 +23,10 @@ export function mountPolicy(container, { binding, type }, signal) {
       const pairs = [
         ["Type", safeText(type, 512)],
         ["Binding", h("code", {}, binding)],
-        ["Limits", safeLines(describeRule(policy))],
+        ["Limits", safeLines(describeLimits(policy))],
         ["Updated", timeTag(policy.updatedTime)],
       ];
-      fill(summary, factList(pairs, { class: "facts card" }));
-      fill(excepted, exceptionList());
+      fill(summary, factList(pairs, { class: "facts card" }), plansTable(policy.plans), termsList());
     } catch (error) {
       if (signal.aborted) return;
       // A deleted policy still has its history.
@@ -35,24 +34,32 @@ export function mountPolicy(container, { binding, type }, signal) {
     }
   }
 
-  function exceptionList() {
+  function termsList() {
     return pagedList({
       signal,
       async read(cursor) {
-        const path = `admin/policies/${encodeURIComponent(type)}/identifiers`;
-        const found = await getJson(withQuery(path, { binding, limit: PAGE_EXCEPTIONS, cursor }), { signal });
-        return { rows: found.exceptions, cursor: found.cursor };
+        const path = `admin/policies/${encodeURIComponent(type)}/terms`;
+        const found = await getJson(withQuery(path, { binding, limit: PAGE_IDENTIFIERS, cursor }), { signal });
+        return { rows: found.identifiers, cursor: found.cursor };
       },
-      none: "This policy has no exceptions.",
-      caption: "Exceptions",
-      key: ({ identifier, until }) => JSON.stringify([identifier, until]),
+      none: "No customer has terms under this policy.",
+      caption: "Customers with terms",
+      key: ({ identifier }) => identifier,
       columns: [
-        { title: "Identifier", cell: (row) => customerLink(row) },
-        { title: "Change to the policy", cell: (row) => safeLines(describeRule(row)) },
-        { title: "Ends", cell: (row) => (row.until ? timeTag(row.until) : NONE) },
+        { title: "Identifier", cell: customerLink },
+        { title: "Terms", cell: (row) => safeLines(describeTerms(row)) },
       ],
     });
   }
 
   load();
+}
+
+function plansTable(plans) {
+  if (plans.length === 0) return emptyBox('This policy has no plans. To create one, run "tallykeep plans put".');
+  return staticTable("Plans", plans, [
+    { title: "Plan", cell: ({ name }) => safeText(name) },
+    { title: "Changes to the limits", cell: (plan) => safeLines(describePlan(plan)) },
+    { title: "Customers, current or pending", kind: "number", cell: ({ identifiers }) => formatCount(identifiers) },
+  ]);
 }

@@ -1,7 +1,7 @@
 /** The live view of the requests that this node serves. */
 
 import { request, withQuery } from "../api.js";
-import { announce, banner, button, field, fill, h, searchForm, textInput } from "../dom.js";
+import { announce, banner, button, field, fill, h, searchForm, select, textInput } from "../dom.js";
 import { readEvents } from "../events.js";
 import { NONE, utcTime, formatCount, safeText, timeOfDayMs, formatLatency } from "../format.js";
 import { emptyBox, problemBox } from "../problem.js";
@@ -13,13 +13,16 @@ import { customerLink } from "./customer.js";
 /** The binding value that also selects the requests of operators, probes and this page, which have no binding. */
 const EVERYTHING = "*";
 const SCOPES = Object.entries({ "": "All client requests", [EVERYTHING]: "All requests" });
+const OUTCOMES = Object.entries({ "": "Any", true: "A soft limit would deny" });
 /** Maximum number of requests shown. */
 const ROWS_MAX = 200;
 const DRAW_MS = 200;
 const RETRY_MS = 1_000;
 
-export function mount(container, { query: { binding, name, status } }, viewSignal) {
-  const filter = { binding: binding === EVERYTHING ? undefined : binding, name, status: status?.replace(/\s/g, "") };
+export function mount(container, { query }, viewSignal) {
+  const { binding, name, status, wouldDeny } = query;
+  const scope = binding === EVERYTHING ? undefined : binding;
+  const filter = { binding: scope, name, status: status?.replace(/\s/g, ""), wouldDeny };
   /** The received requests, newest last. There can be more than are shown. */
   let rows = [];
   /** The number of requests received when the view was paused, or undefined if it is not paused. */
@@ -38,10 +41,7 @@ export function mount(container, { query: { binding, name, status } }, viewSigna
     kind: "lines requests",
     columns: [
       { title: "Time", cell: ({ time }) => h("span", { title: utcTime(time) }, timeOfDayMs(time)) },
-      {
-        title: "Status",
-        cell: ({ status }) => h("span", { class: "state", "data-state": displayState(status) }, String(status)),
-      },
+      { title: "Status", cell: statusTag },
       { title: "Duration", kind: "number", cell: ({ durationMs }) => formatLatency(durationMs / 1000) },
       { title: "Request", kind: "code", cell: ({ method, endpoint }) => safeText(`${method} ${endpoint}`) },
       { title: "Binding", kind: "code", cell: ({ binding }) => safeText(binding) },
@@ -53,6 +53,7 @@ export function mount(container, { query: { binding, name, status } }, viewSigna
     field("Binding", bindingSelect(undefined, SCOPES, binding, viewSignal)),
     field("Object name", textInput("name", name, { placeholder: "login:*", maxlength: 1024 })),
     field("Status", textInput("status", status, { placeholder: "429, 5xx" })),
+    field("Outcome", select({ name: "wouldDeny" }, OUTCOMES, wouldDeny)),
   ]);
   const pause = button("Pause", () => setPaused(pausedAt === undefined));
   pause.setAttribute("aria-pressed", "false");
@@ -151,10 +152,10 @@ export function mount(container, { query: { binding, name, status } }, viewSigna
   follow();
 }
 
-/** Returns the display state for an HTTP status. A 429 is only a warning, because denying is a limiter's purpose. */
-function displayState(status) {
-  if (status >= 500) return "bad";
-  return status >= 400 ? "warn" : "ok";
+/** Renders a request's status. A 429 is only a warning, because denying is a limiter's purpose. */
+function statusTag({ status, wouldDeny }) {
+  const state = status >= 500 ? "bad" : status >= 400 || wouldDeny ? "warn" : "ok";
+  return h("span", { class: "state", "data-state": state }, String(status), wouldDeny && " would deny");
 }
 
 function droppedBox(dropped) {

@@ -8,7 +8,7 @@ import { customerLink } from "./customer.js";
 
 const PERCENTS = [["", "Any amount"], ...["50", "80", "90", "100"].map((one) => [one, `${one}% or more`])];
 
-const usedShare = ({ total, allowance }) => (allowance === null ? 0 : total / Math.max(allowance, 1));
+const usedShare = ({ total, allowance }) => total / Math.max(allowance, 1);
 
 export function mount(container, { query: { binding, percent } }, signal) {
   const form = searchForm("usage", "Filter", [
