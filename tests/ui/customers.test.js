@@ -6,10 +6,10 @@ import { before, test } from "node:test";
 import { startCluster } from "../../clients/js/test/support/cluster.js";
 import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { ending, putPolicy, send } from "./support/nodes.js";
+import { changeTerms, ending, putPolicy, send } from "./support/nodes.js";
 
-const PLAN = { name: "calls", requests: 100, windowMs: 86_400_000, metered: true, alertPercents: [80] };
-const PLAN_TEXT = "calls: 100 per day (metered, alerts at 80%)";
+const CALLS = { name: "calls", requests: 100, windowMs: 86_400_000, metered: true, alertPercents: [80] };
+const CALLS_TEXT = "calls: 100 per day (metered, alerts at 80%)";
 const JOBS = [3, 9, 6];
 
 const context = ending();
@@ -27,10 +27,11 @@ const put = (path, body) => putPolicy(endpoint, path, body);
 before(async () => {
   endpoint = (await startCluster(context, 1)).endpoint(1);
   browser = await startBrowser(context);
-  await put("api", { limits: [PLAN] });
+  await put("api", { limits: [CALLS] });
   await put("jobs", { limits: [{ name: "runs", requests: 10, windowMs: 1000, metered: true }] });
   await put("login", { limits: [{ requests: 5, windowMs: 60_000 }] });
-  await put("api/identifiers/globex", { limits: [{ ...PLAN, requests: 1000 }] });
+  await put("api/plans/pro", { limits: { calls: { requests: 1000 } } });
+  await changeTerms(endpoint, "api", "globex", { plan: "pro" });
   for (const [identifier, cost] of Object.entries({ acme: 100, globex: 850, hooli: 10, initech: 92 })) {
     await use("api", identifier, cost);
   }
@@ -142,7 +143,7 @@ test("usage is listed with the highest share first, and bars change colour near 
     [0, 1, 1, 3],
   );
   await page.getByRole("link", { name: "globex" }).click();
-  await page.locator(".pill", { hasText: "Exception" }).waitFor();
+  await page.locator(".pill", { hasText: "pro" }).waitFor();
   await page.goBack();
   await page.getByLabel("Used").selectOption("90");
   await page.getByRole("button", { name: "Filter" }).click();
@@ -150,27 +151,39 @@ test("usage is listed with the highest share first, and bars change colour near 
   await inspect(page, "near-quota");
 });
 
-test("the editor keeps what a limit is billed by, and a policy shows its history and its exceptions", async () => {
+test("the editor keeps what a limit is billed by, and a policy shows its history, plans and terms", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
-  const changed = `${PLAN_TEXT}seats: 5 per minute (metered)`;
-  await page.locator("tr", { hasText: PLAN_TEXT }).getByRole("button", { name: "Change…" }).click();
+  const changed = `${CALLS_TEXT}seats: 5 per minute (metered)`;
+  await page.locator("tr", { hasText: CALLS_TEXT }).getByRole("button", { name: "Change…" }).click();
   await press(page, "Add a limit");
   await page.getByLabel("Name").last().fill("seats");
   await page.getByLabel("Amount").last().fill("5");
   await page.getByLabel("Metered").last().check();
   await page.getByRole("button", { name: "Change", exact: true }).click();
   await recorded("seats", 1);
+  await put("api/plans/free", { limits: { calls: { soft: true, alertPercents: [] }, seats: { requests: 0 } } });
+  await put("api/plans/old", { limits: {} });
+  await fetch(`${endpoint}/admin/policies/api/plans/old`, { method: "DELETE" });
+  await recorded('"plan":"old"', 2);
   await page.getByRole("link", { name: "api" }).click();
+  const free = "calls: soft, no percentage alertsseats: 0";
   const history = [
-    ["127.0.0.1", PLAN_TEXT, changed],
-    ["127.0.0.1", "None", PLAN_TEXT],
+    ["127.0.0.1", "Plan old", "None"],
+    ["127.0.0.1", "None", "Plan old"],
+    ["127.0.0.1", "None", `Plan free${free}`],
+    ["127.0.0.1", CALLS_TEXT, changed],
+    ["127.0.0.1", "None", "Plan procalls: 1,000"],
+    ["127.0.0.1", "None", CALLS_TEXT],
   ];
   await hasRows(page.getByRole("table", { name: "History" }), history, 1);
-  const excepted = PLAN_TEXT.replace("100", "1,000");
   await page.getByRole("link", { name: "globex" }).click();
-  await hasRows(page.getByRole("table", { name: "History of" }), [["api", "None", excepted]], 2);
+  await hasRows(page.getByRole("table", { name: "History of terms" }), [["api", "None", "Plan: pro"]], 2);
   await page.goBack();
-  await hasRows(page.getByRole("table", { name: "Exceptions" }), [["globex", excepted]]);
+  await hasRows(page.getByRole("table", { name: "Plans" }), [
+    ["free", free, 0],
+    ["pro", "calls: 1,000", 1],
+  ]);
+  await hasRows(page.getByRole("table", { name: "Customers with terms" }), [["globex", "Plan: pro"]]);
   await inspect(page, "policy");
 });
 
@@ -204,8 +217,8 @@ test("a denial is attributed to open reservations, or to a used allowance withou
   await page.reload();
   await page.getByText("Within all limits.").waitFor();
   assert.equal(await page.locator(".share").getAttribute("data-state"), "warn");
-  // Entering only an amount raises the allowance, instead of adding a second limit.
-  await press(page, "Set an exception…");
+  assert.equal(await page.getByRole("button", { name: "Reset…" }).count(), 0);
+  await press(page, "Set a term…");
   await page.getByRole("dialog").getByLabel("Amount").fill("50");
   await press(page.getByRole("dialog"), "Set");
   await page.getByText("10 of 50").waitFor();
@@ -213,10 +226,11 @@ test("a denial is attributed to open reservations, or to a used allowance withou
   await page.context().close();
 });
 
-test("credits are granted, revoked and reconciled, and only a refund lowers the bill", async () => {
+test("credits are granted, revoked, returned and reconciled, and a reset spares metered limits", async () => {
   // The period starts now, so that it cannot end during the test.
   const limit = { requests: 10, period: "year", anchorTime: Math.floor(Date.now() / 1000 - 60) * 1000, metered: true };
-  await put("llm", { limits: ["images", "tokens"].map((name) => ({ ...limit, name })) });
+  const hourly = { name: "hourly", requests: 9, windowMs: 3_600_000 };
+  await put("llm", { limits: [...["images", "tokens"].map((name) => ({ ...limit, name })), hourly] });
   const page = await openPage(browser, endpoint, "#/customer?identifier=wayne&type=llm");
   const dialog = page.getByRole("dialog");
   const table = (name) => page.getByRole("table", { name });
@@ -239,19 +253,28 @@ test("credits are granted, revoked and reconciled, and only a refund lowers the 
     [
       [0, 8],
       [30, 30],
+      ["–", 8],
     ],
     2,
   );
   await press(page, "Revoke…");
   await press(dialog, "Revoke");
+  await page.getByText("Credits removed: 30.").waitFor();
   await table("Credits, in").waitFor({ state: "detached" });
   await send(endpoint, "/charge", { type: "llm", identifier: "wayne", cost: { tokens: 5 } });
   await grant("pi_2", "7", "2100-01-01T00:00");
   await table("Credits, in").locator("time").waitFor();
   await press(page, "Refund…");
   await dialog.getByLabel("Limit").selectOption("tokens");
+  await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
-  await page.getByText("1 refunded.").waitFor();
+  await page.getByText("8 refunded.").waitFor();
+  // The overage of 5 is refunded first. Credits that expire are used before returned ones.
+  await hasRows(table("Credits, in"), [
+    ["pi_2", "tokens", 7, 7],
+    ["Returned by refunds", "tokens", "–", 3],
+  ]);
+  assert.equal(await page.getByRole("button", { name: "Revoke…" }).count(), 1);
 
   // Only a restore sets this flag, which the server's tests cover.
   await page.route("**/usage?*", async (route) => {
@@ -259,19 +282,20 @@ test("credits are granted, revoked and reconciled, and only a refund lowers the 
     await route.fulfill({ json: { periods: periods.map((period) => ({ ...period, incomplete: true })) } });
   });
   await press(page, "Reset…");
-  await dialog.getByLabel("Limit").selectOption("tokens");
+  assert.deepEqual(await dialog.locator("option").allTextContents(), ["all unmetered limits", "hourly"]);
   await press(dialog, "Reset");
   await hasRows(
     table("Limits"),
     [
       [0, 8],
-      [7, 17],
+      [10, 10],
+      ["–", 9],
     ],
     2,
   );
   await page.getByText("Billing periods for tokens (incomplete after a restore)").click();
-  await hasRows(table("Usage by period"), [["open, incomplete", 35, 1, 34, 4, 0, 10]], 2);
-  await hasRows(table("Credits by period"), [[0, 57, 20, 0, 30, 7]], 2);
+  await hasRows(table("Usage by period"), [["open, incomplete", 35, 8, 27, 0, 0, 10]], 2);
+  await hasRows(table("Credits by period"), [[0, 57, 3, 20, 0, 30, 10]], 2);
   await table("Usage by period").getByText("Days in UTC").click();
   const { days } = (await get("/usage?type=llm")).periods.find(({ limit }) => limit === "tokens");
   assert.deepEqual(
@@ -281,34 +305,102 @@ test("credits are granted, revoked and reconciled, and only a refund lowers the 
   await inspect(page, "credits");
 });
 
-test("an exception stores only its changes, and the loss of a count needs a confirmation", async () => {
-  const calls = { name: "calls", requests: 5, period: "month" };
-  await put("plan", { limits: [calls, { requests: 9, windowMs: 60_000 }] });
-  await put("plan/identifiers/aaa", { unlimited: true });
-  await put("plan/identifiers/wonka", { limits: [{ ...calls, requests: 8 }] });
+test("each term is set and removed by itself, and the end of a billed period needs a confirmation", async () => {
+  const calls = { name: "calls", requests: 5, period: "year", metered: true, alertPercents: [80] };
+  await put("shop", { limits: [calls, { requests: 9, windowMs: 60_000, algorithm: "token-bucket" }] });
+  await put("shop/plans/basic", { limits: {} });
+  await put("shop/plans/gold", { limits: { calls: { requests: 8 } } });
+  await use("shop", "wonka", 1);
   const page = await openPage(browser, endpoint, "#/customer?identifier=wonka", { timezoneId: "Europe/Berlin" });
   const dialog = page.getByRole("dialog");
-  await press(page, "Change the exception…");
-  assert.equal(await dialog.getByLabel("Amount").inputValue(), "8");
-  await dialog.getByLabel("Exception").selectOption("billingPeriod");
-  await dialog.getByLabel("Start").fill("2027-01-15T11:30");
-  await dialog.getByLabel("Time zone, such").fill("Asia/Tokyo");
-  await picture(page, "billing-period");
-  await press(dialog, "Set");
+  const table = (name) => page.getByRole("table", { name, exact: true });
+  const terms = [];
+  async function submit(term, fields = {}) {
+    await press(page, "Set a term…");
+    await dialog.getByLabel("Term").selectOption({ label: term });
+    for (const [label, value] of Object.entries(fields)) {
+      const input = dialog.locator("fieldset").getByLabel(label);
+      await (["Plan", "Next plan", "Mode"].includes(label) ? input.selectOption({ label: value }) : input.fill(value));
+    }
+    assert.deepEqual(await barriers(page), []);
+    await picture(page, `term-${terms.length}`);
+    await press(dialog, "Set");
+  }
+  async function added(...row) {
+    terms.push(row);
+    await hasRows(table("Terms"), terms);
+  }
+  const [local, utc] = ["2100-01-01T01:00", "2100-01-01 00:00:00 UTC"];
+  await submit("Plan", { Plan: "gold" });
+  await added("Plan", "gold");
+  await submit("Pending plan", { "Next plan": "basic", From: local });
+  await added("Pending plan", `basic, from ${utc}`);
+  await submit("Override of 1m", { Burst: "20", Until: local });
+  await added("Override of 1m", `bursts of up to 20, until ${utc}`);
+  await submit("Override of calls", { Mode: "Soft: never denies", "(%)": "none", "(remaining)": "0, 2" });
+  await added("Override of calls", "alerts at 0 and 2 remaining, soft, no percentage alerts, until removed");
+  await submit("Block");
+  await added("Block", "until removed");
+  await page.getByText("Denied. This customer is blocked.", { exact: true }).waitFor();
+  await submit("Billing period", { Start: "2027-01-15T11:30", "Time zone": "Asia/Tokyo" });
   await dialog.getByText("would end").waitFor();
   await picture(page, "confirmation");
   await press(dialog, "Confirm");
   const period = "anchored at 2027-01-15 10:30:00 UTC, Asia/Tokyo time";
-  await hasRows(page.getByRole("table", { name: "Limits" }), [
-    [`calls: 8 per calendar month${period}`],
-    ["9 per minute"],
+  await added("Billing period", period);
+  await hasRows(table("Limits"), [
+    [`calls: 8 per calendar year${period}, metered, alerts at 0 and 2 remaining, soft`],
+    ["9 per minutetoken bucket, bursts of up to 20"],
   ]);
-  await put("plan/identifiers/wonka", { blocked: true, until: Date.now() + 3_600_000 });
-  await page.getByRole("link", { name: "plan" }).click();
-  const changes = [["Unlimited"], ["Blocked"], [`calls: 8 per calendar monthBilling period: ${period}`]];
-  await hasRows(page.getByRole("table", { name: "Exceptions", exact: true }), changes, 1);
+
+  // A form starts from the stored term, so saving it changes nothing. The plan's amount does not enter an override.
+  const stored = await get("/terms?type=shop&identifier=wonka");
+  for (const [term] of terms) {
+    const card = await page.locator(".card").elementHandle();
+    await submit(term);
+    await card.waitForElementState("hidden");
+    await page.getByText("The term was saved.").waitFor();
+    assert.deepEqual(await get("/terms?type=shop&identifier=wonka"), stored, term);
+  }
+  await submit("Pending plan", { "Next plan": "No plan", From: "" });
+  await table("Terms")
+    .getByText(/^none, from \d+-01-15 10:30:00 UTC$/)
+    .waitFor();
+  terms[1][1] = await table("Terms").getByText("none, from").textContent();
+  await picture(page, "terms");
+
+  while (terms.length > 0) {
+    await press(table("Terms").locator("tbody tr").first(), "Remove…");
+    await press(dialog, "Remove");
+    terms.shift();
+    if (terms.length > 0) await hasRows(table("Terms"), terms);
+  }
+  await table("Terms").waitFor({ state: "detached" });
+  // Each row of the history contains only the term that changed.
+  const latest = table("History of terms").locator("tbody tr").nth(1).locator("td");
+  assert.deepEqual((await latest.allTextContents()).slice(2), ["shop", "Block: until removed", "None"]);
   assert.deepEqual(page.faults, []);
   await page.context().close();
+});
+
+test("a soft limit is not shown as a denial, and names whom it would have denied", async () => {
+  await put("trial", { limits: [{ requests: 1, windowMs: 3_600_000, soft: true }] });
+  for (let sent = 0; sent < 3; sent += 1) await use("trial", "cyberdyne", 1);
+  const page = await openPage(browser, endpoint);
+  const row = page.locator("tr", { hasText: "trial:cyberdyne" });
+  await row.waitFor();
+  assert.deepEqual((await row.locator("td").allTextContents()).slice(2), ["Allowed, but a soft limit would deny", "2"]);
+  await row.getByRole("link").click();
+  const banner = page.locator(".card .health[data-state=warn]");
+  assert.match(await banner.textContent(), /^Allowed because a limit is soft.*“1 per hour”.*would have denied: 2\.$/);
+  await hasRows(page.getByRole("table", { name: "Limits" }), [["1 per hoursoft", "1 of 1 100%"]]);
+
+  await put("payg", { limits: [{ name: "tokens", requests: 10, period: "year", metered: true, soft: true }] });
+  await use("payg", "soylent", 25);
+  await page.goto(`${endpoint}/ui#/customer?identifier=soylent`);
+  await banner.filter({ hasText: /^Allowed because a limit is soft.*no credits remain/ }).waitFor();
+  assert.equal(await page.locator(".share").getAttribute("data-state"), "warn");
+  await inspect(page, "soft");
 });
 
 test("a policy's history has imports of Envoy's domains, and outlasts the policy", async () => {

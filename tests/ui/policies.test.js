@@ -1,11 +1,11 @@
-/** Policies: made, changed by two people, explained for one identifier, and excepted from. */
+/** Policies: made, changed by two people, and overridden for one identifier. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
 import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
+import { changeTerms, clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
 
 const context = ending();
 let cluster;
@@ -37,9 +37,6 @@ async function search(page, identifier) {
 
 const press = (place, name) => place.getByRole("button", { name, exact: true }).click();
 
-/** Stores the policy of `api`, or what applies to `identifier` instead, as another operator would. */
-const put = (body, identifier) => putPolicy(endpoint, identifier ? `api/identifiers/${identifier}` : "api", body);
-
 /** What the table says of the policy of `api`, without its time. */
 async function shown(page, ...cells) {
   const row = page.locator("tbody tr", { hasText: "api" });
@@ -58,7 +55,7 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
       burst: 20,
     },
     "5 per 1,500 milliseconds (sliding window)": { requests: 5, windowMs: 1_500, algorithm: "sliding-window" },
-    "10 at a time": { requests: 10, algorithm: "concurrency" },
+    "10 at a time (soft)": { requests: 10, algorithm: "concurrency", soft: true },
     "a=b, c/d: 0 per 400 days": { name: "a=b, c/d", requests: 0, windowMs: 400 * 86_400_000 },
     "3 per calendar week (starts on Sunday, Asia/Tokyo time)": {
       requests: 3,
@@ -66,14 +63,16 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
       anchorDay: 7,
       timeZone: "Asia/Tokyo",
     },
-    "calls: 1,000 per calendar month (starts on day 31, metered, alerts at 80% and 100%)": {
-      name: "calls",
-      requests: 1000,
-      period: "month",
-      anchorDay: 31,
-      metered: true,
-      alertPercents: [80, 100],
-    },
+    "calls: 1,000 per calendar month (starts on day 31, metered, alerts at 80% and 100%, alerts at 0 and 1,500 remaining)":
+      {
+        name: "calls",
+        requests: 1000,
+        period: "month",
+        anchorDay: 31,
+        metered: true,
+        alertPercents: [80, 100],
+        alertRemaining: [0, 1500],
+      },
     "1 per calendar year (anchored at 2026-10-25 01:30:00 UTC)": {
       requests: 1,
       period: "year",
@@ -105,6 +104,7 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
 test("a policy is created, changed and deleted, and nobody overwrites what they have not seen", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
   const limitsText = "2 per hourday: 1,000 per calendar day (Europe/Berlin time)";
+  const softText = limitsText.replace("hour", "hour (soft)");
   await page.getByText("There are no policies").waitFor();
   await press(page, "New policy…");
   await dialog(page).getByLabel("Type").fill("api");
@@ -124,7 +124,7 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   assert.deepEqual(await barriers(page), []);
   await picture(page, "policy-new");
   await press(dialog(page), "Create");
-  await shown(page, "api", "RATE_LIMITER", limitsText, "0");
+  await shown(page, "api", "RATE_LIMITER", limitsText, "–", "0");
   const statuses = [];
   for (let sent = 0; sent < 3; sent += 1) statuses.push((await check("user-1")).status);
   assert.deepEqual(statuses, [200, 200, 429]);
@@ -133,14 +133,14 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   const other = await openPage(browser, endpoint, "#/policies");
   await shown(other, "api");
   await press(page, "Change…");
-  await dialog(page).getByLabel("Mode").selectOption("yes");
+  await dialog(page).getByLabel("Soft").first().check();
   await press(dialog(page), "Change");
-  await shown(page, "api", "RATE_LIMITER", `${limitsText}Shadow policy: allows every check`);
+  await shown(page, "api", "RATE_LIMITER", softText);
   assert.equal((await check("user-1")).body.wouldDeny, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
   await other.getByText(/Another user has changed/).waitFor();
-  await shown(other, "api", "RATE_LIMITER", `${limitsText}Shadow policy: allows every check`);
+  await shown(other, "api", "RATE_LIMITER", softText);
   await picture(other, "policy-changed");
   await press(other, "Delete…");
   await press(dialog(other), "Delete");
@@ -151,90 +151,60 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await other.context().close();
 });
 
-test("what applies to an identifier is explained, and an exception from it is set and removed", async () => {
-  await put({ limits: { requests: 1, windowMs: 3_600_000 } });
+test("an identifier without usage gets an override and a block, which affect no other identifier", async () => {
+  await putPolicy(endpoint, "api", { limits: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint);
   await search(page, "user/2");
   await page.getByRole("link", { name: "api" }).click();
-  const rule = page.locator(".card");
-  await rule.filter({ hasText: /Policy.*Within all limits.*1 per hour/s }).waitFor();
-  await waitFor("the second check is refused", async () => (await check("user/2")).status === 429);
+  const card = page.locator(".card");
+  await card.filter({ hasText: /Policy.*Within all limits.*1 per hour/s }).waitFor();
 
-  const except = async (kind, fill) => {
-    await rule.getByRole("button", { name: /^(Set an|Change the) exception…$/ }).click();
-    await dialog(page).getByLabel("Exception").selectOption(kind);
-    await fill?.();
+  const setTerm = async (term, label, value) => {
+    await press(card, "Set a term…");
+    await dialog(page).getByLabel("Term").selectOption({ label: term });
+    await dialog(page).getByLabel(label).fill(value);
     await press(dialog(page), "Set");
-    await waitFor("it is carried out", async () => (await dialog(page).count()) === 0);
   };
-  await except("limits", () => enterLimit(page, { Amount: "5", Unit: "hours" }));
-  await rule.filter({ hasText: /Exception.*5 per hour/s }).waitFor();
-  assert.deepEqual(
-    [(await check("user/2")).status, (await check("user-3")).status, (await check("user-3")).status],
-    [200, 200, 429],
-  );
-  await except("unlimited");
-  await rule.filter({ hasText: /This customer has no limit/ }).waitFor();
-  await except("blocked", async () => {
-    await press(dialog(page), "Set");
-    // A block has an end.
-    await dialog(page).locator("[name=until]:invalid").waitFor();
-    await dialog(page).getByLabel("Until").fill("2100-01-01T00:00");
-    assert.deepEqual(await barriers(page), []);
-    await picture(page, "policy-exception");
-  });
-  await rule.filter({ hasText: /Denied. This customer is blocked. The block ends in \d+ days/ }).waitFor();
+  await setTerm("Override of 1h", "Amount", "5");
+  await card.filter({ hasText: "5 per hour" }).waitFor();
+  const statuses = [];
+  for (const identifier of ["user/2", "user/2", "user-3", "user-3"]) statuses.push((await check(identifier)).status);
+  assert.deepEqual(statuses, [200, 200, 200, 429]);
+  await setTerm("Block", "Until", "2100-01-01T00:00");
+  await card.filter({ hasText: /Denied. This customer is blocked. The block ends in \d+ days/ }).waitFor();
   assert.equal((await check("user/2")).status, 429);
   assert.deepEqual(await barriers(page), []);
   await picture(page, "identifier-blocked");
   await page.goto(`${endpoint}/ui#/policies`);
-  await shown(page, "api", "RATE_LIMITER", "1 per hour", "1");
+  await shown(page, "api", "RATE_LIMITER", "1 per hour", "–", "1");
   assert.deepEqual(await barriers(page), []);
   await picture(page, "policies");
   await page.setViewportSize({ width: 360, height: 740 });
   assert.equal(await overflow(page), 0);
   await picture(page, "policies-phone");
   await page.goBack();
-  for (const beneath of [/This customer has no limit/, /apiPolicy/]) {
-    await press(rule, "Remove the exception…");
+  for (const [term, result] of [
+    ["Block", /2 of 5/],
+    ["Override", /Denied. The limit “1 per hour”/],
+  ]) {
+    await press(card.locator("tr", { hasText: term }), "Remove…");
     await press(dialog(page), "Remove");
-    await rule.filter({ hasText: beneath }).waitFor();
+    await card.filter({ hasText: result, hasNotText: "is blocked" }).waitFor();
   }
   await page.goto(`${endpoint}/ui#/policies`);
-  await shown(page, "api", "RATE_LIMITER", "1 per hour", "0");
+  await shown(page, "api", "RATE_LIMITER", "1 per hour", "–", "0");
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
 
-test("an exception that somebody else has changed is not overwritten, and is explained anew", async () => {
-  await put({ limits: { requests: 1, windowMs: 3_600_000 } });
+test("setting a term keeps those that somebody else has set since the page was loaded", async () => {
+  await putPolicy(endpoint, "api", { limits: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint, "#/customer?identifier=user-55&type=api");
-  const rule = page.locator(".card");
-  await rule.filter({ hasText: /apiPolicy/ }).waitFor();
-  await put({ unlimited: true }, "user-55");
-  await press(rule, "Set an exception…");
-  await enterLimit(page, { Amount: "3", Unit: "hours" });
+  await press(page, "Set a term…");
+  await changeTerms(endpoint, "api", "user-55", { block: {} });
+  await dialog(page).getByLabel("Amount").fill("3");
   await press(dialog(page), "Set");
-  await page.getByText(/Another user has changed/).waitFor();
-  await rule.filter({ hasText: "This customer has no limit" }).waitFor();
-
-  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-55");
-  await press(rule, "Remove the exception…");
-  await press(dialog(page), "Remove");
-  await rule.filter({ hasText: "7 per hour" }).waitFor();
-  await put({ unlimited: true }, "user-55");
-  await search(page, "user-55");
-  await rule.filter({ hasText: "This customer has no limit" }).waitFor();
-
-  // It looks the same as before, but it is another exception.
-  const before = await rule.getAttribute("data-revision");
-  await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-55");
-  await put({ unlimited: true }, "user-55");
-  await search(page, "user-55");
-  await waitFor("it is explained anew", async () => (await rule.getAttribute("data-revision")) !== before);
-  await press(rule, "Remove the exception…");
-  await press(dialog(page), "Remove");
-  await page.getByRole("table", { name: "Policies without usage" }).waitFor();
+  await page.locator(".card", { hasText: /This customer is blocked.*3 per hour/s }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -16,6 +16,7 @@ const DAY_MS = 86_400_000;
 /** The tokens that each customer uses on a typical working day. */
 const CUSTOMERS = { acme: 205_000, globex: 290_000, initech: 140_000, hooli: 60_000, umbrella: 25_000 };
 const CUSTOMER_VIEW = "customer?identifier=acme";
+const POLICY_VIEW = "policies/RATE_LIMITER/chat-api";
 
 const context = ending();
 
@@ -24,13 +25,16 @@ async function addCustomers(endpoint) {
   // The period began 24 days ago, so that the picture is similar on every day of the month.
   const anchorDay = new Date(Date.now() - 24 * DAY_MS).getUTCDate();
   const limits = [
-    { name: "tokens", requests: 5_000_000, period: "month", anchorDay, metered: true, alertPercents: [80] },
+    { name: "tokens", requests: 100_000, period: "month", anchorDay, metered: true, alertPercents: [80] },
     { name: "requests", requests: 1_000, windowMs: 3_600_000 },
   ];
   await putPolicy(endpoint, "chat-api", { limits });
+  await putPolicy(endpoint, "chat-api/plans/pro", { limits: { tokens: { requests: 5_000_000 } } });
+  await putPolicy(endpoint, "chat-api/plans/pay-as-you-go", { limits: { tokens: { requests: 0, soft: true } } });
   await putPolicy(endpoint, "login", { limits: [{ requests: 5, windowMs: 900_000, algorithm: "sliding-window" }] });
   for (const [identifier, daily] of Object.entries(CUSTOMERS)) {
     const customer = { type: "chat-api", identifier };
+    await post("/terms", { ...customer, plan: identifier === "umbrella" ? "pay-as-you-go" : "pro" });
     for (let age = 30; age >= 0; age -= 1) {
       const time = Date.now() - age * DAY_MS - 1_000;
       const weight = (new Date(time).getUTCDay() % 6 ? 1 : 0.4) * (1.25 - age / 60 + Math.sin(age * 2) / 8);
@@ -55,7 +59,7 @@ test("take the screenshots", async () => {
   const clip = { x: 0, y: 0, width: 1200, height: card.y + card.height + 16 };
   await page.screenshot({ clip, path: fileURLToPath(new URL("../../docs/images/ui.png", import.meta.url)) });
 
-  for (const view of [CUSTOMER_VIEW, "usage", "policies", "audit", "cluster", "tail", "overview"]) {
+  for (const view of [CUSTOMER_VIEW, "usage", "policies", POLICY_VIEW, "audit", "cluster", "tail", "overview"]) {
     await page.goto(`${endpoint}/ui#/${view}`);
     await waitFor("the view is loaded", async () => (await page.locator(".loading").count()) === 0);
     for (const [look, colorScheme, width] of [
@@ -66,7 +70,7 @@ test("take the screenshots", async () => {
       for (const identifier of Object.keys(CUSTOMERS)) await send(endpoint, "/check", { type: "chat-api", identifier });
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize({ width, height: 800 });
-      await picture(page, `example-${view.split("?")[0]}-${look}`);
+      await picture(page, `example-${view.split("?")[0].replaceAll("/", "-")}-${look}`);
     }
   }
   assert.deepEqual(page.faults, []);

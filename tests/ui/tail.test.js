@@ -5,7 +5,7 @@ import { before, test } from "node:test";
 
 import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, send } from "./support/nodes.js";
+import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
 
 const context = ending();
 let cluster;
@@ -55,6 +55,20 @@ test("requests appear as they are served, and lead to their customers", async ()
   await picture(page, "tail");
   await rows(page).nth(2).getByRole("link", { name: "user-7" }).click();
   await page.getByText("“5 per hour” is used up").waitFor();
+  assert.deepEqual(page.faults, []);
+  await page.context().close();
+});
+
+test("requests that a soft limit would have denied are marked, and can be selected", async () => {
+  await putPolicy(endpoint, "trial", { limits: [{ requests: 1, windowMs: 3_600_000, soft: true }] });
+  const page = await openTail("#/tail?wouldDeny=true");
+  assert.equal(await page.getByLabel("Outcome").inputValue(), "true");
+  for (const identifier of ["bob", "ann", "ann"]) await send(endpoint, "/check", { type: "trial", identifier });
+  await rows(page)
+    .filter({ hasText: /200 would deny.*trial:ann/ })
+    .waitFor();
+  assert.equal(await rows(page).count(), 1);
+  await picture(page, "tail-would-deny");
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -19,11 +19,16 @@ export async function send(endpoint, path, body) {
   return { status: answer.status, body: await answer.json() };
 }
 
-/** Stores a policy, or an exception if `path` is `TYPE/identifiers/IDENTIFIER`. */
+/** Stores a policy, or a plan if `path` is `TYPE/plans/PLAN`. */
 export async function putPolicy(endpoint, path, body) {
   const options = { method: "PUT", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
   const response = await fetch(`${endpoint}/admin/policies/${path}`, options);
   assert.equal(response.status, 200, await response.text());
+}
+
+export async function changeTerms(endpoint, type, identifier, change) {
+  const { status, body } = await send(endpoint, "/terms", { type, identifier, ...change });
+  assert.equal(status, 200, JSON.stringify(body));
 }
 
 /** Three nodes: a limiter that refuses, one that does not, and some audit entries, through node 1. */
