@@ -119,19 +119,19 @@ def test_a_charge_sends_and_gives_what_a_check_does() -> None:
 
 
 def test_a_refund_names_its_limiter_and_its_amount() -> None:
-    refund = _api.refund("i", "login", {"tokens": 300}, None)
+    refund = _api.refund("i", "login", {"tokens": 300}, 7, None)
     assert (refund.request.path, json.loads(refund.request.body)) == (
         "/refund",
-        {"identifier": "i", "type": "login", "amount": {"tokens": 300}},
+        {"identifier": "i", "type": "login", "amount": {"tokens": 300}, "time": 7},
     )
-    assert refund.read(answer({"refunded": 2})) == 2
+    assert refund.read(answer({"refunded": 2})) == {"refunded": 2}
     with pytest.raises(ProtocolError, match="has no refunded"):
         refund.read(answer({}))
-    alone = _api.refund("", None, 1, None).request.body
+    alone = _api.refund("", None, 1, None, None).request.body
     assert json.loads(alone) == {"identifier": "-", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
-            _api.refund("i", None, amount, None)  # type: ignore[arg-type]
+            _api.refund("i", None, amount, None, None)  # type: ignore[arg-type]
 
 
 def test_a_callers_key_is_sent_in_quotes() -> None:
@@ -257,9 +257,11 @@ def test_the_decision_of_each_limit_is_read() -> None:
     assert decision(answer({**denied, "limits": limits}, 429)) == Decision(False, 2, 9, 1, each)
 
 
-def test_a_decision_says_what_a_shadow_policy_would_deny() -> None:
+def test_a_decision_says_what_a_soft_limit_would_deny() -> None:
     over = {"allowed": True, "remaining": 0, "resetTime": 7, "wouldDeny": True}
-    assert decision(answer(over)) == Decision(True, 0, 7, would_deny=True)
+    limits = [{"name": None, "limit": 5, "soft": True, **over}]
+    each = (LimitDecision(None, 5, True, 0, 7, soft=True, would_deny=True),)
+    assert decision(answer({**over, "limits": limits})) == Decision(True, 0, 7, None, each, True)
 
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:

@@ -25,7 +25,17 @@ from support.fake import ALLOWED, Asked, FakeNode, Reply, allow
 from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
-from tallykeep import AsyncClient, Client, Limit, OutageError, _fallback, _nodes, _reports
+from tallykeep import (
+    AsyncClient,
+    Check,
+    Client,
+    Limit,
+    OutageError,
+    RequestError,
+    _fallback,
+    _nodes,
+    _reports,
+)
 from test_cluster import HOUR_MS, some
 from test_fallback import FAULTS
 
@@ -49,7 +59,8 @@ def put_policy(cluster: InstalledCluster, path: str, body: object) -> None:
     opener = urllib.request.build_opener(https, urllib.request.ProxyHandler({}))
 
     def put() -> bool:
-        url = f"{random.choice(cluster.endpoints)}/admin/policies/{path}?confirm=true"
+        query = "" if "/plans/" in path else "?confirm=true"
+        url = f"{random.choice(cluster.endpoints)}/admin/policies/{path}{query}"
         request = urllib.request.Request(url, json.dumps(body).encode(), headers, method="PUT")
         with opener.open(request, timeout=30):
             return True
@@ -74,7 +85,9 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     assert [one.balance for one in (decision, *decision.limits)] == [80, 80, None]
     client.reset(name, plan, limit="rate")
     assert [one.remaining for one in client.check(name, plan, cost=0).limits] == [80, 40]
-    assert [one["balance"] for one in client.list_grants(name, plan)] == [80]
+    assert [one["balance"] for one in client.list_grants(name, plan)["grants"]] == [80]
+    lowered = client.revoke_grant(name, plan, id="paid", amount=70)
+    assert (lowered["amount"], lowered["removed"], lowered["balance"]) == (70, 30, 50)
     assert client.revoke_grant(name, plan, id="paid")["state"] == "revoked"
     client.charge(name, plan, cost=5, time_ms=start_ms)
     (period,) = client.query_usage(name, plan, start_date="2020-01-01", min_percent=50)["periods"]
@@ -85,6 +98,82 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     assert sorted(one["total"] for one in first["periods"] + rest["periods"]) == [1, 35]
     own = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
     assert own.reset_time_ms == period["endTime"]
+    refund = client.refund(name, plan, amount={"tokens": 27}, time_ms=start_ms)
+    assert refund["metered"] == {"tokens": {"overage": 5, "credits": 20, "allowance": 2}}
+    assert client.list_grants(name, plan) == {"grants": [], "returned": {"tokens": 20}}
+    assert [*client.query_usage(name, plan)["periods"][0]["days"].values()] == [-22, 30]
+
+
+def test_a_billing_token_changes_terms_and_reads_the_usage_log(
+    connect: Connect, cluster: InstalledCluster, url: str
+) -> None:
+    client, type, name = connect(url, timeout_s=30, log_binding="tallykeep.usage"), some(), "a b+&"
+    put_policy(cluster, type, {"limits": [metered("tokens", 10) | {"alertRemaining": [0]}]})
+    put_policy(cluster, f"{type}/plans/pro", {"limits": {"tokens": {"requests": 50}}})
+    terms = client.change_terms(name, type, plan="pro", pending_plan={})
+    assert (terms["plan"], terms["limits"][0]["requests"]) == ("pro", 50)
+    assert terms == client.get_terms(name, type)
+    assert client.check(name, type, cost=50).reset_time_ms == terms["pendingPlan"]["time"]
+    page = client.query(type=type, order="asc")
+    assert [one.action for one in page.entries] == ["terms", "low_balance"]
+
+    period = {"anchorTime": now_ms() // 1000 * 1000 - DAY_MS, "timeZone": "Asia/Tokyo"}
+    change = {"billing_period": period, "remove": ["pendingPlan"]}
+    with pytest.raises(RequestError) as raised:
+        client.change_terms(name, type, **change)
+    assert raised.value.code == "confirmation_required"
+    terms = client.change_terms(name, type, **change, confirm=True)
+    assert (terms["plan"], terms["pendingPlan"], terms["billingPeriod"]) == ("pro", None, period)
+    since_ms = page.entries[-1].timestamp_ms
+    newest = client.query(type=type, action="terms", start_time_ms=since_ms).entries[0]
+    assert newest.details["after"]["billingPeriod"] == period
+
+
+def test_a_delayed_attempt_does_not_undo_a_later_change_of_terms(
+    cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_policy(cluster, type := some(), {"limits": [RATE]})
+    put_policy(cluster, f"{type}/plans/pro", {"limits": {"rate": {"requests": 50}}})
+    sent, send = [], _nodes.Nodes.send
+
+    async def record(nodes: Any, request: Any, deadline_s: float) -> Any:
+        sent.append(partial(send, nodes, request, deadline_s))
+        return await send(nodes, request, deadline_s)
+
+    async def run() -> None:
+        async with AsyncClient(url, timeout_s=30) as client:
+            await client.change_terms("a", type, plan="pro")
+            await client.change_terms("a", type, remove=["plan"])
+            assert (await sent[0]()).status == 200
+            assert (await client.get_terms("a", type))["plan"] is None
+
+    monkeypatch.setattr(_nodes.Nodes, "send", record)
+    asyncio.run(run())
+
+
+def test_the_fallback_applies_the_plans_of_a_cluster_and_bills_soft_limits(
+    cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise OutageError("down")
+
+    put_policy(cluster, type := some(), {"limits": [metered("tokens", 2)]})
+    put_policy(cluster, f"{type}/plans/pro", {"limits": {"tokens": {"requests": 4}}})
+    put_policy(cluster, f"{type}/plans/payg", {"limits": {"tokens": {"soft": True}}})
+    with Client(url, timeout_s=30) as client:
+        for plan in ("pro", "payg"):
+            client.change_terms(plan, type, plan=plan)
+            client.check(plan, type, cost=0)
+        with monkeypatch.context() as patch:
+            patch.setattr(_nodes.Nodes, "send", fail)
+            patch.setattr(_nodes.Nodes, "try_send_blocking", lambda *_: None)
+            names = ("none", "pro", "payg")
+            served = {one: sum(client.check(one, type).allowed for _ in range(9)) for one in names}
+        assert served == {"none": 2, "pro": 4, "payg": 9}
+    with Client(url, timeout_s=30) as client:
+        periods = client.query_usage(type=type)["periods"]
+    billed = {one["identifier"]: (one["total"], one["overage"]) for one in periods}
+    assert billed == {"none": (2, 0), "pro": (4, 0), "payg": (9, 7)}
 
 
 def serve(reply: Reply, asked: Asked) -> None:
@@ -125,11 +214,30 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
         reservation.commit(6)
     node.answer = serve
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "z")
-    sums = [{"b": 10}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6}]
+    sums = [{"b": 10}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6, "b": 6}]
     assert list_charges(node) == [
         {"type": "pro", "identifier": name, "cost": cost, "time": 7_000}
         for name, cost in zip("xxxyz", sums, strict=True)
     ]
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(serve)
+    client = connect([node.endpoint])
+    client.check("x", "pro")
+    node.answer = FAULTS["overloaded"]
+    _, reservation = client.reserve("x", "pro", cost={"a": 3})
+    with pytest.raises(RequestError) as raised:
+        reservation.commit({"a": 1, "b": 1})
+    assert raised.value.code == "unknown_limit"
+    reservation.commit({"a": 2, "rate": 1})
+    both = [Check("member", "pro", cost={"rate": 1}), Check("team", "pro", cost={"a": 0, "b": 1})]
+    client.reserve_all(both)[1].commit({"a": 7})
+    node.answer = serve
+    wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "team")
+    billed = [(one["identifier"], one["cost"]) for one in list_charges(node)]
+    assert billed == [("x", {"a": 2}), ("team", {"a": 7, "b": 1})]
 
 
 @pytest.mark.usefixtures("quick")
@@ -303,8 +411,8 @@ class Customer:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
             since_ms = now_ms()
-            amount = await call(client.refund, amount={"tokens": 700}, idempotency_key=some())
-            self.refunded.append((amount, self.find_months(since_ms, 2_000)))
+            refund = await call(client.refund, amount={"tokens": 700}, idempotency_key=some())
+            self.refunded.append((refund["refunded"], self.find_months(since_ms, 2_000)))
             if not self.is_strict:
                 time_ms = self.end_ms - (1 + step % 3) * DAY_MS
                 await call(client.charge, cost=11, time_ms=time_ms, idempotency_key=some())
@@ -323,17 +431,19 @@ class Customer:
             total, own = period["total"], Counter(period.get("credits"))
             assert total == period["admitted"] - period["refunded"] == sum(period["days"].values())
             assert own["opening"] == balance, periods
-            balance += own["granted"] - own["used"] - own["expired"] - own["revoked"]
+            balance += own["granted"] + own["returned"]
+            balance -= own["used"] + own["expired"] + own["revoked"]
             assert own["closing"] == balance >= 0, periods
             assert not period["incomplete"]
             credits.update(own)
-        grants = client.list_grants(self.name, self.plan)
-        assert balance == sum(one["balance"] + one["reserved"] for one in grants), periods
+        left = client.list_grants(self.name, self.plan)
+        returned = left["returned"].get("tokens", 0)
+        assert balance == returned + sum(one["balance"] for one in left["grants"]), periods
         assert credits["granted"] == self.granted, periods
         if self.is_strict:
             assert first["overage"] == second["overage"] == 0, periods
             beyond = sum(max(0, one["total"] - one["allowance"]) for one in periods)
-            assert beyond <= credits["used"] <= self.granted, periods
+            assert beyond <= credits["used"] - credits["returned"] <= self.granted, periods
         return True
 
 
@@ -398,17 +508,18 @@ def test_statements_equal_what_was_served_under_chaos(
     monkeypatch.setattr(_nodes.Nodes, "send", observe)
     plan, customers = some(), []
     put_policy(cluster, plan, {"limits": [metered("tokens", ALLOWANCE), RATE]})
+    changes = {"tokens": {"requests": 1_000 * ALLOWANCE}, "rate": {"requests": 10_000}}
+    put_policy(cluster, f"{plan}/plans/large", {"limits": changes})
     fallbacks: list[Any] = ["deny", "local", "allow"]
     clients = {one: AsyncClient(url, fallback=one) for one in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
         # A month ends every three seconds, so that some end during each kind of fault.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
         one = Customer(clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny")
-        terms: dict[str, Any] = {"billingPeriod": {"anchorTime": end_ms}}
-        if fallback == "local":
-            # The local count must last for the whole outage.
-            terms["limits"] = [metered("tokens", 1_000 * ALLOWANCE), RATE | {"requests": 10_000}]
-        put_policy(cluster, f"{plan}/identifiers/{one.name}", terms)
+        # The local count must last for the whole outage.
+        large = "large" if fallback == "local" else None
+        with Client(url, timeout_s=30) as billing:
+            billing.change_terms(one.name, plan, plan=large, billing_period={"anchorTime": end_ms})
         customers.append(one)
 
     async def run() -> None:

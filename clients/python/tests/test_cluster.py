@@ -67,10 +67,10 @@ def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: InstalledClu
     charged = client.charge(name, "several", limits=limits[1:], cost=4)
     assert (charged.allowed, charged.remaining) == (True, 0)
     assert not client.check(name, "several", limits=limits).allowed
-    assert client.refund(name, "several", amount={"tokens": 3}) == 3
+    assert client.refund(name, "several", amount={"tokens": 3}) == {"refunded": 3}
     decision = client.check(name, "several", limits=limits, cost=0)
     assert [one.remaining for one in decision.limits] == [4, 1]
-    assert client.refund(name, "several", amount=100) == 4
+    assert client.refund(name, "several", amount=100) == {"refunded": 4}
 
 
 def test_checks_together_are_all_counted_or_none(

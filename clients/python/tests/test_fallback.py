@@ -211,10 +211,10 @@ def test_a_cost_with_a_name_that_no_limit_has_is_denied(connect: Connect, nodes:
         unknown = {"status": 400, "code": "unknown_limit"}
         if asked.path != "/check/batch":
             return reply.json(400, unknown)
+        tokens = {"requests": 9, "windowMs": HOUR_MS, "name": "tokens"}
         policies = [
-            {"type": "llm", "limits": [{"requests": 9, "windowMs": HOUR_MS, "name": "tokens"}]},
-            {"type": "llm", "identifier": "vip", "limits": [{"requests": 9, "windowMs": HOUR_MS}]},
-            {"type": "shadow", "limits": []},
+            {"type": "llm", "limits": [tokens]},
+            {"type": "trial", "limits": [{**tokens, "requests": 1, "soft": True}]},
         ]
         return reply.json(200, {"results": [unknown], "policies": policies})
 
@@ -235,19 +235,22 @@ def test_a_cost_with_a_name_that_no_limit_has_is_denied(connect: Connect, nodes:
                 }
     # The server has other codes for invalid names, so they must not be sent.
     assert all(b'"cost":{"x":1}' in one.body or b'"cost":0' in one.body for one in node.requests)
-    for name, type in (("a", "llm"), ("vip", "llm"), ("a", "shadow")):
-        assert client.check(name, type, cost={"tokens": 2}).allowed
+    for type in ("llm", "trial"):
+        assert [client.check("a", type, cost={one: 2}).allowed for one in ("tokens", "x")] == [1, 0]
 
 
-def test_policies_and_exceptions_are_remembered(
+def test_policies_plans_and_terms_are_remembered(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
-    def limits(requests: int) -> list[dict[str, Any]]:
-        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None}]
+    def limits(requests: int, **more: object) -> list[dict[str, Any]]:
+        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None, **more}]
 
-    exceptions: dict[str, dict[str, Any]] = {
-        "vip": {"limits": limits(4)},
-        "free": {"limits": []},
+    plans = {"pro": limits(3), "trial": limits(1, soft=True)}
+    terms: dict[str, dict[str, Any]] = {
+        "early": {"plan": "pro"},
+        "vip": {"plan": "pro", "limits": limits(4)},
+        "soft": {"plan": "trial"},
+        "anchored": {},
         "blocked": {"limits": limits(0), "expiresTime": 1_000},
         "former": {"limits": limits(0)},
     }
@@ -255,26 +258,38 @@ def test_policies_and_exceptions_are_remembered(
     def decide(reply: Reply, asked: Asked) -> None:
         name = checks(asked)[0]["identifier"]
         policies = [{"type": "login", "limits": limits(2)}]
-        if name in exceptions:
-            policies.append({"type": "login", "identifier": name, **exceptions[name]})
+        if plan := terms.get(name, {}).get("plan"):
+            policies.append({"type": "login", "plan": plan, "limits": plans[plan]})
+        if name in terms:
+            policies.append({"type": "login", "identifier": name, **terms[name]})
         reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
 
     def passed(client: Any, name: str, type: str = "login") -> int:
         return sum(client.check(name, type).allowed for _ in range(9))
 
     (node,) = nodes(decide)
-    client = connect([node.endpoint])
-    for name in exceptions:
+    client, names = connect([node.endpoint]), ["new", *terms]
+    for name in terms:
         client.check(name, "login")
-    del exceptions["former"]
+    del terms["former"]
     client.check("former", "login")
+    # The response for one identifier tells the client the new limits of the whole plan.
+    plans["pro"] = limits(6)
+    client.check("vip", "login")
     node.answer = FAULTS["overloaded"]
-    names = ("new", "vip", "free", "blocked", "former")
-    assert [passed(client, name) for name in names] == [2, 4, 9, 0, 2]
+    assert [passed(client, name) for name in names] == [2, 6, 4, 9, 2, 0, 2]
     clock[0] = 1_000
     assert passed(client, "blocked") == 2
     assert passed(client, "a", "unknown") == 0
     assert passed(connect([node.endpoint], fallback_limit=Limit(5, HOUR_MS)), "a", "unknown") == 5
+
+
+def test_a_soft_limit_is_not_enforced(connect: Connect) -> None:
+    client = connect([dead_endpoint()])
+    soft = [Limit(1, 1_000, soft=True), Limit(1, algorithm="concurrency", soft=True)]
+    decisions = [client.check("a", limits=[*soft, Limit(5, HOUR_MS)], cost=2) for _ in range(3)]
+    assert [(one.allowed, one.remaining) for one in decisions] == [(True, 3), (True, 1), (False, 1)]
+    assert client.check("a", limits=soft, cost=2).remaining == 2**53 - 1
 
 
 def test_checks_together_are_all_counted_or_none(connect: Connect) -> None:
@@ -384,17 +399,22 @@ def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_out
     assert client.check("a", **LIMIT).counted
 
 
-def test_the_first_exception_of_the_last_response_that_has_not_expired_applies(
+def test_the_first_stage_of_the_last_response_that_has_not_expired_applies(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def policy(requests: int, **more: object) -> dict[str, Any]:
         return {"type": "api", "limits": [{"requests": requests, "windowMs": 1_000}], **more}
 
     def decide(reply: Reply, _: Asked) -> None:
-        policies = [policy(2), *({**one, "identifier": "a"} for one in lists.pop(0))]
+        policies = [
+            policy(2),
+            policy(5, plan="pro"),
+            *({**one, "identifier": "a"} for one in lists.pop(0)),
+        ]
         reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
 
-    lists = [[policy(7)], [policy(0, expiresTime=10_000), policy(5, expiresTime=20_000)]]
+    pro: dict[str, Any] = {"type": "api", "plan": "pro", "expiresTime": 20_000}
+    lists = [[policy(7)], [policy(0, plan="pro", expiresTime=10_000), pro]]
     (node,) = nodes(decide)
     client = connect([node.endpoint], timeout_s=60)
     for _ in range(2):

@@ -614,7 +614,7 @@ def test_a_response_may_be_chunked_or_end_with_its_connection(
 
     for node in nodes(chunked, closing):
         client = connect([node.endpoint])
-        assert [client.refund("a", amount=2) for _ in range(2)] == [2, 2]
+        assert [client.refund("a", amount=2)["refunded"] for _ in range(2)] == [2, 2]
 
 
 def test_a_host_name_is_resolved(connect: Connect, nodes: Nodes) -> None:
@@ -656,4 +656,4 @@ def test_a_request_or_response_that_was_cut_is_sent_again(connect: Connect, node
 
     bodies = [None, b'{"refun', b"", b'{"refunded":2}']
     (node,) = nodes(answer)
-    assert connect([node.endpoint], timeout_s=60).refund("a", amount=2) == 2
+    assert connect([node.endpoint], timeout_s=60).refund("a", amount=2) == {"refunded": 2}

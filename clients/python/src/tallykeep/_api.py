@@ -187,9 +187,13 @@ def _reservation_call(id: str, action: str, body: Mapping[str, Any]) -> Operatio
 
 
 def refund(
-    identifier: object, type: str | None, amount: int | Mapping[str, int], key: str | None
-) -> Operation[int]:
-    """Builds a ``POST /refund``. Its result is the number of refunded requests."""
+    identifier: object,
+    type: str | None,
+    amount: int | Mapping[str, int],
+    time_ms: int | None,
+    key: str | None,
+) -> Operation[Json]:
+    """Builds a ``POST /refund``."""
     body = _limiter_fields(identifier, type)
     if isinstance(amount, Mapping):
         body["amount"] = {
@@ -197,8 +201,10 @@ def refund(
         }
     else:
         body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
+    if time_ms is not None:
+        body["time"] = validate_int("time_ms", time_ms, 0, REQUESTS_MAX)
     request = Request("/refund", to_json(body), _encode_key(key))
-    return Operation(request, _read_field("refunded", int))
+    return Operation(request, _read_object("refunded", int))
 
 
 def reset(
@@ -209,16 +215,16 @@ def reset(
     return Operation(Request("/reset", body, _encode_key(key)), _read_field("success", bool))
 
 
-def change_grant(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
-    """Builds a ``POST /grants`` or ``POST /grants/revoke``."""
+def change_account(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
+    """Builds a ``POST`` to ``/grants``, ``/grants/revoke`` or ``/terms``."""
     body = to_json(_limiter_fields(identifier, type, **fields))
     return Operation(Request(path, body), _parse_success)
 
 
-def list_grants(identifier: object, type: str) -> Operation[list[Json]]:
-    """Builds a ``GET /grants``."""
-    path = f"/grants?{urlencode(_limiter_fields(identifier, type), quote_via=quote)}"
-    return Operation(Request(path, method="GET", is_read=True), _read_field("grants", list))
+def read_account(path: str, identifier: object, type: str, list_field: str) -> Operation[Json]:
+    """Builds a ``GET`` of ``/grants`` or ``/terms``, whose response must have ``list_field``."""
+    path = f"{path}?{urlencode(_limiter_fields(identifier, type), quote_via=quote)}"
+    return Operation(Request(path, method="GET", is_read=True), _read_object(list_field, list))
 
 
 def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
@@ -313,16 +319,21 @@ def _drop_none(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _read_field(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
-    """Returns a parser that extracts the field ``name`` from a 200 response."""
+def _read_object(name: str, field_type: type) -> Callable[[Response], Json]:
+    """Returns a parser for a 200 response that must have the field ``name``."""
 
-    def read(response: Response) -> Result:
-        value = _parse_success(response).get(name)
-        if not isinstance(value, field_type):
+    def read(response: Response) -> Json:
+        fields = _parse_success(response)
+        if not isinstance(fields.get(name), field_type):
             raise _protocol_error(response, f"has no {name}")
-        return value
+        return fields
 
     return read
+
+
+def _read_field(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
+    """Returns a parser that extracts the field ``name`` from a 200 response."""
+    return lambda response: _read_object(name, field_type)(response)[name]
 
 
 def _batch_results(
@@ -425,6 +436,8 @@ def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
         reset_time_ms=fields["resetTime"],
         retry_after_s=fields.get("retryAfter"),
         balance=fields.get("balance"),
+        soft=fields.get("soft") is True,
+        would_deny=fields.get("wouldDeny") is True,
     )
 
 

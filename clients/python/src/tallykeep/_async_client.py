@@ -14,7 +14,7 @@ from ._entry import serialize_entry
 from ._names import normalize_identifier
 from ._reservation import AsyncReservation
 from ._session import Session
-from .results import Check, Decision, Fallback, Filter, Limit, OnExpiry, Page
+from .results import Check, Decision, Fallback, Filter, Limit, OnExpiry, Page, Term
 
 
 class AsyncClient:
@@ -179,23 +179,30 @@ class AsyncClient:
         type: str | None = None,
         *,
         amount: int | Mapping[str, int],
+        time_ms: int | None = None,
         idempotency_key: str | None = None,
-    ) -> int:
+    ) -> Json:
         """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
-        counted. Returns the number of refunded requests, or the largest such number if there are
-        several limits. Windows do not change. Metered limits need the scope ``billing``.
+        counted. Windows do not change. Metered limits need the scope ``billing``.
+
+        Returns the response of ``POST /refund``. ``refunded`` is the number of refunded requests,
+        or the largest such number if there are several limits. If metered limits were refunded,
+        ``metered`` has the ``overage``, ``credits`` and ``allowance`` that each returned, by name.
 
         Args:
             identifier: see :meth:`check`.
             type: see :meth:`check`.
             amount: number of requests to refund in each limit: 0 to 2^53-1, or a number for each
                 limit name, such as ``{"tokens": 300}``. Omitted limits get no refund.
+            time_ms: when the refunded usage happened, up to 35 days back. Only metered limits are
+                then refunded, in the period of that time.
             idempotency_key: see :meth:`charge`.
 
         Raises:
             TallykeepError: see :meth:`charge`.
         """
-        return await self._session.execute(_api.refund(identifier, type, amount, idempotency_key))
+        operation = _api.refund(identifier, type, amount, time_ms, idempotency_key)
+        return await self._session.execute(operation)
 
     async def reserve(
         self,
@@ -264,8 +271,8 @@ class AsyncClient:
         limit: str | None = None,
         idempotency_key: str | None = None,
     ) -> None:
-        """Resets a limiter's counters, or those named ``limit``, in the cluster and in this
-        process. No bill changes. Arguments as for :meth:`check`, errors as for :meth:`charge`.
+        """Resets a limiter's unmetered counters, or those named ``limit``, in the cluster and in
+        this process. Arguments as for :meth:`check`, errors as for :meth:`charge`.
         """
         operation = _api.reset(identifier, type, limit, idempotency_key)
         self._session.fallback.reset(type, normalize_identifier(identifier), limit)
@@ -289,16 +296,64 @@ class AsyncClient:
     ) -> Json:
         """Grants credits for a metered limit, once for each ``id``, and returns the grant."""
         fields = {"limit": limit, "id": id, "amount": amount, "expiresTime": expires_time_ms}
-        return await self._session.execute(_api.change_grant("/grants", identifier, type, **fields))
-
-    async def revoke_grant(self, identifier: object, type: str, *, id: str) -> Json:
-        """Removes the balance of a grant, and returns the grant."""
-        operation = _api.change_grant("/grants/revoke", identifier, type, id=id)
+        operation = _api.change_account("/grants", identifier, type, **fields)
         return await self._session.execute(operation)
 
-    async def list_grants(self, identifier: object, type: str) -> list[Json]:
-        """Returns the grants that have a balance or reserved credits, in the order of use."""
-        return await self._session.execute(_api.list_grants(identifier, type))
+    async def revoke_grant(
+        self, identifier: object, type: str, *, id: str, amount: int = 0
+    ) -> Json:
+        """Lowers a grant to ``amount``, and returns the grant. Its field ``removed`` is the number
+        of credits that it lost, which excludes those that were already used.
+        """
+        operation = _api.change_account("/grants/revoke", identifier, type, id=id, amount=amount)
+        return await self._session.execute(operation)
+
+    async def list_grants(self, identifier: object, type: str) -> Json:
+        """Returns an identifier's credits: the ``grants`` that have a balance, in the order of use,
+        and the credits that refunds have ``returned``, by limit name.
+        """
+        return await self._session.execute(_api.read_account("/grants", identifier, type, "grants"))
+
+    async def get_terms(self, identifier: object, type: str) -> Json:
+        """Returns an identifier's ``plan``, ``pendingPlan``, ``overrides``, ``block`` and
+        ``billingPeriod``, and the ``limits`` that result from them.
+        """
+        return await self._session.execute(_api.read_account("/terms", identifier, type, "limits"))
+
+    async def change_terms(
+        self,
+        identifier: object,
+        type: str,
+        *,
+        plan: str | None = None,
+        pending_plan: Json | None = None,
+        billing_period: Json | None = None,
+        remove: Sequence[Term] = (),
+        confirm: bool = False,
+    ) -> Json:
+        """Sets or removes some terms of an identifier, atomically, and leaves the others unchanged.
+        Returns the result as :meth:`get_terms` does. The token needs the scope ``billing``.
+
+        Args:
+            identifier: see :meth:`check`.
+            type: the type of the policy.
+            plan: the plan that applies from now on.
+            pending_plan: a later change of plan, such as ``{"plan": "free", "time": time_ms}``.
+                Without ``time``, it happens at the end of the period. Without ``plan``, the
+                policy's own limits apply from then on.
+            billing_period: when the identifier's periods begin: an ``anchorTime``, a ``timeZone``
+                or both.
+            remove: the terms to remove: ``"plan"``, ``"pendingPlan"`` or ``"billingPeriod"``.
+            confirm: allows a change of the billing period that ends an open metered period.
+
+        Raises:
+            TallykeepError: see :meth:`charge`. The call is safe to repeat.
+        """
+        fields = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
+        operation = _api.change_account(
+            "/terms", identifier, type, **fields, remove=remove, confirm=confirm
+        )
+        return await self._session.execute(operation)
 
     async def log(
         self,

@@ -170,6 +170,8 @@ def _limit_fields(limit: Limit) -> dict[str, Any]:
         fields["burst"] = validate_int("burst", limit.burst, 1, REQUESTS_MAX)
     if limit.name is not None:
         fields["name"] = validate_name("name", limit.name, LIMIT_NAME_BYTES_MAX)
+    if limit.soft:
+        fields["soft"] = limit.soft
     if len(fields.keys() & {"windowMs", "period"}) != (limit.algorithm != "concurrency"):
         raise ValueError("a limit must have window_ms or period, unless it limits concurrency")
     return fields

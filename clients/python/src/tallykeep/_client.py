@@ -83,6 +83,8 @@ class Client:
     grant = _blocking(AsyncClient.grant)
     revoke_grant = _blocking(AsyncClient.revoke_grant)
     list_grants = _blocking(AsyncClient.list_grants)
+    get_terms = _blocking(AsyncClient.get_terms)
+    change_terms = _blocking(AsyncClient.change_terms)
     query = _blocking(AsyncClient.query)
 
     def __enter__(self) -> Client:

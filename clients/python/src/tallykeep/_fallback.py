@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ from ._throttled_log import ThrottledLog
 from .errors import RequestError
 from .results import Decision, LimitDecision
 
-# Maximum number of cached policies, and of identifiers with exceptions. The oldest is evicted.
+# Maximum number of cached policies and plans, and of identifiers with terms. The oldest is evicted.
 CACHED_MAX = 10_000
 
 T = TypeVar("T")
@@ -33,8 +34,12 @@ class Usage(NamedTuple):
     time_ms: int
 
 
-# What a local reservation holds until it is settled.
-Held = list[CountedClaim | Usage]
+class Held(NamedTuple):
+    """What a local reservation holds until it is settled."""
+
+    entries: list[CountedClaim | Usage]
+    names: set[str | None] | None
+    """The limits that a commit may name, or None if a policy is unknown."""
 
 
 def read_clock() -> tuple[int, int]:
@@ -55,8 +60,9 @@ class Fallback:
     def __init__(self, settings: Settings, reports: Reports) -> None:
         self._reports = reports
         self._settings = settings
-        self._policies: dict[str | None, Mapping[str, Any]] = {}
-        self._exceptions: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
+        # The elements of `policies`: by type and plan, and by type and identifier.
+        self._policies: dict[tuple[str | None, str | None], Mapping[str, Any]] = {}
+        self._stages: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
         self._reset_state()
         _loop.reset_after_fork(self)
 
@@ -69,19 +75,19 @@ class Fallback:
     def cache_policies(
         self, checks: Sequence[ValidCheck], policies: Sequence[Mapping[str, Any]]
     ) -> None:
-        """Caches the policies and exceptions that the cluster applied to these checks."""
+        """Caches the policies, plans and terms that the cluster applied to these checks."""
         with self._lock:
-            for check in checks if self._exceptions else ():
+            for check in checks if self._stages else ():
                 if check.config is None:
-                    self._exceptions.pop((check.type, check.identifier), None)
+                    self._stages.pop((check.type, check.identifier), None)
             listed: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
             for one in policies:
                 if one.get("identifier") is None:
-                    _put_bounded(self._policies, one["type"], one)
+                    _put_bounded(self._policies, (one["type"], one.get("plan")), one)
                 else:
                     listed.setdefault((one["type"], one["identifier"]), []).append(one)
-            for key, exceptions in listed.items():
-                _put_bounded(self._exceptions, key, exceptions)
+            for key, stages in listed.items():
+                _put_bounded(self._stages, key, stages)
 
     def decide(
         self, checks: Sequence[ValidCheck], ttl_ms: int | None, reason: Exception, *, report: bool
@@ -95,14 +101,14 @@ class Fallback:
         self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
         with self._lock:
             now_ms, epoch_ms = read_clock()
-            terms = [self._find_terms(one, now_ms + epoch_ms) for one in checks]
-            configs = [one["limits"] for one in terms]
+            defined = [self._find_defined_limits(one) for one in checks]
+            configs = [self._find_applied_limits(one, now_ms + epoch_ms) for one in checks]
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
             flat = [claim for each in claims for claim in each or ()]
             # Credits may cover a cost above a metered limit, so that denial is not permanent.
             unmetered = [claim for claim in flat if not claim.rule.is_metered]
             is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in unmetered)
-            if is_too_costly or any(map(self._has_bad_name, checks, configs)):
+            if is_too_costly or any(map(self._has_bad_name, checks, defined)):
                 return permanent_denial(len(checks)), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
@@ -120,20 +126,27 @@ class Fallback:
         decision = replace(_strictest(results), limits=(), results=tuple(results))
         if not decision.allowed:
             return decision, None
-        usage: Held = [
-            Usage(check, _list_metered(one["limits"] or self._get_limits(check)), now_ms + epoch_ms)
-            for check, one in zip(checks, terms, strict=True)
-            if report and one.get("metered")
+        usage: list[CountedClaim | Usage] = [
+            Usage(check, _list_metered(limits or ()), now_ms + epoch_ms)
+            for check, limits in zip(checks, defined, strict=True)
+            if report and (limits is None or _list_metered(limits))
         ]
         if ttl_ms is not None:
-            return decision, [*claimed, *usage]
-        self.settle(usage, None)
+            return decision, Held([*claimed, *usage], _find_reserved_names(checks, defined))
+        self.settle(Held(usage, None), None)
         return decision, None
 
-    def settle(self, unsettled: Held, cost: Cost | None) -> None:
-        """Records the real cost of a local reservation, once. None keeps the reserved cost."""
-        while unsettled:
-            entry = unsettled.pop()
+    def settle(self, held: Held, cost: Cost | None) -> None:
+        """Records the real cost of a local reservation, once. None keeps the reserved cost.
+
+        Raises:
+            RequestError: the cost names a limit that was not reserved.
+        """
+        if isinstance(cost, dict) and held.names is not None and not cost.keys() <= held.names:
+            message = "the cost names a limit that was not reserved"
+            raise RequestError(message, status=400, code="unknown_limit")
+        while held.entries:
+            entry = held.entries.pop()
             if isinstance(entry, Usage):
                 check, billed = entry.check, _find_billed_cost(entry, cost)
                 self._reports.charge(check.type, check.identifier, billed, entry.time_ms)
@@ -148,30 +161,30 @@ class Fallback:
         with self._lock:
             self._counts.reset(type, identifier, name)
 
-    def _has_bad_name(self, check: ValidCheck, limits: Config | None) -> bool:
-        """Returns true if the cost names a limit that neither the exception nor the policy has."""
-        # The limit names of a shadow policy are unknown, so they are not compared.
-        policy = self._get_limits(check)
-        return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
+    def _has_bad_name(self, check: ValidCheck, defined: Config | None) -> bool:
+        limits = defined or self._settings.fallback_limits
+        return limits is not None and has_unknown_name(check.cost, limits)
 
-    def _get_limits(self, check: ValidCheck) -> Config:
-        return self._policies.get(check.type, {}).get("limits") or ()
+    def _find_defined_limits(self, check: ValidCheck) -> Config | None:
+        """Returns the check's own limits, or else those of its policy if that is cached. Terms
+        change neither their names nor which of them are metered.
+        """
+        return check.config or self._policies.get((check.type, None), {}).get("limits")
 
-    def _find_terms(self, check: ValidCheck, wall_ms: int) -> Mapping[str, Any]:
-        if check.config is not None:
-            return {"limits": check.config}
-        for exception in self._exceptions.get((check.type, check.identifier), ()):
-            if wall_ms < (exception.get("expiresTime") or wall_ms + 1):
-                return exception
-        unknown = {"limits": self._settings.fallback_limits, "metered": True}
-        return self._policies.get(check.type, unknown)
+    def _find_applied_limits(self, check: ValidCheck, wall_ms: int) -> Config | None:
+        """Returns the limits that decide a check, or None if they are unknown."""
+        stages = self._stages.get((check.type, check.identifier), ())
+        stage = next((one for one in stages if wall_ms < one.get("expiresTime", math.inf)), {})
+        plan = self._policies.get((check.type, stage.get("plan")), {})
+        limits = check.config or stage.get("limits") or plan.get("limits")
+        return limits or self._find_defined_limits(check) or self._settings.fallback_limits
 
 
 def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim] | None:
-    """Returns a check's claim for each consulted limit, or None if the limits are unknown."""
+    """Returns a check's claim for each enforced limit, or None if the limits are unknown."""
     if config is None or check.cost is None:
         return None
-    rules = [Rule(check.type, limit, ttl_ms) for limit in config]
+    rules = [Rule(check.type, limit, ttl_ms) for limit in config if not limit.get("soft")]
     if isinstance(check.cost, dict):
         consulted = _list_consulted(check.cost, _list_metered(config))
         rules = [rule for rule in rules if not rule.is_metered or rule.name in consulted]
@@ -182,23 +195,39 @@ def _list_metered(config: Config) -> list[str]:
     return [limit["name"] for limit in config if limit.get("metered")]
 
 
-# Rules 7 and 8 of docs/reference/counting.md.
+# Rules 5 and 6 of docs/reference/counting.md.
 def _list_consulted(cost: dict[str, int], metered: list[str]) -> list[str]:
     named = [name for name in metered if name in cost]
     return [name for name in named if cost[name]] or named
 
 
-# Rule 16 of docs/reference/counting.md.
+def _find_reserved_names(
+    checks: Sequence[ValidCheck], defined: list[Config | None]
+) -> set[str | None] | None:
+    """Returns the names of the limits that the checks reserve, or None if they are unknown."""
+    if None in defined:
+        return None
+    return {
+        limit.get("name")
+        for check, limits in zip(checks, defined, strict=True)
+        for limit in limits or ()
+        if not limit.get("metered")
+        or not isinstance(check.cost, dict)
+        or limit["name"] in check.cost
+    }
+
+
+# Rule 13 of docs/reference/counting.md.
 def _find_billed_cost(usage: Usage, cost: Cost | None) -> Cost:
-    reserved, names = usage.check.cost or 0, usage.names
+    reserved = usage.check.cost or 0
     cost = reserved if cost is None else cost
-    if isinstance(cost, dict):
-        each = (reserved if isinstance(reserved, dict) else dict.fromkeys(names, reserved)) | cost
-        # A commit of several checks may also name the limits of the other checks.
-        return {name: each[name] for name in names or each if name in each}
-    if isinstance(reserved, dict):
-        return dict.fromkeys(_list_consulted(reserved, names or [*reserved]), cost)
-    return cost
+    if isinstance(reserved, int):
+        if isinstance(cost, int):
+            return cost
+        reserved = dict.fromkeys(usage.names or cost, reserved)
+    # A commit of several checks may also name limits that only the other checks reserved.
+    actual = reserved | cost if isinstance(cost, dict) else dict.fromkeys(reserved, cost)
+    return {name: actual[name] for name in usage.names or reserved if name in reserved}
 
 
 def _put_bounded(cache: dict[T, Any], key: T, value: object) -> None:

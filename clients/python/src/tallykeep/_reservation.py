@@ -31,7 +31,8 @@ class AsyncReservation:
 
     def __init__(self, session: Session, reserved: str | Held) -> None:
         """Internal. Use :meth:`AsyncClient.reserve` to create a reservation."""
-        self.id, self._claims = (reserved, []) if isinstance(reserved, str) else (LOCAL, reserved)
+        self.id = reserved if isinstance(reserved, str) else LOCAL
+        self._held = Held([], None) if isinstance(reserved, str) else reserved
         self._session = session
         self._is_settled = False
 
@@ -41,11 +42,13 @@ class AsyncReservation:
 
         Args:
             cost: 0 to 2^53-1, or a number for each limit name, such as ``{"tokens": 1800}``.
-                Omitted limits keep their reserved cost.
+                Omitted limits keep their reserved cost. A metered limit is billed only if it was
+                reserved, if only with 0.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
-                ``reservation_settled``), or its id is unknown (404 ``unknown_reservation``).
+                ``reservation_settled``), its id is unknown (404 ``unknown_reservation``), or
+                ``cost`` names a limit that was not reserved (400 ``unknown_limit``).
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         await self._settle(*_api.commit(self.id, cost))
@@ -82,7 +85,7 @@ class AsyncReservation:
     async def _settle(self, call: Operation[str], cost: Cost | None) -> None:
         is_first, self._is_settled = not self._is_settled, True
         if self.id == LOCAL:
-            self._session.fallback.settle(self._claims, cost)
+            self._session.fallback.settle(self._held, cost)
             return
         try:
             await self._session.execute(call)

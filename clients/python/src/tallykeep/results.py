@@ -10,6 +10,7 @@ Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurren
 Period = Literal["day", "week", "month", "year"]
 OnExpiry = Literal["release", "charge"]
 Fallback = Literal["local", "allow", "deny"]
+Term = Literal["plan", "pendingPlan", "billingPeriod"]
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ class Limit:
     """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
     anchor_time_ms: int | None = None
     """Instead of ``anchor_day``: a whole second at which a period begins, since the Unix epoch."""
+    soft: bool = False
+    """Whether the limit only counts, and sets ``would_deny`` instead of denying a request."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +55,7 @@ class Check:
 
 @dataclass(frozen=True)
 class LimitDecision:
-    """The decision for one limit of a check that has several. See :class:`Decision`."""
+    """The decision for one limit of a check. See :class:`Decision`."""
 
     name: str | None
     """The limit's name, or None if it has no name."""
@@ -63,6 +66,9 @@ class LimitDecision:
     reset_time_ms: int
     retry_after_s: int | None = None
     balance: int | None = None
+    soft: bool = False
+    """Whether the limit is soft. It then allows every request."""
+    would_deny: bool = False
 
 
 @dataclass(frozen=True)
@@ -79,11 +85,12 @@ class Decision:
     if it is denied for a cost that can never be allowed.
     """
     limits: tuple[LimitDecision, ...] = ()
-    """The decision for each limit, if the check has several. The other fields then describe the
-    limit with the longest wait or, if the request is allowed, with the fewest remaining requests.
+    """The decision for each limit, if the check has several or a soft one. The other fields ignore
+    soft limits. They describe the limit with the longest wait or, if the request is allowed, with
+    the fewest remaining requests.
     """
     would_deny: bool = False
-    """Whether the request is over its limit, and was allowed only because of a shadow policy."""
+    """Whether the request was allowed only because an unmetered limit is soft."""
     results: tuple[Decision, ...] = ()
     """The decision for each check of an atomic batch. If any is denied, none is counted. The other
     fields then describe the check with the longest wait or, if all are allowed, with the fewest
