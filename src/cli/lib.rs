@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use audit::{count, export, import, legal_hold, log, query, redact};
 use cluster::{backup, clock, members, objects, settings, status, tail, tokens};
 use futures_util::future::BoxFuture;
-use limits::{grants, limiter, policy, reservation, usage};
+use limits::{grants, limiter, plans, policy, reservation, terms, usage};
 
 pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_progress_bar;
@@ -50,7 +50,7 @@ pub enum Command {
     Reserve(limiter::Reserve),
     /// Show, commit, release or extend a reservation.
     Reservation(reservation::Args),
-    /// Reset the counts of an identifier.
+    /// Reset the unmetered counts of an identifier.
     Reset(limiter::Reset),
     /// Show metered usage by identifier and billing period.
     ///
@@ -86,6 +86,15 @@ pub enum Command {
     ///
     /// A policy applies to checks of its type that do not specify their own limits.
     Policy(policy::Args),
+    /// Show or change the plans of a policy, such as free and pro.
+    ///
+    /// A plan changes the amounts, softness and alerts of the policy's limits. See docs/guide/usage.md.
+    Plans(plans::Args),
+    /// Show or change an identifier's plan and other terms.
+    ///
+    /// The terms are the plan, a pending change of plan, overrides of limits, a block, and the billing period. Each is set
+    /// and removed by itself. Overrides and blocks require the scope `admin`. For the others, `billing` is enough.
+    Terms(terms::Args),
     /// Show or change cluster settings, such as retention and quotas.
     Settings(settings::Args),
     /// Show, place or end legal holds.
@@ -144,6 +153,8 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Clock(args) => clock::run(args).await,
         Command::Objects(args) => objects::run(args).await,
         Command::Policy(args) => policy::run(args).await,
+        Command::Plans(args) => plans::run(args).await,
+        Command::Terms(args) => terms::run(args).await,
         Command::Settings(args) => settings::run(args).await,
         Command::LegalHold(args) => legal_hold::run(args).await,
         Command::Redact(args) => redact::run(args).await,

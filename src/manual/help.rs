@@ -5,7 +5,7 @@ use clap::Command;
 /// The headings of `tallykeep --help`, and the commands under each of them.
 pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Set up and run nodes", &["dev", "init", "join", "serve", "config", "certs"]),
-    ("Limit requests", &["check", "policy", "reserve", "reservation", "reset"]),
+    ("Limit requests", &["check", "policy", "plans", "terms", "reserve", "reservation", "reset"]),
     ("Bill usage and sell credits", &["usage", "grants", "charge", "refund"]),
     (
         "Keep an audit log",

@@ -73,7 +73,8 @@ enum Command {
     },
     /// List the limiters that denied the most requests in the last few minutes.
     ///
-    /// The counts cover the last five to ten minutes, on all nodes in `--endpoint`.
+    /// The counts cover the last five to ten minutes, on all nodes in `--endpoint`. Requests that a soft limit would have
+    /// denied are counted in separate rows, which are marked `(would deny)`.
     Top {
         /// Only list limiters of this binding.
         #[arg(long, value_name = "BINDING")]
@@ -253,7 +254,7 @@ impl Context {
 fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     let mut all = BTreeMap::<_, TopLimiter>::new();
     for one in tops.into_iter().flat_map(|top| top.limiters) {
-        let key = (one.binding.clone(), one.id.clone(), one.identifier.clone());
+        let key = (one.binding.clone(), one.id.clone(), one.identifier.clone(), one.would_deny);
         let (denied, denied_min) = (one.denied, one.denied_min);
         let sum = all.entry(key).or_insert(TopLimiter { denied: 0, denied_min: 0, ..one });
         sum.denied += denied;
@@ -355,7 +356,7 @@ fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
         let name = sanitize(one.name.as_deref().unwrap_or(&one.id)).into_owned();
         let identifier = sanitize(&one.identifier);
         [
-            denials,
+            if one.would_deny { format!("{denials} (would deny)") } else { denials },
             sanitize(&one.binding).into_owned(),
             truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
             truncate(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
@@ -374,7 +375,7 @@ mod tests {
 
     fn denied(id: &str, identifier: &str, denied: u64, denied_min: u64) -> TopLimiter {
         let (binding, id, identifier) = ("B".to_owned(), id.to_owned(), identifier.to_owned());
-        TopLimiter { binding, name: None, id, identifier, denied, denied_min }
+        TopLimiter { binding, name: None, id, identifier, denied, denied_min, would_deny: false }
     }
 
     #[test]
@@ -392,6 +393,18 @@ mod tests {
             format_top_limiters(0, &limiters),
             "since 1970-01-01T00:00:00.000Z\nDENIALS  BINDING  NAME  IDENTIFIER\n\
              7-8      B        a     u\n6        B        b     u\n"
+        );
+    }
+
+    #[test]
+    fn the_denials_of_soft_limits_are_kept_apart() {
+        let soft = TopLimiter { would_deny: true, ..denied("a", "u", 2, 2) };
+        let limiters = vec![soft, denied("a", "u", 1, 1)];
+        let top = TopLimiters { node: Some(1), since_time: 0, limiters };
+        assert_eq!(
+            format_top_limiters(0, &merge_top_limiters(vec![top.clone(), top], 9)),
+            "since 1970-01-01T00:00:00.000Z\nDENIALS         BINDING  NAME  IDENTIFIER\n\
+             4 (would deny)  B        a     u\n2               B        a     u\n"
         );
     }
 

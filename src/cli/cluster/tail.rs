@@ -39,6 +39,9 @@ pub struct Args {
     /// Show only requests with these response statuses, such as `429` or `4xx,5xx`.
     #[arg(long, value_name = "STATUS")]
     status: Option<String>,
+    /// Show only the checks that a soft limit would have denied.
+    #[arg(long)]
+    would_deny: bool,
     /// Show only this fraction of the requests, such as 0.01.
     #[arg(long, value_name = "FRACTION")]
     sample: Option<f64>,
@@ -79,6 +82,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         ("name", args.name),
         ("endpoint", args.path),
         ("status", args.status),
+        ("wouldDeny", args.would_deny.then(|| "true".to_owned())),
         ("sample", args.sample.map(|part| part.to_string())),
     ]);
     let (sender, mut updates) = mpsc::channel(QUEUE);
@@ -224,6 +228,9 @@ fn format_request(request: &TailedRequest) -> String {
     for part in parts.into_iter().flatten() {
         line.push_str("  ");
         line.push_str(&sanitize(part));
+    }
+    if request.would_deny {
+        line.push_str("  (would deny)");
     }
     line
 }

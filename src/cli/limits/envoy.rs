@@ -136,6 +136,7 @@ impl EnvoyImport {
         // A leaf without a limit exempts its value from the limits of other values.
         if limit.is_some() || below.is_empty() {
             let limits = limit.map_or(Limits::NONE, |limit| {
+                let limit = Limit { soft: node.shadow_mode == Some(true), ..limit };
                 let nameless = Limit { name: None, ..limit.clone() };
                 let is_name = limit.name.as_deref().is_none_or(|name| Name::check(name).is_ok());
                 Limits::new(vec![limit]).ok().filter(|_| is_name).unwrap_or_else(|| {
@@ -143,9 +144,8 @@ impl EnvoyImport {
                     nameless.into()
                 })
             });
-            let shadow = node.shadow_mode == Some(true) && !limits.is_empty();
             match type_.to_string().parse() {
-                Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits, shadow }),
+                Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits }),
                 Err(_) => lost.push("the type is too long: it would be left out"),
             }
         }
@@ -195,7 +195,7 @@ impl RateLimit {
 
 /// Formats a policy change as one line, such as `~ web/user  5/1m -> 5/1h  (counts from zero)`.
 pub(crate) fn format_change(change: &PolicyChange) -> String {
-    let PolicyChange { r#type, before, after, from_zero, moved, exceptions } = change;
+    let PolicyChange { r#type, before, after, from_zero, moved, identifiers } = change;
     let (sign, limits) = match (before, after) {
         (Some(before), Some(after)) if before != after => ('~', format!("{before} -> {after}")),
         (Some(same), Some(_)) => (if *moved { '~' } else { '=' }, same.clone()),
@@ -206,7 +206,7 @@ pub(crate) fn format_change(change: &PolicyChange) -> String {
     let notes = [
         (!from_zero.is_empty()).then(|| "counts from zero".to_owned()),
         moved.then(|| "tried in another order".to_owned()),
-        (*exceptions > 0).then(|| format!("exceptions {fate}: {exceptions}")),
+        (*identifiers > 0).then(|| format!("terms {fate}: {identifiers}")),
     ];
     match notes.into_iter().flatten().collect::<Vec<_>>().join("; ") {
         notes if notes.is_empty() => format!("{sign} {type}  {limits}"),
@@ -222,10 +222,11 @@ mod tests {
     fn read(text: &str) -> Result<Vec<String>, String> {
         let mut imported = EnvoyImport::default();
         imported.add_file(text)?;
-        let policies = imported.domains.policies.into_iter().map(|policy| {
-            let shadow = if policy.shadow { " shadow" } else { "" };
-            format!("{} {}{shadow}", String::from(policy.r#type), policy.limits)
-        });
+        let policies = imported
+            .domains
+            .policies
+            .into_iter()
+            .map(|policy| format!("{} {}", String::from(policy.r#type), policy.limits));
         Ok(policies.chain(imported.unsupported).collect())
     }
 
@@ -257,7 +258,7 @@ descriptors:
             [
                 "edge/address 100/1m",
                 "edge/address=10.0.0.1 unlimited",
-                "edge/path=%2Flogin burst=50/1s shadow",
+                "edge/path=%2Flogin burst=50/1s,soft",
                 "edge/path=%2Flogin/status=404 5/day",
                 "edge/path=%2Flogin/status=1.10 unlimited",
                 "edge/path=%2Flogin/status=true unlimited",

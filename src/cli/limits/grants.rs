@@ -1,5 +1,6 @@
 //! `tallykeep grants`: creates, lists and revokes prepaid credits.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use serde_json::json;
@@ -46,14 +47,14 @@ enum Command {
         #[arg(long = "expires-at", value_name = "TIME", value_parser = time::parse_instant)]
         expires: Option<u64>,
     },
-    /// List an identifier's grants that have credits left, in the order in which they are spent.
+    /// List an identifier's grants that have credits left, in the order in which they are spent, and its returned credits.
     List {
         /// The policy's type.
         r#type: String,
         /// The identifier.
         identifier: String,
     },
-    /// Remove the balance of a grant.
+    /// Revoke a grant, wholly or in part. Credits that were already used cannot be removed.
     Revoke {
         /// The policy's type.
         r#type: String,
@@ -62,6 +63,9 @@ enum Command {
         /// The grant's id.
         #[arg(long = "grant-id", value_name = "ID")]
         id: String,
+        /// The grant's new amount. The default is 0, which revokes the whole grant.
+        #[arg(long)]
+        amount: Option<u64>,
     },
 }
 
@@ -79,18 +83,19 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::List { r#type, identifier } => {
             Request::get(["grants"]).parameter("type", r#type).parameter("identifier", identifier)
         }
-        Command::Revoke { r#type, identifier, id } => {
-            let body = json!({"type": r#type, "identifier": identifier, "id": id});
+        Command::Revoke { r#type, identifier, id, amount } => {
+            let body =
+                json!({"type": r#type, "identifier": identifier, "id": id, "amount": amount});
             Request::post(["grants", "revoke"], body.to_string()).repeatable()
         }
     };
     let request = request.parameters([("binding", args.binding)]);
     let response = args.endpoints.client(COMMAND_TIMEOUT)?.call(&request).await?;
-    let grants = match args.command {
-        Command::List { .. } => response.json::<Grants>()?.grants,
-        _ => vec![response.json()?],
+    let Grants { grants, returned } = match args.command {
+        Command::List { .. } => response.json()?,
+        _ => Grants { grants: vec![response.json()?], returned: BTreeMap::new() },
     };
-    let header = ["ID", "LIMIT", "STATE", "AMOUNT", "BALANCE", "RESERVED", "EXPIRES"];
+    let header = ["ID", "LIMIT", "STATE", "AMOUNT", "BALANCE", "REMOVED", "EXPIRES"];
     let mut rows = vec![header.map(String::from)];
     rows.extend(grants.iter().map(|grant| {
         [
@@ -99,9 +104,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             format!("{:?}", grant.state).to_lowercase(),
             grant.amount.to_string(),
             grant.balance.to_string(),
-            grant.reserved.to_string(),
+            grant.removed.to_string(),
             grant.expires_time.map_or("-".to_owned(), time::format_millis),
         ]
+    }));
+    rows.extend(returned.iter().map(|(limit, balance)| {
+        ["-", &sanitize(limit), "returned", "-", &balance.to_string(), "-", "-"].map(String::from)
     }));
     print_response(&response, args.json, || format_table(&rows))?;
     Ok(ExitCode::SUCCESS)

@@ -7,9 +7,11 @@ use serde_json::{Value, json};
 
 use tallykeep_api_types::RefundResponse;
 use tallykeep_client::{Decision, Request, Response};
+use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
+use tallykeep_primitives::usage::Payment;
 
 use crate::nodes::Nodes;
 use crate::target::Target;
@@ -23,7 +25,7 @@ pub struct Check {
     /// A limit, such as `100/60s` or `day=1000/24h`; repeat the option for several limits.
     ///
     /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
-    /// `,timezone=ZONE`. By default, the type's policy sets the limits.
+    /// `,timezone=ZONE`. `,soft` makes a limit count without denying. By default, the type's policy sets the limits.
     #[arg(long = "limit", value_name = "LIMIT")]
     limits: Vec<Limit>,
     /// The number of requests to count. The default is 1.
@@ -67,6 +69,12 @@ pub struct Refund {
     /// The number of requests to refund in all limits, or `NAME=N,…` for individual limits.
     #[arg(long)]
     amount: Cost,
+    /// When the refunded usage happened, up to 35 days ago. Only metered limits are then refunded.
+    ///
+    /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch. This option
+    /// requires the scope `billing`.
+    #[arg(long, value_parser = time::parse_instant)]
+    time: Option<u64>,
 }
 
 /// Arguments of `tallykeep reset`.
@@ -74,7 +82,7 @@ pub struct Refund {
 pub struct Reset {
     #[command(flatten)]
     limiter: Limiter,
-    /// Reset only the limit with this name.
+    /// Reset only the unmetered limit with this name.
     #[arg(long = "limit-name", value_name = "NAME")]
     limit: Option<String>,
 }
@@ -169,20 +177,25 @@ fn print_decision(
     Ok(exit::from_success(decision.allowed))
 }
 
-/// Refunds counted requests and prints the refunded amount.
+/// Refunds counted requests and prints the refunded amount, with what each metered limit has returned.
 ///
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
-    let Refund { limiter, amount } = args;
-    let response = limiter.post("refund", json!({"amount": amount})).await?;
-    let RefundResponse { refunded, unmatched } = response.json()?;
-    terminal::print_response(&response, limiter.json, || match &unmatched[..] {
+    let Refund { limiter, amount, time } = args;
+    let response = limiter.post("refund", json!({"amount": amount, "time": time})).await?;
+    let RefundResponse { refunded, unmatched, metered } = response.json()?;
+    let mut text = match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
         names => {
             format!("refunded {refunded}; {names:?} have no count, or need the scope billing\n")
         }
-    })?;
+    };
+    for (name, Payment { allowance, credits, overage }) in metered {
+        let name = terminal::sanitize(&name);
+        text += &format!("{name}: overage {overage}, credits {credits}, allowance {allowance}\n");
+    }
+    terminal::print_response(&response, limiter.json, || text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -199,7 +212,7 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     if !existed {
         errln!(
             "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
-             `tallykeep objects list` shows the limiters that have one. A metered limit needs the scope billing"
+             `tallykeep objects list` shows the limiters that have one. Metered limits are never reset"
         );
     }
     Ok(exit::from_success(existed))
@@ -208,16 +221,16 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
 fn format_decision(decision: &Decision) -> String {
     let allowed = |allowed| if allowed { "yes" } else { "no" };
     let retry = |seconds: Option<u64>| seconds.map(|seconds| format!("{seconds} s"));
-    let mut rows = vec![
-        ["allowed".into(), allowed(decision.allowed).to_owned()],
-        ["remaining".into(), decision.remaining.to_string()],
-        ["all available".into(), time::format_millis(decision.reset_time_ms)],
-    ];
+    let mut rows = vec![["allowed".into(), allowed(decision.allowed).to_owned()]];
+    // If all limits are soft, these fields describe none of them.
+    if decision.remaining < REQUESTS_MAX || decision.limits.is_empty() {
+        rows.push(["remaining".into(), decision.remaining.to_string()]);
+        rows.push(["all available".into(), time::format_millis(decision.reset_time_ms)]);
+    }
     rows.extend(decision.balance.map(|balance| ["balance".into(), balance.to_string()]));
     rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
     if decision.would_deny {
-        let note = "the limits would deny it, but the policy is a shadow policy";
-        rows.push(["note".into(), note.into()]);
+        rows.push(["note".into(), "a soft limit would deny it".into()]);
     }
     if decision.limits.is_empty() {
         return terminal::format_table(&rows);
@@ -227,7 +240,11 @@ fn format_decision(decision: &Decision) -> String {
     limits.extend(decision.limits.iter().map(|limit| {
         [
             terminal::sanitize(limit.name.as_deref().unwrap_or("-")).into_owned(),
-            allowed(limit.allowed).to_owned(),
+            match (limit.soft, limit.would_deny) {
+                (true, true) => "yes (soft, would deny)".to_owned(),
+                (true, false) => "yes (soft)".to_owned(),
+                (false, _) => allowed(limit.allowed).to_owned(),
+            },
             match limit.balance {
                 Some(1..) => format!("{} with credits", limit.remaining),
                 _ => format!("{} of {}", limit.remaining, limit.limit),

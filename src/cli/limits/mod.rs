@@ -1,8 +1,10 @@
-//! Commands for rate limits, policies, reservations and usage.
+//! Commands for rate limits, policies, plans, terms, reservations and usage.
 
 pub(crate) mod envoy;
 pub(crate) mod grants;
 pub(crate) mod limiter;
+pub(crate) mod plans;
 pub(crate) mod policy;
 pub(crate) mod reservation;
+pub(crate) mod terms;
 pub(crate) mod usage;

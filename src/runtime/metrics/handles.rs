@@ -85,7 +85,7 @@ metrics! {
              failed.",
             &["outcome"]);
         checks: IntCounterVec = counter_vec("tallykeep_checks_total",
-            "Checks of this node's clients, by outcome: allowed, admitted_by_shadow although the limits deny them, \
+            "Checks of this node's clients, by outcome: allowed, would_deny if allowed only because a limit is soft, \
              or denied.",
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",

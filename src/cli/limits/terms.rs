@@ -1,0 +1,246 @@
+//! `tallykeep terms`: manages an identifier's plan, overrides, block and billing period.
+
+use std::process::ExitCode;
+
+use clap::ArgGroup;
+
+use tallykeep_api_types::{Clock, IdentifierTerms, TermsPage, TermsResponse};
+use tallykeep_client::Request;
+use tallykeep_primitives::bounded::{Name, TimeMs};
+use tallykeep_primitives::calendar::{BillingPeriod, TimeZone};
+use tallykeep_primitives::duration;
+use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::terms::{Block, LimitChange, NewPendingPlan, Term, Terms, TermsChange};
+
+use super::plans::collect_changes;
+use super::policy::{CommonArgs, Context};
+use crate::cluster::clock;
+use crate::target::parse_segment;
+use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::{Error, errln, time};
+
+/// Arguments of `tallykeep terms`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Show an identifier's terms, and the limits that result from them.
+    Show(IdentifierArgs),
+    /// List the identifiers that have terms under a policy.
+    List {
+        /// The policy's type.
+        #[arg(value_parser = parse_segment)]
+        r#type: String,
+    },
+    /// Change an identifier's plan, now or later.
+    Plan {
+        #[command(flatten)]
+        which: IdentifierArgs,
+        /// The plan's name.
+        #[arg(required_unless_present = "no_plan")]
+        plan: Option<Name>,
+        /// End the plan at the time in `--at`, so that the policy's own limits apply.
+        #[arg(long, conflicts_with = "plan", requires = "at")]
+        no_plan: bool,
+        /// When the change takes effect: `period-end`, the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        ///
+        /// The change replaces the one that is pending. By default, the plan applies at once, and a pending change is kept.
+        #[arg(long, value_name = "TIME", value_parser = parse_start)]
+        at: Option<Start>,
+    },
+    /// Change limits for one identifier, on top of its plan.
+    ///
+    /// Each change replaces the previous override of its limit.
+    Override {
+        #[command(flatten)]
+        which: IdentifierArgs,
+        /// The changes, such as `minute=600,burst=50`. See `tallykeep help plans put`.
+        #[arg(value_name = "CHANGE", required = true, value_parser = LimitChange::parse)]
+        changes: Vec<(String, LimitChange)>,
+        /// How long the overrides apply, such as `24h`. By default, they apply until they are removed.
+        #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
+        ttl: Option<u64>,
+    },
+    /// Deny all checks and reservations of an identifier.
+    Block {
+        #[command(flatten)]
+        which: IdentifierArgs,
+        /// How long the block applies, such as `24h`. By default, it applies until it is removed.
+        #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
+        ttl: Option<u64>,
+    },
+    /// Set when an identifier's calendar periods begin.
+    ///
+    /// This replaces both the previous anchor and the previous time zone.
+    #[command(group = ArgGroup::new("period").required(true).multiple(true))]
+    BillingPeriod {
+        #[command(flatten)]
+        which: IdentifierArgs,
+        /// A time at which one of the periods begins, such as 2027-01-15T10:30:00Z.
+        #[arg(long, value_name = "TIME", value_parser = time::parse_instant, group = "period")]
+        anchor: Option<u64>,
+        /// The time zone of the periods, such as Europe/Berlin.
+        #[arg(long = "timezone", value_name = "ZONE", group = "period")]
+        zone: Option<TimeZone>,
+        /// Confirm a change that ends an open period of a metered limit.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Remove some of an identifier's terms, and keep the others.
+    #[command(group = ArgGroup::new("terms").required(true).multiple(true))]
+    Remove {
+        #[command(flatten)]
+        which: IdentifierArgs,
+        /// Remove the plan, so that the policy's own limits apply.
+        #[arg(long, group = "terms")]
+        plan: bool,
+        /// Cancel the pending change of plan.
+        #[arg(long, group = "terms")]
+        pending_plan: bool,
+        /// Remove the block.
+        #[arg(long, group = "terms")]
+        block: bool,
+        /// Remove the billing period.
+        #[arg(long, group = "terms")]
+        billing_period: bool,
+        /// Remove the override of this limit; repeat the option for several limits.
+        #[arg(long = "override", value_name = "LIMIT", group = "terms")]
+        overrides: Vec<Name>,
+        /// Confirm a change that ends an open period of a metered limit.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct IdentifierArgs {
+    /// The policy's type.
+    r#type: Name,
+    /// The identifier, such as a customer's id.
+    identifier: Name,
+}
+
+impl IdentifierArgs {
+    fn into_change(self) -> TermsChange {
+        TermsChange::new(self.r#type, self.identifier)
+    }
+}
+
+/// When a pending plan takes effect; `None` at the end of the period.
+#[derive(Clone, Copy, Debug)]
+struct Start(Option<TimeMs>);
+
+fn parse_start(text: &str) -> Result<Start, String> {
+    match text {
+        "period-end" => Ok(Start(None)),
+        _ => Ok(Start(Some(TimeMs::new(time::parse_instant(text)?)?))),
+    }
+}
+
+/// Runs the command, and prints the resulting terms.
+///
+/// # Errors
+/// If the cluster rejects the request, or no node responds in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let context = args.common.connect()?;
+    let change = match args.command {
+        Command::Show(IdentifierArgs { r#type, identifier }) => {
+            let get = Request::get(["terms"]).parameter("type", &*r#type);
+            return print_terms(&context, get.parameter("identifier", &*identifier)).await;
+        }
+        Command::List { r#type } => return print_list(&context, &r#type).await,
+        Command::Plan { which, plan, at: None, .. } => TermsChange { plan, ..which.into_change() },
+        Command::Plan { which, plan, at: Some(Start(time)), .. } => {
+            TermsChange { pending_plan: Some(NewPendingPlan { plan, time }), ..which.into_change() }
+        }
+        Command::Override { which, changes, ttl } => {
+            let mut overrides = collect_changes(changes)?;
+            let expires_time = fetch_expiry(&context, ttl).await?;
+            overrides.values_mut().for_each(|change| change.expires_time = expires_time);
+            TermsChange { overrides, ..which.into_change() }
+        }
+        Command::Block { which, ttl } => {
+            let block = Some(Block { expires_time: fetch_expiry(&context, ttl).await? });
+            TermsChange { block, ..which.into_change() }
+        }
+        Command::BillingPeriod { which, anchor, zone, yes } => {
+            let billing_period = Some(BillingPeriod { anchor_time: anchor, time_zone: zone });
+            TermsChange { billing_period, confirm: yes, ..which.into_change() }
+        }
+        Command::Remove { which, plan, pending_plan, block, billing_period, overrides, yes } => {
+            let terms = [
+                plan.then_some(Term::Plan),
+                pending_plan.then_some(Term::PendingPlan),
+                block.then_some(Term::Block),
+                billing_period.then_some(Term::BillingPeriod),
+            ];
+            let remove = terms.into_iter().flatten().collect();
+            TermsChange { remove, remove_overrides: overrides, confirm: yes, ..which.into_change() }
+        }
+    };
+    print_terms(&context, Request::post(["terms"], to_json(&change)).repeatable()).await
+}
+
+/// Returns the time `ttl_ms` from now by the cluster's clock, which may differ from this machine's.
+async fn fetch_expiry(context: &Context, ttl_ms: Option<u64>) -> Result<Option<u64>, Error> {
+    let Some(ttl_ms) = ttl_ms else { return Ok(None) };
+    let clock: Clock = context.client.call(&Request::get(clock::PATH)).await?.json()?;
+    Ok(Some(clock.time.saturating_add(ttl_ms)))
+}
+
+/// Sends `request`, and prints the terms in its response.
+async fn print_terms(context: &Context, request: Request) -> Result<ExitCode, Error> {
+    let response: TermsResponse = context.call(request).await?;
+    let mut rows = describe_terms(&response.entry.terms);
+    let limits = Vec::from_iter(response.limits.iter().map(Limit::to_string)).join(" ");
+    let limits = if limits.is_empty() { "unlimited" } else { &limits };
+    rows.push(["limits".to_owned(), sanitize(limits).into()]);
+    print_value(&response, context.as_json, &format_table(&rows));
+    if let Some(warning) = &response.warning {
+        errln!("warning: {}", sanitize(warning));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn print_list(context: &Context, type_: &str) -> Result<ExitCode, Error> {
+    let first = Request::get(["admin", "policies", type_, "terms"]);
+    let mut all: TermsPage = context.call(first.clone()).await?;
+    while let Some(cursor) = all.cursor.take() {
+        let next: TermsPage = context.call(first.clone().parameter("cursor", cursor)).await?;
+        all.identifiers.extend(next.identifiers);
+        all.cursor = next.cursor;
+    }
+    let mut rows = vec![["IDENTIFIER", "TERMS"].map(String::from)];
+    rows.extend(all.identifiers.iter().map(|IdentifierTerms { identifier, terms }| {
+        let terms = Vec::from_iter(describe_terms(terms).iter().map(|term| term.join(" ")));
+        [sanitize(identifier).into(), terms.join("; ")]
+    }));
+    print_value(&all, context.as_json, &format_table(&rows));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the kind and the value of each term that is set.
+fn describe_terms(terms: &Terms) -> Vec<[String; 2]> {
+    let until = |expires_ms: Option<u64>| {
+        format!("until {}", expires_ms.map_or("removed".to_owned(), time::format_millis))
+    };
+    let mut rows = Vec::from_iter(terms.plan.clone().map(|plan| ("plan", plan)));
+    rows.extend(terms.pending_plan.as_ref().map(|pending| {
+        let plan = pending.plan.as_deref().unwrap_or("(none)");
+        ("pending plan", format!("{plan} at {}", time::format_millis(pending.time)))
+    }));
+    for (key, change) in &terms.overrides {
+        rows.push(("override", format!("{key}={change} {}", until(change.expires_time))));
+    }
+    rows.extend(terms.block.map(|block| ("blocked", until(block.expires_time))));
+    let BillingPeriod { anchor_time, time_zone } = terms.billing_period.clone().unwrap_or_default();
+    rows.extend(anchor_time.map(|at_ms| ("anchor", time::format_seconds(at_ms))));
+    rows.extend(time_zone.map(|zone| ("time zone", zone.to_string())));
+    rows.iter().map(|(kind, value)| [(*kind).to_owned(), sanitize(value).into()]).collect()
+}
