@@ -169,7 +169,7 @@ impl Meter {
     fn remaining_at(&self, now_ms: u64) -> u64 {
         let period = self.periods.iter().find(|period| period.contains(now_ms));
         let used = period.map_or(0, |period| period.paid.allowance);
-        self.limit.requests.saturating_sub(used) + self.balance_at(now_ms)
+        self.limit.requests.saturating_sub(used).saturating_add(self.balance_at(now_ms))
     }
 
     /// Draws at most `max` of the credits that are valid at `now_ms` (rule 15), and returns how many.
@@ -216,7 +216,7 @@ impl Meter {
         let mut credits = Credits { opening: self.stated_balance, ..Credits::default() };
         credits.add_changes(Credits::default());
         for PeriodUsage { start_ms, end_ms, paid, sums, has_statement, .. } in periods {
-            assert!(start_ms < end_ms, "a period is empty: {self:?}");
+            assert!(start_ms < end_ms || *end_ms == u64::MAX, "a period is empty: {self:?}");
             let paid = (paid.total().cast_signed(), paid.overage.cast_signed());
             let is_paid = *has_statement || paid == (sums.total(), sums.overage);
             assert!(is_paid, "the statement would differ from what was paid: {self:?}");
@@ -360,6 +360,8 @@ impl LoadedMeter<'_> {
 
     /// Bills `cost` in the period of `at_ms`: to its allowance, then to credits, and the rest as overage (rule 15).
     pub(crate) fn bill(&mut self, cost: u64, at_ms: u64, author: Option<&str>) -> io::Result<()> {
+        // Costs in the Raft log are not validated again.
+        let cost = cost.min(REQUESTS_MAX);
         if cost == 0 {
             return Ok(());
         }
