@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::error::{Error, Result};
-use crate::fallback::Policy;
+use crate::fallback::Policies;
 use crate::limiter::{Cost, Limit, check_integer, check_limits, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
@@ -104,7 +104,7 @@ impl Api {
         Ok(self.limiter_request(path, json(&body)))
     }
 
-    /// Builds a request for usage or grants.
+    /// Builds a request for usage, grants or terms.
     pub(crate) fn get(&self, path: &str, parameters: &[(&str, &str)]) -> Request {
         let request = Request::get([path]).parameters([("binding", self.limiter_binding.clone())]);
         parameters.iter().fold(request, |request, &(name, value)| match name {
@@ -141,11 +141,11 @@ impl Api {
 }
 
 /// Parses the policies in a response to `POST /reserve`.
-pub(crate) fn parse_policies(response: &Response) -> Result<Vec<Policy>> {
+pub(crate) fn parse_policies(response: &Response) -> Result<Policies> {
     #[derive(Deserialize)]
     struct Listed {
         #[serde(default)]
-        policies: Vec<Policy>,
+        policies: Policies,
     }
     response.parse_body::<Listed>().map(|listed| listed.policies)
 }
@@ -160,15 +160,6 @@ pub(crate) fn check_success(response: &Response) -> Result<()> {
         true => Ok(()),
         false => Err(response.protocol_error("does not report success")),
     }
-}
-
-/// Parses the number of refunded requests in a response to `POST /refund`.
-pub(crate) fn parse_refunded(response: &Response) -> Result<u64> {
-    #[derive(Deserialize)]
-    struct Refunded {
-        refunded: u64,
-    }
-    response.json::<Refunded>().map(|response| response.refunded)
 }
 
 /// Parses the id in the response to a logged entry.

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::fallback::Policy;
+use crate::fallback::Policies;
 use crate::response::Response;
 
 /// Maximum number of items that a node accepts in a batch.
@@ -20,7 +20,7 @@ const IN_FLIGHT_MAX: usize = 4;
 const WAITING_MAX: usize = 100;
 
 /// The response that an item would have received as a single request, and the policies listed in its batch's response.
-pub(crate) type Outcome = (Response, Arc<[Policy]>);
+pub(crate) type Outcome = (Response, Arc<Policies>);
 
 /// The JSON of a check or an entry, and the channel that returns its outcome to the caller.
 pub(crate) type Item = (Vec<u8>, oneshot::Sender<Result<Outcome>>);
@@ -78,7 +78,7 @@ pub(crate) fn split(response: &Response, count: usize) -> Result<Vec<Outcome>> {
         status: u16,
     }
     let (results, policies) = response.batch::<&RawValue>(count)?;
-    let policies = Arc::from(policies);
+    let policies = Arc::new(policies);
     let outcome = |result: &RawValue| {
         let Status { status } = serde_json::from_str(result.get()).map_err(|error| {
             response.protocol_error("has a result without status").with_source(error)

@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::export::{Export, Format};
 use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
-use crate::limiter::{Cost, Decision, Limit, Reserved};
+use crate::limiter::{Cost, Decision, Limit, Refund, Reserved};
 use crate::request::{Request, json};
 use crate::response::Response;
 use crate::stream::Stream;
@@ -102,8 +102,8 @@ impl Client {
     }
 
     /// Returns a clone that sends each write unbatched, with this idempotency key: `check`, `charge`, `refund`,
-    /// `reserve`, `reset` and `log`. The cluster executes calls with the same key and the same arguments only once. Use
-    /// the clone for one call and its retries.
+    /// `reserve`, `reset`, `change_terms` and `log`. The cluster executes calls with the same key and the same arguments
+    /// only once. Use the clone for one call and its retries.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Argument`] unless the key has 1 to 255 printable ASCII characters.
@@ -316,17 +316,25 @@ impl Client {
         self.call(&self.calls.api.post(&["grants"], identifier, body)?.repeatable()).await?.json()
     }
 
-    /// Removes the balance of a grant, and returns the grant. Repeating the call changes nothing.
+    /// Lowers a grant to `amount`, which is 0 to revoke all of it. Returns the grant, whose field `removed` is the
+    /// number of credits that it lost. Repeating the call changes nothing.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
-    pub async fn revoke_grant(&self, identifier: &str, type_: &str, id: &str) -> Result<Value> {
-        let body = json!({"type": type_, "id": id});
+    pub async fn revoke_grant(
+        &self,
+        identifier: &str,
+        type_: &str,
+        id: &str,
+        amount: u64,
+    ) -> Result<Value> {
+        let body = json!({"type": type_, "id": id, "amount": amount});
         let request = self.calls.api.post(&["grants", "revoke"], identifier, body)?;
         self.call(&request.repeatable()).await?.json()
     }
 
-    /// Returns an object with the `grants` that have a balance or reserved credits, in the order of their use.
+    /// Returns an object with the `grants` that have a balance, in the order of their use, and with the credits that
+    /// refunds have `returned`, by limit name.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
@@ -335,8 +343,36 @@ impl Client {
         self.call(&request).await?.json()
     }
 
-    /// Refunds requests that a check or a charge has counted, but never more than were counted. Returns the number
-    /// refunded; with several limits, the largest such number. Window boundaries do not change.
+    /// Returns an identifier's `plan`, `pendingPlan`, `overrides`, `block` and `billingPeriod`, and the `limits` that
+    /// result from them.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn get_terms(&self, identifier: &str, type_: &str) -> Result<Value> {
+        let request = self.calls.api.get("terms", &[("type", type_), ("identifier", identifier)]);
+        self.call(&request).await?.json()
+    }
+
+    /// Sets or removes some terms of an identifier, atomically, and returns all of them like [`Client::get_terms`].
+    /// `change` is an object with fields of `POST /terms`, such as `json!({"plan": "pro"})`. The scope `billing` allows
+    /// `plan`, `pendingPlan`, `billingPeriod`, `remove` and `confirm`. The call is safe to repeat.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`]; `confirmation_required` if a new billing period would end an open metered period.
+    pub async fn change_terms(
+        &self,
+        identifier: &str,
+        type_: &str,
+        mut change: Value,
+    ) -> Result<Value> {
+        let fields =
+            change.as_object_mut().ok_or_else(|| Error::argument("change must be an object"))?;
+        fields.insert("type".to_owned(), type_.into());
+        self.call(&self.calls.api.post(&["terms"], identifier, change)?).await?.json()
+    }
+
+    /// Refunds requests that a check or a charge has counted, but never more than were counted. Window boundaries do
+    /// not change.
     ///
     /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`. Unlisted limits
     /// are not refunded. Metered limits are refunded only if the token has the scope `billing`.
@@ -348,11 +384,26 @@ impl Client {
         identifier: &str,
         type_: impl Into<Option<&str>>,
         amount: impl Into<Cost>,
-    ) -> Result<u64> {
+    ) -> Result<Refund> {
         let (type_, amount) = (type_.into(), amount.into());
         amount.validate("amount")?;
         let body = json!({"type": type_, "amount": amount});
-        api::parse_refunded(&self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?)
+        self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
+    }
+
+    /// Refunds usage that happened at `time_ms`, up to 35 days ago. It affects only the metered limits of the policy.
+    ///
+    /// # Errors
+    /// As [`Client::refund`].
+    pub async fn refund_at(
+        &self,
+        identifier: &str,
+        type_: &str,
+        amount: impl Into<Cost>,
+        time_ms: u64,
+    ) -> Result<Refund> {
+        let body = json!({"type": type_, "amount": amount.into(), "time": time_ms});
+        self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
     }
 
     /// Reserves `cost` requests for up to `ttl` (1 ms to a day), if the limits allow it. Afterwards, [`Client::commit`]
@@ -379,10 +430,16 @@ impl Client {
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another
-    /// cost. After an outage error, the client also resends it in the background for five minutes.
+    /// cost; `unknown_limit` if `cost` names a metered limit that was not reserved, not even with 0. After an outage
+    /// error, the client also resends it in the background for five minutes.
     pub async fn commit(&self, reservation: &str, cost: impl Into<Cost>) -> Result<()> {
         let cost = cost.into();
         cost.validate("cost")?;
+        self.calls.check_process()?;
+        if self.calls.local.counts().names_unreserved(reservation, &cost) {
+            let message = "the cost names a limit that was not reserved";
+            return Err(Error::from_status(message, 400, Some("unknown_limit".to_owned())));
+        }
         let locally = |now_ms| self.settle_locally(reservation, &cost, now_ms);
         self.settle(reservation, "commit", json!({"cost": cost}), locally).await
     }
@@ -434,7 +491,7 @@ impl Client {
         response?.json::<IgnoredAny>().map(drop)
     }
 
-    /// Resets a limiter's count, if it has one. The local count of the [`Fallback`] is reset even if the call fails.
+    /// Resets a limiter's unmetered counts. The local counts of the [`Fallback`] are reset even if the call fails.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
@@ -442,7 +499,7 @@ impl Client {
         self.reset_limit(identifier, type_, None).await
     }
 
-    /// Like [`Client::reset`], but only for the limit with the given name. No reset changes a bill or a balance.
+    /// Like [`Client::reset`], but only for the limit with the given name. A metered limit cannot be reset.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].

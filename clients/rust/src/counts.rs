@@ -105,8 +105,8 @@ impl Counts {
             let count = self.count(key, limit, window_ms(limit, check.ttl_ms), now_ms);
             LimitCharge { key, limit: limit.clone(), cost: check.cost.for_limit(limit), count }
         };
-        let consulted = limits.iter().filter(|limit| check.cost.consults(limit, limits));
-        let mut charges: Vec<_> = consulted.map(charge).collect();
+        let enforced = limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits));
+        let mut charges: Vec<_> = enforced.map(charge).collect();
         let is_full = reservation.is_some() && self.reservations.len() >= COUNTS_MAX;
         if is_full || !charges.iter().all(|charge| self.has_capacity(charge.key, charges.len())) {
             return Decision::deny(now_ms);
@@ -135,6 +135,16 @@ impl Counts {
         }
     }
 
+    /// Returns true if `actual` names a metered limit that the reservation omits (rule 13 of `counting.md`).
+    pub(crate) fn names_unreserved(&self, id: &str, actual: &Cost) -> bool {
+        let (Some((.., Some((usage, metered)))), Cost::ByName(named)) =
+            (self.reservations.get(id), actual)
+        else {
+            return false;
+        };
+        metered.iter().any(|name| named.contains_key(name) && usage.cost.get(name).is_none())
+    }
+
     /// Corrects the counts of a reservation to its actual cost, and returns the usage to report. Repeated calls have no
     /// effect.
     pub(crate) fn settle(&mut self, id: &str, actual: &Cost, now_ms: u64) -> Option<Usage> {
@@ -157,7 +167,7 @@ impl Counts {
                 self.store(charge.key, count, now_ms);
             }
         }
-        bill.map(|(usage, metered)| Usage { cost: usage.cost.settle(actual, metered), ..usage })
+        bill.map(|(usage, metered)| Usage { cost: usage.cost.settle(actual, &metered), ..usage })
     }
 
     pub(crate) fn extend(&mut self, reservation: &str, until_ms: u64) {
@@ -260,6 +270,8 @@ fn build_decision(charges: &[LimitCharge], retries: &[Option<u64>], now_ms: u64)
             balance: None,
             reset_time_ms: count.available_ms(count.used),
             retry_after_s: retry_ms.map(|at_ms| (at_ms - now_ms).div_ceil(1000)),
+            soft: false,
+            would_deny: false,
         }
     };
     let limits: Vec<_> = charges.iter().zip(retries).map(of_limit).collect();

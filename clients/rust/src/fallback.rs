@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::slice;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -15,7 +16,7 @@ use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::lock;
 use crate::report::Usage;
 
-/// Maximum number of cached policies. It applies separately to types and to identifiers with exceptions.
+/// Maximum number of cached policies. It applies separately to types with their plans, and to identifiers with terms.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
 /// The id prefix of reservations that the fallback created, which are unknown to the cluster.
@@ -36,17 +37,44 @@ pub enum Fallback {
     Fail,
 }
 
-/// The limits of a type, or of an identifier's exception, as listed in a response.
+/// The limits of a type, of one of its plans, or of one stage of an identifier's terms, as listed in a response.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub(crate) struct Policy {
+struct Policy {
     #[serde(rename = "type")]
     type_: String,
     identifier: Option<String>,
-    limits: Vec<Limit>,
-    /// Whether requests are billed, which is possible even without `limits`.
-    metered: Option<bool>,
+    plan: Option<String>,
+    /// Omitted for an identifier that has the limits of its `plan`, or else of its type.
+    limits: Option<Vec<Limit>>,
     #[serde(rename = "expiresTime")]
     expires_ms: Option<u64>,
+}
+
+impl Policy {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.type_, self.identifier.as_deref())
+    }
+}
+
+/// The `policies` of a response. They are sorted, because a batch can list terms for each of its checks.
+#[derive(Debug, Default, Deserialize)]
+#[serde(from = "Vec<Policy>")]
+pub(crate) struct Policies(Vec<Policy>);
+
+impl From<Vec<Policy>> for Policies {
+    fn from(mut listed: Vec<Policy>) -> Self {
+        // A stable sort keeps an identifier's stages in the order of time.
+        listed.sort_by(|one, other| one.owner().cmp(&other.owner()));
+        Self(listed)
+    }
+}
+
+impl Policies {
+    /// Returns the stages of an identifier or, without one, the type's policy and plans.
+    fn find(&self, owner: (&str, Option<&str>)) -> &[Policy] {
+        let rest = &self.0[self.0.partition_point(|one| one.owner() < owner)..];
+        &rest[..rest.partition_point(|one| one.owner() == owner)]
+    }
 }
 
 /// The state with which the client decides checks during an outage.
@@ -61,14 +89,15 @@ pub(crate) struct FallbackLimiter {
     memory: Mutex<PolicyCache>,
 }
 
-/// The cached policies and exceptions. They are keyed by hash, so that a response that changes nothing causes no
+/// The cached policies, plans and terms. They are keyed by hash, so that a response that changes nothing causes no
 /// allocation.
 #[derive(Default)]
 struct PolicyCache {
     hasher: RandomState,
-    types: HashMap<u64, Vec<Policy>>,
-    /// Each identifier's exceptions, in order of precedence.
-    exceptions: HashMap<u64, Vec<Policy>>,
+    /// One element for each type and plan. The type's own policy has no plan.
+    plans: HashMap<u64, Vec<Policy>>,
+    /// The stages for each type and identifier, in the order of time.
+    stages: HashMap<u64, Vec<Policy>>,
     next_fallback_log_ms: u64,
     /// Throttled separately, so that warnings about untrusted costs cannot suppress the warning about an outage.
     next_cost_log_ms: u64,
@@ -94,19 +123,22 @@ impl FallbackLimiter {
         lock(&self.counts)
     }
 
-    /// Caches the policy and the exceptions that a response listed for `check`.
-    pub(crate) fn cache_policies(&self, check: &Check<'_>, listed: &[Policy]) {
+    /// Caches the policy, the plans and the terms that a response listed for `check`.
+    pub(crate) fn cache_policies(&self, check: &Check<'_>, listed: &Policies) {
         let Some(type_) = check.type_.filter(|_| check.limits.is_empty()) else { return };
-        let of_type = listed.iter().filter(|one| one.type_ == type_);
-        let policy = of_type.clone().filter(|one| one.identifier.is_none());
-        if policy.clone().next().is_none() {
+        let [plans, stages] = [None, Some(&*check.identifier)].map(|one| listed.find((type_, one)));
+        if plans.is_empty() {
             return;
         }
-        let exceptions = of_type.filter(|one| one.identifier.as_deref() == Some(&check.identifier));
+        let is_used =
+            |one: &&Policy| one.plan.is_none() || stages.iter().any(|stage| stage.plan == one.plan);
         let mut memory = lock(&self.memory);
-        let (type_key, exception_key) = memory.keys(check);
-        update_cache(&mut memory.types, type_key, policy);
-        update_cache(&mut memory.exceptions, exception_key, exceptions);
+        for one in plans.iter().filter(is_used) {
+            let key = memory.key(check, one.plan.as_deref());
+            update_cache(&mut memory.plans, key, slice::from_ref(one));
+        }
+        let key = memory.key(check, Some(&check.identifier));
+        update_cache(&mut memory.stages, key, stages);
     }
 
     /// Denies a check or a reservation whose cost can never be allowed.
@@ -123,19 +155,20 @@ impl FallbackLimiter {
         let (mut memory, now_ms) = (lock(&self.memory), self.now_ms());
         let is_logged = is_log_due(&mut memory.next_fallback_log_ms, now_ms);
         let limits = match check.limits.as_slice() {
-            [] => memory.limits(check, now_ms).or_else(|| {
+            [] => memory.find_applied_limits(check, now_ms).or_else(|| {
                 Some(self.fallback_limits.as_slice()).filter(|limits| !limits.is_empty())
             }),
             own => Some(own),
         };
         // Credits may cover a cost above the allowance of a metered limit.
-        let is_too_high =
-            |limit: &Limit| !limit.metered && check.cost.for_limit(limit) > limit.capacity().max(1);
+        let is_too_high = |limit: &Limit| {
+            !limit.metered && !limit.soft && check.cost.for_limit(limit) > limit.capacity().max(1)
+        };
         let id = check.ttl_ms.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
         let decision = match (self.fallback, limits) {
             (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::deny(now_ms),
             (Fallback::Fail, _) => return Err(error),
-            _ if memory.has_unknown_name(check, now_ms) => Decision::deny(now_ms),
+            _ if memory.has_unknown_name(check) => Decision::deny(now_ms),
             (Fallback::Allow, _) => Decision::allow(limits.unwrap_or_default(), now_ms),
             (Fallback::Deny, _) | (Fallback::Local, None) => Decision::deny(now_ms),
             (Fallback::Local, Some(limits)) => {
@@ -154,7 +187,8 @@ impl FallbackLimiter {
     pub(crate) fn bill(&self, check: &Check<'_>, reservation: Option<&str>) -> Option<Usage> {
         let type_ = check.type_.filter(|_| check.limits.is_empty())?.to_owned();
         let (memory, now_ms) = (lock(&self.memory), self.now_ms());
-        if memory.layers(check, now_ms).next().is_some_and(|one| one.metered != Some(true)) {
+        let limits = memory.find_plan_limits(check, None);
+        if limits.is_some_and(|limits| !limits.iter().any(|one| one.metered)) {
             return None;
         }
         // Unlike `now_ms`, the system clock is still right after the machine was suspended.
@@ -162,9 +196,7 @@ impl FallbackLimiter {
         let identifier = check.identifier.to_string();
         let usage = Usage { type_, identifier, time_s, cost: check.cost.clone() };
         let Some(id) = reservation else { return Some(usage) };
-        // An unlimited identifier lists no limits, but is billed for those of its policy.
-        let listed = memory.layers(check, now_ms).find(|one| !one.limits.is_empty());
-        let limits = listed.map_or(&self.fallback_limits, |one| &one.limits);
+        let limits = limits.unwrap_or(&self.fallback_limits);
         let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
         if self.fallback == Fallback::Allow {
             // This counts nothing, and only stores the reservation.
@@ -176,37 +208,33 @@ impl FallbackLimiter {
 }
 
 impl PolicyCache {
-    fn keys(&self, check: &Check<'_>) -> (u64, u64) {
-        (self.hasher.hash_one(check.type_), self.hasher.hash_one((check.type_, &check.identifier)))
+    /// Returns the key of a plan or an identifier under the type of `check`.
+    fn key(&self, check: &Check<'_>, name: Option<&str>) -> u64 {
+        self.hasher.hash_one((check.type_, name))
     }
 
-    fn limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
-        Some(&self.layers(check, now_ms).next()?.limits)
+    /// Returns the limits of a plan or, without one, of the policy.
+    fn find_plan_limits(&self, check: &Check<'_>, plan: Option<&str>) -> Option<&[Limit]> {
+        self.plans.get(&self.key(check, plan))?.first()?.limits.as_deref()
     }
 
-    /// Returns the unexpired exceptions and the policy, of which the first applies.
-    fn layers(&self, check: &Check<'_>, now_ms: u64) -> impl Iterator<Item = &Policy> + use<'_> {
-        let (type_key, exception_key) = self.keys(check);
-        let layers =
-            self.exceptions.get(&exception_key).into_iter().chain(self.types.get(&type_key));
-        layers.flatten().filter(move |one| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms))
+    /// Returns the limits that result from the identifier's terms at `now_ms`.
+    fn find_applied_limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
+        let stages = self.stages.get(&self.key(check, Some(&check.identifier)));
+        let is_current = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
+        let own = stages.into_iter().flatten().find(is_current).and_then(|stage| {
+            stage.limits.as_deref().or_else(|| self.find_plan_limits(check, stage.plan.as_deref()))
+        });
+        own.or_else(|| self.find_plan_limits(check, None))
     }
 
-    /// Returns true if the cost names a limit that the cluster would not recognize. An exception may omit a limit name
-    /// of its policy. Returns false if the policy is not cached or has no limits.
-    fn has_unknown_name(&self, check: &Check<'_>, now_ms: u64) -> bool {
+    /// Returns true if the cost names a limit that the cluster would not recognize. Terms never add or remove a limit.
+    /// Returns false if the policy is not cached.
+    fn has_unknown_name(&self, check: &Check<'_>) -> bool {
         let Cost::ByName(costs) = &check.cost else { return false };
-        let known =
-            match (check.limits.as_slice(), self.types.get(&self.keys(check).0).map(Vec::as_slice))
-            {
-                ([], Some([policy, ..])) => {
-                    [policy.limits.as_slice(), self.limits(check, now_ms).unwrap_or_default()]
-                }
-                (own, _) => [own, &[]],
-            };
-        let is_known =
-            |name| known.iter().copied().flatten().any(|limit| limit.name.as_ref() == Some(name));
-        !known[0].is_empty() && !costs.keys().all(is_known)
+        let own = Some(check.limits.as_slice()).filter(|limits| !limits.is_empty());
+        let Some(known) = own.or_else(|| self.find_plan_limits(check, None)) else { return false };
+        !costs.keys().all(|name| known.iter().any(|limit| limit.name.as_ref() == Some(name)))
     }
 }
 
@@ -219,16 +247,12 @@ fn is_log_due(next_ms: &mut u64, now_ms: u64) -> bool {
 }
 
 /// Stores the `listed` policies under `key`, and evicts an arbitrary entry if the cache is full. Any entry will do,
-/// because only operators create policies.
-fn update_cache<'a>(
-    cache: &mut HashMap<u64, Vec<Policy>>,
-    key: u64,
-    listed: impl Iterator<Item = &'a Policy> + Clone,
-) {
-    if listed.clone().next().is_none() {
+/// because untrusted input can create neither policies nor terms.
+fn update_cache(cache: &mut HashMap<u64, Vec<Policy>>, key: u64, listed: &[Policy]) {
+    if listed.is_empty() {
         cache.remove(&key);
-    } else if !cache.get(&key).is_some_and(|old| old.iter().eq(listed.clone())) {
-        cache.insert(key, listed.cloned().collect());
+    } else if cache.get(&key).is_none_or(|old| old != listed) {
+        cache.insert(key, listed.to_vec());
     }
     if cache.len() > POLICIES_MAX {
         cache.extract_if(|other, _| *other != key).next();

@@ -44,7 +44,9 @@ pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};
 pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
-pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reserved};
+pub use limiter::{
+    Algorithm, Cost, Decision, Limit, LimitDecision, Payment, Period, Refund, Reserved,
+};
 pub use request::Request;
 pub use response::Response;
 pub use stream::Stream;

@@ -40,6 +40,9 @@ pub struct Limit {
     /// [`fallback_limit`](crate::Builder::fallback_limit) that stands in for one.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub metered: bool,
+    /// Whether the limit only counts, and sets [`Decision::would_deny`] instead of denying a request.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub soft: bool,
     /// How requests are counted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
@@ -104,6 +107,7 @@ impl Limit {
             anchor_day: None,
             anchor_time_ms: None,
             metered: false,
+            soft: false,
             algorithm,
             burst: None,
             name: None,
@@ -196,12 +200,18 @@ pub enum Cost {
 }
 
 impl Cost {
-    /// Returns the cost that is explicitly specified for `limit`, if any.
-    pub(crate) fn explicit_for(&self, limit: &Limit) -> Option<u64> {
+    /// Returns the cost that is specified for the limit with this name, if any.
+    pub(crate) fn get(&self, name: &str) -> Option<u64> {
         match self {
             Self::All(cost) => Some(*cost),
-            Self::ByName(costs) => costs.get(limit.name.as_ref()?).copied(),
+            Self::ByName(costs) => costs.get(name).copied(),
         }
+    }
+
+    /// Returns the cost that is explicitly specified for `limit`, if any.
+    pub(crate) fn explicit_for(&self, limit: &Limit) -> Option<u64> {
+        // No limit has the empty name.
+        self.get(limit.name.as_deref().unwrap_or_default())
     }
 
     /// Returns the amount that a check counts against `limit`. A concurrency limit counts at most 1, whatever the cost.
@@ -212,26 +222,25 @@ impl Cost {
         }
     }
 
-    /// Returns true if `limit`, which is one of `limits`, takes part in the decision (rules 7 and 8 of `counting.md`).
+    /// Returns true if `limit`, which is one of `limits`, takes part in the decision (rules 5 and 6 of `counting.md`).
     pub(crate) fn consults(&self, limit: &Limit, limits: &[Limit]) -> bool {
         let is_free = || limits.iter().all(|one| !one.metered || self.for_limit(one) == 0);
         !limit.metered || self.explicit_for(limit).is_some_and(|cost| cost > 0 || is_free())
     }
 
-    /// Returns what a reservation of this cost is billed if it is committed with `actual` (rule 16 of `counting.md`).
+    /// Returns what a reservation of this cost is billed if it is committed with `actual` (rule 13 of `counting.md`).
     /// `metered` has the names of the metered limits, or is empty if they are unknown.
-    pub(crate) fn settle(self, actual: &Self, metered: Vec<String>) -> Self {
+    pub(crate) fn settle(self, actual: &Self, metered: &[String]) -> Self {
         let mut costs = match (self, actual) {
             (Self::All(_), Self::All(_)) => return actual.clone(),
-            (Self::All(cost), _) => metered.iter().map(|name| (name.clone(), cost)).collect(),
+            (Self::All(cost), Self::ByName(named)) => {
+                metered.iter().chain(named.keys()).map(|name| (name.clone(), cost)).collect()
+            }
             (Self::ByName(costs), _) => costs,
         };
         costs.retain(|name, _| metered.is_empty() || metered.contains(name));
-        let is_free = costs.values().all(|cost| *cost == 0);
-        costs.retain(|_, cost| *cost > 0 || is_free);
-        match actual {
-            Self::All(actual) => costs.values_mut().for_each(|cost| *cost = *actual),
-            Self::ByName(actual) => costs.extend(actual.clone()),
+        for (name, cost) in &mut costs {
+            *cost = actual.get(name).unwrap_or(*cost);
         }
         Self::ByName(costs)
     }
@@ -314,11 +323,11 @@ pub struct Decision {
     /// Whole seconds to wait before the next attempt, at least 1; `None` if allowed.
     #[serde(rename = "retryAfter")]
     pub retry_after_s: Option<u64>,
-    /// The decision of each limit, if the check has several. The other fields are then those of the
-    /// limit with the longest wait, or if the request is allowed, with the fewest requests left.
+    /// The decision of each limit, if the check has several or a soft one. The other fields ignore soft limits. They
+    /// are those of the limit with the longest wait, or if the request is allowed, with the fewest requests left.
     #[serde(default)]
     pub limits: Vec<LimitDecision>,
-    /// Whether the limits would deny the request, and it is allowed only because its policy is a shadow policy.
+    /// Whether the request is allowed only because an unmetered limit is soft.
     #[serde(default)]
     pub would_deny: bool,
     /// Whether the decision is based on the cluster's count. It is false if the [`Fallback`](crate::Fallback) decided,
@@ -348,7 +357,8 @@ impl Decision {
 
     /// Creates a decision to allow that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
-        let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
+        let enforced = limits.iter().filter(|limit| !limit.soft);
+        let remaining = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
         let denied = Self::deny(now_ms);
         Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..denied }
     }
@@ -364,7 +374,28 @@ pub struct Reserved {
     pub reservation: Option<String>,
 }
 
-/// The decision of one of several limits.
+/// The response to `POST /refund`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Refund {
+    /// The number of refunded requests; with several limits, the largest such number.
+    pub refunded: u64,
+    /// What each metered limit has returned, by its name.
+    #[serde(default)]
+    pub metered: BTreeMap<String, Payment>,
+}
+
+/// How refunded usage had been paid for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct Payment {
+    /// The part that the period's allowance covered.
+    pub allowance: u64,
+    /// The part that credits covered.
+    pub credits: u64,
+    /// The part that neither covered.
+    pub overage: u64,
+}
+
+/// The decision of one limit of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LimitDecision {
@@ -384,4 +415,10 @@ pub struct LimitDecision {
     /// See [`Decision::retry_after_s`].
     #[serde(rename = "retryAfter")]
     pub retry_after_s: Option<u64>,
+    /// Whether the limit is soft. It then allows every request.
+    #[serde(default)]
+    pub soft: bool,
+    /// See [`Decision::would_deny`].
+    #[serde(default)]
+    pub would_deny: bool,
 }

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::error::{Error, Result};
-use crate::fallback::Policy;
+use crate::fallback::Policies;
 use crate::limiter::{Decision, Reserved};
 
 /// A node's response to a [`Request`](crate::Request): a result or an error.
@@ -102,12 +102,12 @@ impl Response {
     pub(crate) fn batch<'a, T: Deserialize<'a>>(
         &'a self,
         count: usize,
-    ) -> Result<(Vec<T>, Vec<Policy>)> {
+    ) -> Result<(Vec<T>, Policies)> {
         #[derive(Deserialize)]
         struct Results<T> {
             results: Vec<T>,
             #[serde(default)]
-            policies: Vec<Policy>,
+            policies: Policies,
         }
         self.error_for_status()?;
         let Results { results, policies } = self.parse_body()?;

@@ -1,10 +1,10 @@
-//! Usage, grants, and the reports of the fallback.
+//! Usage, grants, terms, and the reports of the fallback.
 
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tallykeep_client::{Client, Cost, Fallback, Limit, Period};
+use tallykeep_client::{Builder, Client, Cost, Fallback, Limit, Payment, Period, Query, Request};
 
 use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
 use crate::nodes::Cluster;
@@ -48,13 +48,20 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
         assert_eq!((decision.allowed, decision.balance), (true, Some(balance)));
     }
     assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"][0]["balance"], 300);
-    assert_eq!(local.revoke_grant(ACME, "api", "pi_1").await.unwrap()["state"], "revoked");
+    let lowered = local.revoke_grant(ACME, "api", "pi_1", 400).await.unwrap();
+    assert_eq!([&lowered["removed"], &lowered["balance"]], [100, 200]);
+    assert_eq!(local.revoke_grant(ACME, "api", "pi_1", 0).await.unwrap()["state"], "revoked");
     local.charge_at(ACME, "api", [("b", 7)], start_ms - 1).await.unwrap();
     let before = local.query_usage(&[("endTime", &start_ms.to_string())]).await.unwrap();
     assert_eq!(before["periods"][0]["total"], 7);
-    local.reset_limit(ACME, "api", "b").await.unwrap();
+    local.reset(ACME, "api").await.unwrap();
     assert!(!local.check(ACME, "api", None).await.unwrap().allowed);
     assert_eq!(read_totals(&local, ACME).await, [300, 7]);
+    let refund = local.refund(ACME, "api", [("a", 230)]).await.unwrap();
+    assert_eq!(refund.metered["a"], Payment { allowance: 30, credits: 200, overage: 0 });
+    assert_eq!(local.list_grants(ACME, "api").await.unwrap()["returned"]["a"], 200);
+    assert_eq!(local.refund_at(ACME, "api", [("b", 2)], start_ms - 1).await.unwrap().refunded, 2);
+    assert_eq!(read_totals(&local, ACME).await, [70, 5]);
 
     let running = local.reserve("s", "api", None, 9, LONG).await.unwrap().reservation.unwrap();
     cluster.signal(1, "KILL").await;
@@ -74,6 +81,10 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
                 client.commit(id.as_ref().unwrap(), actual.clone()).await.unwrap();
             }
         }
+        let id = client.reserve("r", "api", None, [("a", 1)], LONG).await.unwrap().reservation;
+        let error = client.commit(id.as_ref().unwrap(), [("b", 1)]).await.unwrap_err();
+        assert_eq!(error.code(), Some("unknown_limit"));
+        client.commit(id.as_ref().unwrap(), 3).await.unwrap();
         let reserve = async || client.reserve("r", "api", None, 3, LONG).await.unwrap().reservation;
         client.release(&reserve().await.unwrap()).await.unwrap();
         reserve().await.unwrap();
@@ -92,7 +103,7 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
 
     cluster.call("start 1").await;
     assert!(local.flush_usage().await && allow.flush_usage().await);
-    assert_eq!(read_totals(&local, "r").await, [30, 30]);
+    assert_eq!(read_totals(&local, "r").await, [36, 38]);
     assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
     let is_resent = async {
         while read_totals(&local, "s").await != [6, 6] {
@@ -103,12 +114,46 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
 }
 
 #[tokio::test]
+async fn a_billing_token_changes_terms_and_follows_the_usage_log() {
+    let cluster = Cluster::start(1).await;
+    let limit = json!({"name": "a", "requests": 1, "period": "year", "metered": true});
+    cluster.admin("policies/api", json!({"limits": limit})).await;
+    cluster.admin("policies/api/plans/payg", json!({"limits": {"a": {"soft": true}}})).await;
+    let url = cluster.call("run tokens create shop --scope=billing --connection-string").await;
+    let billing = Builder::new(url.parse().unwrap()).timeout(LONG).log_binding("tallykeep.usage");
+    let billing = billing.build().unwrap();
+
+    let change = json!({"plan": "payg", "pendingPlan": {}});
+    let terms = billing.change_terms(ACME, "api", change).await.unwrap();
+    assert_eq!([&terms["limits"][0]["soft"], &terms["pendingPlan"]["atPeriodEnd"]], [true, true]);
+    assert_eq!(billing.get_terms(ACME, "api").await.unwrap(), terms);
+    billing.change_terms(ACME, "api", json!("payg")).await.unwrap_err();
+    assert_eq!(billing.query(&Query::default()).await.unwrap().entries[0].action, "terms");
+    let feed = Request::post(["feed"], "{}").repeatable().parameter("binding", "tallykeep.usage");
+    let page: Value = billing.call(&feed).await.unwrap().json().unwrap();
+    assert_eq!(page["entries"][0]["entry"]["details"]["after"]["plan"], "payg");
+
+    // The fallback does not enforce the soft limit, but bills it.
+    let client = cluster.builder().timeout(LONG).build().unwrap();
+    let decision = client.check_with_cost(ACME, "api", None, 2).await.unwrap();
+    assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
+    cluster.signal(1, "KILL").await;
+    // The first request may be written to the dead connection, which leaves its outcome unknown.
+    client.check_with_cost(ACME, "api", None, 0).await.unwrap();
+    assert!(client.check_with_cost(ACME, "api", None, 5).await.unwrap().allowed);
+    cluster.call("start 1").await;
+    assert!(client.flush_usage().await);
+    assert_eq!(read_totals(&client, ACME).await, [7, 0]);
+}
+
+#[tokio::test]
 async fn a_report_is_resent_with_one_key_and_omits_what_the_cluster_may_have_billed() {
     let fail = |code| problem(503, code, "retry-after: 3600\r\n");
     let failures =
         Mutex::new(vec![fail("unknown_outcome"), problem(507, "insufficient_storage", "")]);
     let result = json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1});
-    let body = json!({"results": [result], "policies": [{"type": "free", "limits": []}]});
+    let free = json!({"type": "free", "limits": [Limit::new(1, 1)]});
+    let body = json!({"results": [result], "policies": [free]});
     let ok = Reply::Whole(200, String::new(), body.to_string());
     let node = FakeNode::start(move |before, request| match (before, request.path.as_str()) {
         (0, _) => ok.clone(),

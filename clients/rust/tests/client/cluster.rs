@@ -91,7 +91,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     let charged = client.charge("several", None, tokens.clone(), cost).await.unwrap();
     assert_eq!((charged.allowed, charged.remaining), (true, 0));
     assert!(!client.check("several", None, tokens.clone()).await.unwrap().allowed);
-    assert_eq!(client.refund("several", None, [("tokens", 3)]).await.unwrap(), 3);
+    assert_eq!(client.refund("several", None, [("tokens", 3)]).await.unwrap().refunded, 3);
     let decision = client.check("several", None, tokens).await.unwrap();
     assert_eq!((decision.allowed, decision.remaining), (true, 0));
 
@@ -289,7 +289,7 @@ async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
     let reserved = client.reserve("u", "a", FIVE, 2, Duration::from_secs(60)).await.unwrap();
     client.commit(&reserved.reservation.unwrap(), 1).await.unwrap();
     assert_eq!(client.charge("u", "a", FIVE, 2).await.unwrap().remaining, 2);
-    assert_eq!(client.refund("u", "a", 5).await.unwrap(), 3);
+    assert_eq!(client.refund("u", "a", 5).await.unwrap().refunded, 3);
     client.reset("u", "a").await.unwrap();
 }
 

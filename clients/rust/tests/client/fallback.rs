@@ -145,27 +145,41 @@ async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
 }
 
 #[tokio::test]
-async fn policies_and_exceptions_apply_as_the_cluster_has_last_listed_them() {
+async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
     let cluster = Cluster::start(1).await;
     let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
+    let plan = |change: Value| json!({"limits": {"1h": change}});
     cluster.admin("policies/login", limits(3)).await;
     cluster.admin("policies/model", limits(4)).await;
-    for identifier in ["vip", "former"] {
-        cluster.admin(&format!("policies/login/identifiers/{identifier}"), limits(7)).await;
-    }
-    let block = json!({"blocked": true, "until": 4_000_000_000_000_u64});
-    cluster.admin("policies/login/identifiers/mallory", block).await;
+    cluster.admin("policies/login/plans/pro", plan(json!({"requests": 5}))).await;
+    cluster.admin("policies/login/plans/trial", plan(json!({"soft": true}))).await;
     let builder = cluster.builder().timeout(LONG);
     let client = builder.clone().build().unwrap();
-    for identifier in ["vip", "former", "mallory"] {
+    let change_and_check = async |identifier, change| {
+        client.change_terms(identifier, "login", change).await.unwrap();
         assert!(client.check(identifier, "login", None).await.unwrap().counted);
-    }
-    cluster.admin("policies/login/identifiers/former", Value::Null).await;
-    client.check("former", "login", None).await.unwrap();
+    };
+    change_and_check("early", json!({"plan": "pro"})).await;
+    change_and_check("soft", json!({"plan": "trial"})).await;
+    change_and_check("anchored", json!({"billingPeriod": {"timeZone": "Asia/Tokyo"}})).await;
+    change_and_check("mallory", json!({"plan": "pro", "block": {}})).await;
+    change_and_check("former", json!({"plan": "pro"})).await;
+    change_and_check("former", json!({"remove": ["plan"]})).await;
+    // The response for one identifier tells the client the new limits of the whole plan.
+    cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
+    change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
     client.reserve("a", "model", None, 1, LONG).await.unwrap();
 
     cluster.signal(1, "KILL").await;
-    for (identifier, passed) in [("vip", 7), ("former", 3), ("mallory", 0), ("new", 3)] {
+    for (identifier, passed) in [
+        ("early", 6),
+        ("soft", 10),
+        ("anchored", 3),
+        ("vip", 7),
+        ("former", 3),
+        ("mallory", 0),
+        ("new", 3),
+    ] {
         assert_eq!(passing(&client, identifier, "login", None).await, passed, "{identifier}");
     }
     assert_eq!(passing(&client, "a", "model", None).await, 4);
@@ -175,14 +189,27 @@ async fn policies_and_exceptions_apply_as_the_cluster_has_last_listed_them() {
 }
 
 #[tokio::test]
-async fn an_exception_that_has_ended_does_not_apply() {
+async fn a_soft_limit_is_not_enforced() {
+    let endpoint = dead_endpoint().await;
+    let limits = [Limit { soft: true, ..Limit::new(1, 60_000) }, TWO];
+    for (fallback, remaining) in [(Fallback::Local, 0), (Fallback::Allow, 2)] {
+        let client = Client::builder([&endpoint]).fallback(fallback).build().unwrap();
+        let decision = client.check_with_cost("a", None, limits.clone(), 2).await.unwrap();
+        assert_eq!((decision.allowed, decision.remaining), (true, remaining));
+        assert_eq!(passing(&client, "a", "t", Some(limits[0].clone())).await, 10);
+    }
+}
+
+#[tokio::test]
+async fn a_stage_of_terms_that_has_ended_does_not_apply() {
     let node = FakeNode::start(|before, _| {
         let limits = |requests: u64| json!([{"requests": requests, "windowMs": 3_600_000}]);
         let policies = json!([
             {"type": "t", "limits": [{"requests": 2, "windowMs": 3_600_000, "algorithm": null}]},
-            {"type": "t", "identifier": "a", "limits": [], "expiresTime": 1},
-            {"type": "t", "identifier": "b", "limits": [], "expiresTime": 1},
-            {"type": "t", "identifier": "b", "limits": limits(5), "expiresTime": 9_000_000_000_000_u64},
+            {"type": "t", "plan": "pro", "limits": limits(5)},
+            {"type": "t", "identifier": "b", "limits": limits(0), "expiresTime": 1},
+            {"type": "t", "identifier": "a", "plan": "pro", "expiresTime": 1},
+            {"type": "t", "identifier": "b", "plan": "pro", "expiresTime": 9_000_000_000_000_u64},
             {"type": "t", "identifier": "b", "limits": limits(7)},
         ]);
         let results = json!([{"status": 200, "allowed": true, "remaining": 1, "resetTime": 1}]);
@@ -203,9 +230,8 @@ async fn an_exception_that_has_ended_does_not_apply() {
 #[tokio::test]
 async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
     let cluster = Cluster::start(1).await;
-    let limits = |name| json!({"limits": {"name": name, "requests": 100, "windowMs": 3_600_000}});
-    cluster.admin("policies/model", limits("tokens")).await;
-    cluster.admin("policies/model/identifiers/vip", limits("extra")).await;
+    let limit = json!({"name": "tokens", "requests": 100, "windowMs": 3_600_000});
+    cluster.admin("policies/model", json!({"limits": limit})).await;
     let build = |one| cluster.builder().timeout(LONG).fallback(one).build();
     let [local, allow, fail] =
         [Fallback::Local, Fallback::Allow, Fallback::Fail].map(|one| build(one).unwrap());
@@ -226,10 +252,8 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
     }
     for is_up in [true, false] {
         for client in [&local, &allow] {
-            for name in ["tokens", "extra"] {
-                let decision = client.check_with_cost("vip", "model", None, named(name)).await;
-                assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
-            }
+            let decision = client.check_with_cost("b", "model", None, named("tokens")).await;
+            assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
             for (cost, limit) in wrong.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))]) {
                 let checked = client.check_with_cost("a", "model", limit.clone(), cost.clone());
                 let reserved = client.reserve("a", "model", limit, cost.clone(), LONG);

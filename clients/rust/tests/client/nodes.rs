@@ -39,13 +39,9 @@ impl Cluster {
         Builder::new(self.connection())
     }
 
-    /// Puts `body` at a path below `/admin`, or deletes the path if `body` is null. The request must succeed.
+    /// Puts `body` at a path below `/admin`. The request must succeed.
     pub(crate) async fn admin(&self, path: &str, body: Value) {
-        let path = ["admin"].into_iter().chain(path.split('/'));
-        let request = match body {
-            Value::Null => Request::delete(path),
-            body => Request::put(path, body.to_string()).parameter("confirm", true),
-        };
+        let request = Request::put(["admin"].into_iter().chain(path.split('/')), body.to_string());
         let client = self.builder().timeout(Duration::from_secs(60)).build().unwrap();
         client.call(&request).await.unwrap().json::<Value>().unwrap();
     }
