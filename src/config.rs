@@ -573,8 +573,7 @@ mod tests {
         // Guide, `RATE_LIMITS`.
         let bindings = settings.load_bindings().unwrap();
         let policies = settings.cluster_settings(&bindings).unwrap().settings.policies.into_iter();
-        let policies: Vec<_> =
-            policies.map(|set| (set.type_, set.policy.unwrap().limits)).collect();
+        let policies: Vec<_> = policies.map(|set| (set.type_, set.limits.unwrap())).collect();
         let policy = |requests| Limit::new(requests, 60_000).into();
         assert_eq!(policies, [("wix".to_owned(), policy(100)), ("gamma".to_owned(), policy(50))]);
     }

@@ -10,20 +10,23 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use tallykeep_machine::limits::policy::Exception;
 use tallykeep_machine::{
     Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command, ExplicitSettings,
-    FileSettings, GatewayChecks, GatewayMode, Group, GroupOutcome, IdempotencyKey, Import,
-    ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewGrant, NewPolicy, NewToken,
+    FileSettings, GatewayChecks, GatewayMode, GrantAction, Group, GroupOutcome, IdempotencyKey,
+    Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewGrant, NewToken,
     ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Reserve,
-    Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Table, Token, TokenId, TokenPurpose,
-    View,
+    Reset, Seed, SetPlan, SetPolicy, SetTerms, Settings, ShardRef, Table, Token, TokenId,
+    TokenPurpose, View,
 };
-use tallykeep_primitives::calendar::Period;
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::calendar::{BillingPeriod, Period};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::terms::{
+    Block, LimitChange, LimitChanges, NewPendingPlan, Term, TermsChange,
+};
 use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
 
 use super::targets::assert_deterministic;
@@ -76,8 +79,9 @@ fn limit() -> impl Strategy<Value = Limit> {
         2 => prop::option::of(number()).prop_map(|burst| (Algorithm::TokenBucket, burst)),
         1 => Just((Algorithm::Concurrency, None)),
     ];
-    (number(), number(), name, algorithm).prop_map(
-        |(requests, window_ms, name, (algorithm, burst))| Limit {
+    (number(), number(), name, algorithm, prop::bool::weighted(0.2)).prop_map(
+        |(requests, window_ms, name, (algorithm, burst), soft)| Limit {
+            soft,
             period: (window_ms == 0).then_some(Period::Month),
             metered: name.is_some() && requests % 2 == 0,
             algorithm,
@@ -120,23 +124,9 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
         },
     );
     let check =
-        (check, prop::option::of(number()), 0..10u8).prop_map(|(check, at_ms, kind)| {
-            match (kind, &check.limits) {
-                (0, _) => Operation::Charge(Charge { check, at_ms }),
-                (1 | 2, CheckLimits::Policy(type_)) => Operation::ChangeGrant(ChangeGrant {
-                    namespace: check.object.namespace,
-                    type_: type_.clone(),
-                    identifier: check.identifier,
-                    id: String::new(),
-                    author: None,
-                    new: (kind == 1).then(|| NewGrant {
-                        limit: "a".to_owned(),
-                        amount: check.cost.requests,
-                        expires_ms: at_ms,
-                    }),
-                }),
-                _ => Operation::Check(check),
-            }
+        (check, prop::option::of(number()), 0..10u8).prop_map(|(check, at_ms, kind)| match kind {
+            0 => Operation::Charge(Charge { check, at_ms, author: None }),
+            _ => Operation::Check(check),
         });
     let reset = (object(), identifier()).prop_map(|(object, identifier)| {
         Operation::Reset(Reset { type_: object.name.clone(), object, identifier, limit: None })
@@ -173,38 +163,135 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
 }
 
 fn set_policy() -> impl Strategy<Value = SetPolicy> {
-    let policy =
-        (limits(), any::<bool>()).prop_map(|(limits, is_shadow)| NewPolicy { limits, is_shadow });
-    let policy = prop::option::weighted(0.8, policy);
-    (object(), identifier(), policy).prop_map(|(object, type_, policy)| SetPolicy {
-        namespace: object.namespace,
-        type_,
-        policy,
-        revision: None,
-    })
-}
-
-fn set_exception() -> impl Strategy<Value = SetException> {
-    let exception = prop_oneof![
-        2 => limits().prop_map(Exception::Limits),
-        1 => Just(Exception::Unlimited),
-        1 => Just(Exception::Blocked),
-    ];
-    let exception = (prop::option::weighted(0.8, exception), prop::option::of(number()));
-    (object(), identifier(), identifier(), exception).prop_map(
-        |(object, type_, identifier, (exception, until_ms))| {
-            let namespace = object.namespace;
-            SetException {
-                namespace,
-                type_,
-                identifier,
-                exception,
-                until_ms,
-                billing_period: None,
-                revision: None,
-            }
+    (object(), identifier(), prop::option::weighted(0.8, limits())).prop_map(
+        |(object, type_, limits)| SetPolicy {
+            namespace: object.namespace,
+            type_,
+            limits,
+            revision: None,
         },
     )
+}
+
+/// The type, the identifier, the limit and the grant of every [`subscription`].
+const NAME: &str = "a";
+const NAMESPACE: NamespaceId = NamespaceId([0; 8]);
+
+/// Operations on one identifier under one policy. With random names, nearly all of them would be rejected.
+fn subscription() -> BoxedStrategy<Command> {
+    let policy = prop::option::of((limit(), prop::bool::weighted(0.8))).prop_map(|limit| {
+        let (limit, metered) = limit?;
+        let limits = Some(Limit { name: Some(NAME.into()), metered, ..limit }.into());
+        let set = SetPolicy { namespace: NAMESPACE, type_: NAME.into(), limits, revision: None };
+        Some(Operation::SetPolicy(set))
+    });
+    let plan =
+        (plan_name(), prop::option::weighted(0.8, limit_changes())).prop_map(|(name, limits)| {
+            let (type_, name) = (NAME.into(), name.into());
+            Operation::SetPlan(SetPlan { namespace: NAMESPACE, type_, name, limits })
+        });
+    let operation = prop_oneof![1 => plan.boxed(), 2 => set_terms(), 4 => billed_operation()];
+    (policy, prop::collection::vec(operation, 1..6))
+        .prop_map(|(policy, rest)| Command::Several {
+            key: None,
+            operations: policy.into_iter().chain(rest).collect(),
+        })
+        .boxed()
+}
+
+fn plan_name() -> impl Strategy<Value = &'static str> {
+    prop::sample::select(vec!["free", "pro"])
+}
+
+/// Changes of limits, including ones that do not fit their limit, or name none.
+fn limit_changes() -> BoxedStrategy<LimitChanges> {
+    let maybe = || prop::option::of(number());
+    let percents = prop::option::of(prop::collection::vec(any::<u16>(), 0..3));
+    let amounts = prop::option::of(prop::collection::btree_set(number(), 0..3));
+    let change = (maybe(), maybe(), any::<Option<bool>>(), percents, amounts, maybe()).prop_map(
+        |(requests, burst, soft, alert_percents, alert_remaining, expires_time)| LimitChange {
+            requests,
+            burst,
+            soft,
+            alert_percents,
+            alert_remaining,
+            expires_time,
+        },
+    );
+    let key = prop_oneof![3 => Just(NAME.to_owned()), 1 => identifier()];
+    prop::collection::btree_map(key, change, 0..3).boxed()
+}
+
+fn set_terms() -> BoxedStrategy<Operation> {
+    let plan = || prop::option::weighted(0.3, plan_name().prop_map(|name| name.parse().unwrap()));
+    let pending = (plan(), prop::option::of(number())).prop_map(|(plan, at_ms)| NewPendingPlan {
+        plan,
+        time: at_ms.and_then(|at_ms| TimeMs::new(at_ms).ok()),
+    });
+    let block = prop::option::of(number()).prop_map(|expires_time| Block { expires_time });
+    let period = prop::option::of(number())
+        .prop_map(|anchor_time| BillingPeriod { anchor_time, time_zone: None });
+    let all = vec![Term::Plan, Term::PendingPlan, Term::Block, Term::BillingPeriod];
+    let rest = (prop::option::weighted(0.2, block), prop::option::of(period), any::<bool>());
+    (
+        plan(),
+        prop::option::of(pending),
+        limit_changes(),
+        prop::sample::subsequence(all, 0..=4),
+        rest,
+    )
+        .prop_map(|(plan, pending_plan, overrides, remove, (block, billing_period, confirm))| {
+            let name = || NAME.parse().unwrap();
+            let change = TermsChange {
+                remove_overrides: Vec::from_iter((remove.len() > 2).then(name)),
+                plan,
+                pending_plan,
+                overrides,
+                block,
+                billing_period,
+                remove,
+                confirm,
+                ..TermsChange::new(name(), name())
+            };
+            Operation::SetTerms(SetTerms { namespace: NAMESPACE, change, author: None }.into())
+        })
+        .boxed()
+}
+
+fn billed_operation() -> BoxedStrategy<Operation> {
+    let operation = |(amount, at_ms, kind): (u64, Option<u64>, u8)| {
+        let object = ObjectRef { namespace: NAMESPACE, id: ObjectId([0; 16]), name: None };
+        let (limits, author) = (CheckLimits::Policy(NAME.into()), None);
+        let check = Check { object, identifier: NAME.into(), cost: Cost::new(amount), limits };
+        let grant = |action| {
+            let [type_, identifier, id] = [NAME; 3].map(String::from);
+            let (namespace, author) = (NAMESPACE, None);
+            Operation::ChangeGrant(ChangeGrant { namespace, type_, identifier, id, author, action })
+        };
+        match kind {
+            0 => Operation::Check(check),
+            1 => Operation::Charge(Charge { check, at_ms, author }),
+            2 => {
+                let ttl_ms = at_ms.unwrap_or(1);
+                let reserve =
+                    Some(Reserve { client: [0; 16], ttl_ms, on_expiry: OnExpiry::Charge });
+                Operation::CheckAll(CheckAll { checks: vec![check], reserve })
+            }
+            3 => Operation::Refund(Refund {
+                scope: RefundScope::Billed { type_: NAME.into(), at_ms, author },
+                object: check.object,
+                identifier: check.identifier,
+                amount: check.cost,
+            }),
+            4 => grant(GrantAction::Create(NewGrant {
+                limit: NAME.into(),
+                amount,
+                expires_ms: at_ms,
+            })),
+            _ => grant(GrantAction::Revoke { amount }),
+        }
+    };
+    (number(), prop::option::of(number()), 0..6u8).prop_map(operation).boxed()
 }
 
 /// Few keys, so that other requests use them again.
@@ -260,7 +347,6 @@ fn command() -> BoxedStrategy<Command> {
         15 => frequent_operation(),
         4 => import(),
         3 => set_policy().prop_map(Operation::SetPolicy).boxed(),
-        2 => set_exception().prop_map(Operation::SetException).boxed(),
         2 => token(),
     ];
     let operations = prop::collection::vec(
@@ -297,6 +383,7 @@ fn command() -> BoxedStrategy<Command> {
     prop_oneof![
         24 => one.prop_map(Command::One).boxed(),
         6 => several.boxed(),
+        6 => subscription(),
         2 => Just(Command::Tick),
         1 => (0..3u64).prop_map(|node| Command::OpenSession { node }),
         2 => configure.boxed(),

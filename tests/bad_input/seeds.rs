@@ -20,18 +20,22 @@ use tallykeep_machine::limits::billing::{Account, BillingRecord, PeriodUsage};
 use tallykeep_machine::limits::limiter::{
     Cell, Concurrency, Counter, Counters, LimitCounter, Window,
 };
+use tallykeep_machine::limits::plan::PlanRecord;
+use tallykeep_machine::limits::terms::TermsRecord;
 use tallykeep_machine::{
-    Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey, Import,
-    ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize, Machine, Namespace,
-    NamespaceSize, NewEntry, ObjectRecord, ObjectState, Operation, OperationResult, Outcome, Quota,
-    Quotas, RANDOM_BYTES, Rejection, Reset, Settings, SettingsRecord, Shard, ShardRef, Table,
-    TickStats, View, keys,
+    Batch, ChangeGrant, Check, CheckLimits, Command, Decision, GrantAction, Group, GroupOutcome,
+    IdempotencyKey, Import, ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize,
+    Machine, Namespace, NamespaceSize, NewEntry, NewGrant, ObjectRecord, ObjectState, Operation,
+    OperationResult, Outcome, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Rejection, Reset,
+    SetPlan, SetPolicy, SetTerms, Settings, SettingsRecord, Shard, ShardRef, Table, TickStats,
+    View, keys,
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, Start};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::terms::{LimitChange, Terms, TermsChange};
 use tallykeep_propose::SubmitError;
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{self, Json};
@@ -132,6 +136,11 @@ fn all_seeds() -> Vec<Seed> {
     [texts(), messages(), values(), manifests(), cursors(), archives()].concat()
 }
 
+/// The body of a change that sets every term. The plan and the override are for the limit `tokens`.
+const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan":{"plan":null,"time":3000},
+"overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
+"billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;
+
 /// Texts that are computed. All others exist only as files in `fuzz/corpus`.
 fn texts() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = Vec::new();
@@ -146,6 +155,10 @@ fn texts() -> Vec<Seed> {
     let body =
         format!(r#"{{"type":"t","action":"a","details":{}{}}}"#, "[".repeat(70), "]".repeat(70));
     seeds.push(("log_body", "deep", body.replace(":[", ":{\"a\":[").replace("]}", "]}}").into()));
+    seeds.push(("check_body", "terms", TERMS.into()));
+    let plan =
+        r#"{"limits":{"tokens":{"requests":9,"soft":true,"alertPercents":[80]},"1m":{"burst":2}}}"#;
+    seeds.push(("check_body", "plan", plan.into()));
     seeds
 }
 
@@ -428,6 +441,7 @@ fn outcomes() -> Vec<Outcome> {
     let limit_decision = LimitDecision {
         balance: Some(3),
         allowed: true,
+        is_soft: false,
         limit: 5,
         remaining: 4,
         reset_ms: now_ms + 60_000,
@@ -558,6 +572,11 @@ fn values() -> Vec<Seed> {
     let last = Extent { offset: 7, entries: 2, object, shard: 1, sequence: 3 };
     add("extent", 22, encoded(&last));
     add("expiries", 23, encoded(&vec![(1u64, 5u64, 1_000u64)]));
+    let limits = [LimitChange::parse("tokens=9,soft,alert=80%").unwrap()].into();
+    add("plan", 24, encoded(&PlanRecord { limits, updated_ms: 1_000, identifiers: 1 }));
+    let mut terms = Terms::default();
+    serde_json::from_str::<TermsChange>(TERMS).unwrap().apply(&mut terms);
+    add("terms", 25, encoded(&TermsRecord { terms, updated_ms: 1_000 }));
     add("other-version", 0, vec![u8::MAX, 0]);
     for (name, batches) in batches() {
         seeds.push(("machine", name, encoded(&batches)));
@@ -594,6 +613,40 @@ fn reset() -> Operation {
         type_: None,
         limit: None,
     })
+}
+
+/// A metered policy, with a plan, terms, a grant, a check that draws on it, a refund and a partial revocation.
+fn subscription() -> Vec<Operation> {
+    let Check { object, identifier, .. } = check(1, 1);
+    let (namespace, type_, author) = (object.namespace, "wix".to_owned(), Some("shop".to_owned()));
+    let limits = Some("tokens=5/month,metered".parse::<Limit>().unwrap().into());
+    let plan = Some([LimitChange::parse("tokens=9,soft").unwrap()].into());
+    let change = TermsChange { block: None, ..serde_json::from_str(TERMS).unwrap() };
+    let grant = |action| {
+        let (type_, identifier, author) = (type_.clone(), identifier.clone(), author.clone());
+        let id = "payment".to_owned();
+        Operation::ChangeGrant(ChangeGrant { namespace, type_, identifier, id, author, action })
+    };
+    let new = NewGrant { limit: "tokens".to_owned(), amount: 20, expires_ms: Some(2_500) };
+    let name = "pro".to_owned();
+    vec![
+        Operation::SetPolicy(SetPolicy { namespace, type_: type_.clone(), limits, revision: None }),
+        Operation::SetPlan(SetPlan { namespace, type_: type_.clone(), name, limits: plan }),
+        Operation::SetTerms(SetTerms { namespace, change, author: author.clone() }.into()),
+        grant(GrantAction::Create(new)),
+        Operation::Check(Check {
+            cost: Cost::new(12),
+            limits: CheckLimits::Policy(type_.clone()),
+            ..check(1, 1)
+        }),
+        Operation::Refund(Refund {
+            object,
+            identifier: identifier.clone(),
+            amount: Cost::new(2),
+            scope: RefundScope::Billed { type_: type_.clone(), at_ms: Some(1_000), author: None },
+        }),
+        grant(GrantAction::Revoke { amount: 10 }),
+    ]
 }
 
 fn log(by_day: bool) -> Operation {
@@ -730,6 +783,10 @@ fn batches() -> Vec<(&'static str, Vec<Batch>)> {
                 one(1_100, tick(200)),
                 one(1_300, tick(200)),
             ],
+        ),
+        (
+            "subscription",
+            vec![plain_batch(), one(1_001, group(2, subscription())), one(4_000, tick(10_000))],
         ),
         ("empty", vec![batch(5, Vec::new()), one(5, group(7, Vec::new()))]),
     ]

@@ -91,7 +91,7 @@ pub fn real_cost(id: &[u8; 16]) -> u64 {
 pub fn commit(id: [u8; 16]) -> Operation {
     let namespace = reserved_check(0).object.namespace;
     let settlement = Settlement::Commit { cost: Some(Cost::new(real_cost(&id))) };
-    Operation::Settle(Settle { namespace, object: None, id, settlement })
+    Operation::Settle(Settle { namespace, object: None, id, settlement, author: None })
 }
 
 pub fn reset(key: u64) -> Operation {

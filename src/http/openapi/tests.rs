@@ -11,10 +11,11 @@ use serde_json::Value;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    Change, Check, CheckBatch, Commit, Exception, Extend, ImportBatch, LogBatch, NewLegalHold,
-    NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, parse_strict,
+    Change, Check, CheckBatch, Commit, Extend, ImportBatch, LogBatch, NewLegalHold, NewPolicy,
+    NewRedaction, NewToken, Refund, Reserve, Reset, parse_strict,
 };
 use tallykeep_primitives::error::Code;
+use tallykeep_primitives::terms::TermsChange;
 
 use super::*;
 use crate::base::json as readers;
@@ -200,7 +201,8 @@ async fn the_examples_are_what_the_readers_take() {
             "redactMatching" => parse_strict::<api::FilteredRedaction<'_>>(body).err(),
             "repeatRedactions" => parse_strict::<api::RepeatedRedactions>(body).err(),
             "putPolicy" => parse_strict::<NewPolicy>(body).err(),
-            "putException" => parse_strict::<Exception>(body).err(),
+            "putPlan" => parse_strict::<api::NewPlan>(body).err(),
+            "changeTerms" => parse_strict::<TermsChange>(body).err(),
             "importPolicies" => parse_strict::<api::Domains>(body).err(),
             "endorse" => parse_strict::<api::Endorsement>(body).err(),
             "createJoinToken" => parse_strict::<api::NewJoinToken>(body).err(),

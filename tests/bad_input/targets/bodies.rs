@@ -1,23 +1,24 @@
-//! The JSON bodies of `/check`, `/refund`, `/reset`, `/log`, `/query`, `/count` and `/feed`, and of a policy.
+//! The JSON bodies of `/check`, `/refund`, `/reset`, `/log`, `/query`, `/count` and `/feed`, and of a policy, a plan and terms.
 
 use serde_json::{Value, json};
 
 use tallykeep::fuzzing::{self, LogEntry, ParsedImport, QueryBody};
 use tallykeep_api_types::{
-    self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, parse_strict,
+    self as api, Change, Check, CheckBatch, NewPlan, NewPolicy, Refund, Reset, parse_strict,
 };
 use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
     WINDOW_MS_MAX, WINDOW_MS_MIN,
 };
 use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::terms::TermsChange;
 use tallykeep_query::{Filter, Order, Scalar};
 use tallykeep_raft as raft;
 
 use super::allocation::{TEXT, with_memory_limit};
 use super::{Verdict, assert_client_error, cursors};
 
-/// The body of `/check`, which is also valid for `/reset`, or the body of a refund or a policy.
+/// The body of `/check`, which is also valid for `/reset`, or the body of a refund, a policy, a plan or terms.
 pub fn check(body: &[u8]) -> Verdict {
     if let Ok(refund) = with_memory_limit(body, TEXT, || api::parse_object::<Refund>(body)) {
         assert_eq!(api::parse_object(json!(refund).to_string().as_bytes()), Ok(refund));
@@ -25,6 +26,12 @@ pub fn check(body: &[u8]) -> Verdict {
     if let Ok(policy) = with_memory_limit(body, TEXT, || parse_strict::<NewPolicy>(body)) {
         policy.limits.iter().for_each(assert_limit);
         assert_eq!(parse_strict(json!(policy).to_string().as_bytes()), Ok(policy));
+    }
+    if let Ok(plan) = with_memory_limit(body, TEXT, || parse_strict::<NewPlan>(body)) {
+        assert_eq!(parse_strict(json!(plan).to_string().as_bytes()), Ok(plan));
+    }
+    if let Ok(change) = with_memory_limit(body, TEXT, || parse_strict::<TermsChange>(body)) {
+        assert_eq!(parse_strict(json!(change).to_string().as_bytes()), Ok(change));
     }
     let (read, reset) = with_memory_limit(body, TEXT, || {
         (api::parse_object::<Check>(body), api::parse_object::<Reset>(body))

@@ -11,7 +11,9 @@ use tallykeep_machine::cluster::session::SessionRecord;
 use tallykeep_machine::cluster::token::{TokenRecord, TokenTotals};
 use tallykeep_machine::limits::billing::{Account, BillingRecord, PeriodUsage};
 use tallykeep_machine::limits::limiter::Cell;
+use tallykeep_machine::limits::plan::PlanRecord;
 use tallykeep_machine::limits::policy::{PolicyRecord, PolicyTotals};
+use tallykeep_machine::limits::terms::TermsRecord;
 use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec::{Format, Record};
@@ -46,6 +48,8 @@ pub fn value(input: &[u8]) -> Verdict {
         21 => round_trip(PeriodUsage::FORMAT, value),
         22 => round_trip(Extent::FORMAT, value),
         23 => round_trip(Expiries::FORMAT, value),
+        24 => round_trip(PlanRecord::FORMAT, value),
+        25 => round_trip(TermsRecord::FORMAT, value),
         _ => Verdict::Rejected,
     }
 }

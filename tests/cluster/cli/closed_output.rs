@@ -49,12 +49,15 @@ async fn commands_for_a_cluster_finish_and_keep_their_exit_codes() {
     let cluster = TestCluster::start_single().await;
     let commands = [
         ("policy put api 1/1h", 0),
-        ("policy except api acme 5/1h", 0),
+        ("plans put api pro 1h=5", 0),
+        ("terms plan api acme pro", 0),
         ("policy list", 0),
         ("policy get api --json", 0),
         ("policy get none", 4),
-        ("policy exceptions api", 0),
-        ("policy explain api acme", 0),
+        ("plans list api", 0),
+        ("plans delete api pro", 4),
+        ("terms list api", 0),
+        ("terms show api acme", 0),
         ("check alice --type api", 0),
         ("check alice --type api", 1),
         ("reset alice --type api", 0),

@@ -1,22 +1,20 @@
-//! Bills and credits where they meet tokens, exceptions, late usage and restores.
+//! Bills and credits where they meet tokens, terms, late usage and restores.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::usage::periods;
 use crate::operations::backup::{backup, restored};
 use crate::support::{Api, Response, Setup, TestCluster};
 
-const ACME: &str = "/admin/policies/api/identifiers/acme";
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Returns the cluster's time, rounded down to a second.
-async fn now_ms(api: &Api) -> u64 {
+pub(super) async fn now_ms(api: &Api) -> u64 {
     api.get(1, "/admin/clock").await.json()["time"].as_u64().unwrap() / 1000 * 1000
 }
 
-/// Returns a plan whose month began a day before `now_ms`, so that no period ends during a test.
-fn plan(tokens: u64, now_ms: u64) -> Value {
+/// Returns a policy whose month began a day before `now_ms`, so that no period ends during a test.
+pub(super) fn policy(tokens: u64, now_ms: u64) -> Value {
     json!({"limits": [
         {"name": "hour", "requests": 5, "windowMs": 3_600_000},
         {"name": "tokens", "requests": tokens, "period": "month", "anchorTime": now_ms - DAY_MS, "metered": true},
@@ -24,12 +22,12 @@ fn plan(tokens: u64, now_ms: u64) -> Value {
 }
 
 /// Posts `body` for the identifier `acme`.
-async fn post(api: &Api, path: &str, mut body: Value) -> Response {
+pub(super) async fn post(api: &Api, path: &str, mut body: Value) -> Response {
     (body["type"], body["identifier"]) = (json!("api"), json!("acme"));
     api.post(1, path, body.to_string()).await
 }
 
-async fn check(api: &Api, tokens: u64) -> Response {
+pub(super) async fn check(api: &Api, tokens: u64) -> Response {
     post(api, "/check", json!({"cost": {"tokens": tokens}})).await
 }
 
@@ -37,18 +35,26 @@ fn grant(id: &str, amount: u64) -> Value {
     json!({"id": id, "limit": "tokens", "amount": amount})
 }
 
+/// Creates a token with one scope, and returns a client that uses it.
+pub(super) async fn with_token(api: &Api, name: &str, scope: &str, prefixes: &[&str]) -> Api {
+    let new = json!({"name": name, "scopes": [scope], "namePrefixes": prefixes});
+    api.with_token(api.post(1, "/admin/tokens", new.to_string()).await.json()["token"].as_str())
+}
+
+/// Returns the entries of the usage log, in the order of their commit.
+pub(super) async fn usage_log(api: &Api) -> Vec<Value> {
+    let page = api.query_at(1, "/feed?binding=tallykeep.usage", &json!({})).await;
+    page["entries"].as_array().unwrap().iter().map(|item| item["entry"].clone()).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let api = cluster.api();
-    api.put(1, "/admin/policies/api", &plan(100, now_ms(api).await)).await;
-    let with_token = async |name: &str, scope: &str, prefix: &str| {
-        let new = json!({"name": name, "scopes": [scope], "namePrefixes": [prefix]});
-        api.with_token(api.post(1, "/admin/tokens", new.to_string()).await.json()["token"].as_str())
-    };
-    let (app, shop) =
-        (with_token("app", "check", "api:").await, with_token("shop", "billing", "api:").await);
-    let other = with_token("other", "billing", "other:").await;
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
+    let app = with_token(api, "app", "check", &["api:"]).await;
+    let shop = with_token(api, "shop", "billing", &["api:"]).await;
+    let other = with_token(api, "other", "billing", &["other:"]).await;
     post(&app, "/grants", grant("p", 50)).await.problem(403, "scope_missing");
     post(&other, "/grants", grant("p", 50)).await.problem(403, "name_not_allowed");
     other.get(1, "/grants?type=api&identifier=acme").await.problem(403, "name_not_allowed");
@@ -60,20 +66,23 @@ async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
         post(&app, "/refund", refund.clone()).await.json(),
         json!({"refunded": 0, "unmatched": ["tokens"]})
     );
-    for (token, body, remaining) in
-        [(&app, json!({}), 30), (&shop, json!({"limit": "hour"}), 30), (&shop, json!({}), 130)]
-    {
-        assert_eq!(post(token, "/reset", body).await.status, 200);
-        assert_eq!(check(&app, 0).await.json()["limits"][1]["remaining"], remaining);
-    }
+    let backdated = json!({"amount": {"tokens": 7}, "time": now_ms(api).await});
+    post(&app, "/refund", backdated).await.problem(403, "scope_missing");
+    post(&shop, "/reset", json!({})).await.problem(403, "scope_missing");
+    assert_eq!(post(api, "/reset", json!({})).await.status, 200);
+    let limits = &check(&app, 0).await.json()["limits"];
+    assert_eq!([&limits[0]["remaining"], &limits[1]["remaining"]], [5, 30]);
     assert_eq!(periods(api, 1, "").await[0]["total"], 120);
-    assert_eq!(post(&shop, "/refund", refund).await.json(), json!({"refunded": 7}));
+    assert_eq!(
+        post(&shop, "/refund", refund).await.json(),
+        json!({"refunded": 7, "metered": {"tokens": {"allowance": 0, "credits": 7, "overage": 0}}})
+    );
     assert_eq!(post(&shop, "/grants/revoke", json!({"id": "p"})).await.json()["state"], "revoked");
     assert_eq!(post(&shop, "/grants", grant("p", 50)).await.json()["balance"], 0);
 
     let period = &periods(&shop, 1, "type=api&identifier=acme").await[0];
-    let credits =
-        json!({"opening": 0, "granted": 50, "used": 20, "expired": 0, "revoked": 30, "closing": 0});
+    let credits = json!({"opening": 0, "granted": 50, "returned": 7, "used": 20, "expired": 0, "revoked": 30,
+        "closing": 7});
     assert_eq!((&period["total"], &period["credits"]), (&json!(113), &credits));
     let query = json!({"details": {"author": "shop"}, "order": "asc"}).to_string();
     let logged = api.post(1, "/query?binding=tallykeep.usage", query).await.json();
@@ -86,7 +95,7 @@ async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
 async fn a_mistaken_request_bills_nothing() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
-    api.put(1, "/admin/policies/api", &plan(100, now_ms)).await;
+    api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
     post(api, "/grants", grant("p", 50)).await;
     let before = periods(api, 1, "").await;
     let config = json!({"requests": 1, "windowMs": 1000});
@@ -95,6 +104,9 @@ async fn a_mistaken_request_bills_nothing() {
         ("/check", json!({"cost": {"token": 70}}), 400, "unknown_limit"),
         ("/reset", json!({"limits": "hour"}), 400, "invalid_field"),
         ("/reset", json!({"limit": "day"}), 400, "unknown_limit"),
+        ("/reset", json!({"limit": "tokens"}), 400, "invalid_field"),
+        ("/refund", json!({"amount": 1, "time": now_ms - 36 * DAY_MS}), 400, "invalid_field"),
+        ("/refund", json!({"amount": 1, "time": now_ms + DAY_MS}), 400, "invalid_field"),
         ("/charge", json!({"time": now_ms - 36 * DAY_MS}), 400, "invalid_field"),
         ("/charge", json!({"time": now_ms + DAY_MS}), 400, "invalid_field"),
         ("/charge", json!({"time": now_ms, "config": config}), 400, "invalid_field"),
@@ -109,6 +121,7 @@ async fn a_mistaken_request_bills_nothing() {
             "invalid_field",
         ),
         ("/grants/revoke", json!({"id": "q"}), 404, "not_found"),
+        ("/grants/revoke", json!({"id": "p", "amount": 51}), 400, "invalid_field"),
     ] {
         post(api, path, body).await.problem(status, code);
     }
@@ -125,21 +138,16 @@ async fn a_mistaken_request_bills_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terms_follow_the_plan_and_late_usage_finds_its_period() {
+async fn terms_follow_the_policy_and_late_usage_finds_its_period() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
-    api.put(1, "/admin/policies/api", &plan(100, now_ms)).await;
+    api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
     // The last period ended yesterday at 02:00 UTC, when it was still the day before in Honolulu.
     let anchor_ms = (now_ms / DAY_MS - 1) * DAY_MS + DAY_MS / 12;
     let terms = json!({"billingPeriod": {"anchorTime": anchor_ms, "timeZone": "Pacific/Honolulu"}});
-    api.send(Method::PUT, 1, ACME, terms.to_string()).await.problem(409, "confirmation_required");
-    api.put(1, &format!("{ACME}?confirm=true"), &terms).await;
-    let hourly = |name| json!({"limits": {"name": name, "requests": 9, "windowMs": 3_600_000}});
-    api.send(Method::PUT, 1, ACME, hourly("tokens").to_string())
-        .await
-        .problem(400, "invalid_field");
-    api.put(1, ACME, &hourly("hour")).await;
-    api.put(1, "/admin/policies/api", &plan(200, now_ms)).await;
+    assert_eq!(post(api, "/terms", terms).await.status, 200);
+    post(api, "/terms", json!({"overrides": {"hour": {"requests": 9}}})).await;
+    api.put(1, "/admin/policies/api", &policy(200, now_ms)).await;
     let limits = &check(api, 1).await.json()["limits"];
     assert_eq!([&limits[0]["limit"], &limits[1]["limit"]], [9, 200]);
 
@@ -160,19 +168,101 @@ async fn terms_follow_the_plan_and_late_usage_finds_its_period() {
     assert_eq!(closed["days"], json!({date(1): 150, date(2): 70}));
     assert_eq!(periods(api, 1, "status=open").await[0]["total"], 5);
 
-    // A downgrade keeps the billing period, whose removal would start a new allowance.
-    assert_eq!(api.delete(1, ACME).await.status, 200);
-    api.delete(1, ACME).await.problem(409, "confirmation_required");
+    // Removing the override keeps the billing period, whose removal would start a new allowance.
+    assert_eq!(post(api, "/terms", json!({"removeOverrides": ["hour"]})).await.status, 200);
+    let mut removal = json!({"remove": ["billingPeriod"]});
+    post(api, "/terms", removal.clone()).await.problem(409, "confirmation_required");
     let limits = &check(api, 0).await.json()["limits"];
     assert_eq!([&limits[0]["limit"], &limits[1]["remaining"]], [5, 195]);
-    assert_eq!(api.delete(1, &format!("{ACME}?confirm=true")).await.status, 200);
+    removal["confirm"] = json!(true);
+    assert_eq!(post(api, "/terms", removal).await.status, 200);
+    assert_eq!(check(api, 0).await.json()["limits"][1]["remaining"], 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scope_billing_reads_only_the_usage_log_which_names_each_author() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
+    let mut policy = policy(100, now_ms);
+    policy["limits"][1]["alertRemaining"] = json!([0]);
+    api.put(1, "/admin/policies/api", &policy).await;
+    let app = with_token(api, "app", "check", &[]).await;
+    let shop = with_token(api, "shop", "billing", &[]).await;
+    let closed_ms = now_ms - 2 * DAY_MS;
+    for (token, path, body) in [
+        (&app, "/charge", json!({"cost": 10, "time": closed_ms})),
+        (&app, "/charge", json!({"cost": 5, "time": closed_ms})),
+        (&shop, "/refund", json!({"amount": 8, "time": closed_ms})),
+        (&app, "/check", json!({"cost": {"tokens": 100}})),
+    ] {
+        assert_eq!(post(token, path, body).await.status, 200, "{path}");
+    }
+    let summarize = |entry: &Value| {
+        json!([entry["action"], entry["details"]["author"], entry["details"]["total"]])
+    };
+    assert_eq!(
+        Value::from_iter(usage_log(&shop).await.iter().map(summarize)),
+        json!([
+            ["statement", "app", 10],
+            ["correction", "app", 5],
+            ["refund", "shop", null],
+            ["correction", "shop", -8],
+            ["low_balance", null, null],
+        ])
+    );
+    let query = json!({"action": "low_balance", "userId": "acme"});
+    assert_eq!(shop.query_at(1, "/query?binding=tallykeep.usage", &query).await["count"], 1);
+
+    let limited = with_token(api, "limited", "billing", &["api:acme"]).await;
+    for (token, path, code) in [
+        (&shop, "/query", "scope_missing"),
+        (&shop, "/feed", "scope_missing"),
+        (&shop, "/feed?binding=AUDIT_LOGGER", "scope_missing"),
+        (&shop, "/do/AUDIT_LOGGER/name/a/query?binding=tallykeep.usage", "scope_missing"),
+        (&shop, "/log?binding=tallykeep.usage", "scope_missing"),
+        (&app, "/query?binding=tallykeep.usage", "scope_missing"),
+        // The log contains the entries of all identifiers.
+        (&limited, "/query?binding=tallykeep.usage", "name_not_allowed"),
+        (&limited, "/feed?binding=tallykeep.usage", "name_not_allowed"),
+    ] {
+        token.post(1, path, "{}").await.problem(403, code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_show_what_a_refund_returned_and_a_revocation_removed() {
+    let cluster = TestCluster::start_single().await;
+    let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
+    api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
+    let run = async |line: &str| cluster.command_ok(line).await;
+    run("charge acme --type api --cost tokens=9 --time 2d").await;
+    run("grants create api acme tokens 50 --grant-id p").await;
+    assert_eq!(
+        run("grants revoke api acme --grant-id p --amount 30").await,
+        "ID  LIMIT   STATE   AMOUNT  BALANCE  REMOVED  EXPIRES\n\
+         p   tokens  active  30      30       20       -\n"
+    );
+    run("charge acme --type api --cost tokens=135").await;
+    assert_eq!(
+        run("refund acme --type api --amount tokens=37").await,
+        "refunded 37\ntokens: overage 5, credits 30, allowance 2\n"
+    );
+    assert_eq!(
+        run("grants list api acme").await,
+        "ID  LIMIT   STATE     AMOUNT  BALANCE  REMOVED  EXPIRES\n\
+         -   tokens  returned  -       30       -        -\n"
+    );
+    run("refund acme --type api --amount tokens=4 --time 2d").await;
+    let csv = run("usage --period-status closed --format csv").await;
+    // The columns are status, allowance, admitted, refunded, corrections, total and overage.
+    assert!(csv.contains(",closed,100,9,4,-4,5,0,"), "{csv}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_marks_the_periods_that_it_may_have_changed() {
     let mut old = TestCluster::start_as(Setup::single("")).await;
     let now_ms = now_ms(old.api()).await;
-    old.api().put(1, "/admin/policies/api", &plan(100, now_ms)).await;
+    old.api().put(1, "/admin/policies/api", &policy(100, now_ms)).await;
     post(old.api(), "/charge", json!({"cost": 3, "time": now_ms - 2 * DAY_MS})).await;
     check(old.api(), 60).await;
     old.kill(1);
@@ -186,8 +276,8 @@ async fn a_restore_marks_the_periods_that_it_may_have_changed() {
 
     for (api, total, is_incomplete) in [(old.api(), 100, false), (new.api(), 60, true)] {
         // A new billing period ends the current one.
-        let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}});
-        api.put(1, &format!("{ACME}?confirm=true"), &terms).await;
+        let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}, "confirm": true});
+        assert_eq!(post(api, "/terms", terms).await.status, 200);
         let closed = periods(api, 1, "status=closed").await;
         let shown: Vec<_> =
             closed.iter().map(|one| json!([one["total"], one["incomplete"]])).collect();
@@ -199,7 +289,7 @@ async fn a_restore_marks_the_periods_that_it_may_have_changed() {
 async fn a_delayed_attempt_of_a_denied_check_is_not_billed() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    api.put(1, "/admin/policies/api", &plan(0, now_ms(api).await)).await;
+    api.put(1, "/admin/policies/api", &policy(0, now_ms(api).await)).await;
     let body = r#"{"type":"api","identifier":"acme"}"#;
     let attempt = async |key| api.post_with_key(1, "/check", key, body).await.status;
     assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 429]);

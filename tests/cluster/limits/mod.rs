@@ -1,7 +1,9 @@
-//! Policies, reservations, usage and idempotency keys.
+//! Policies, plans, terms, reservations, usage and idempotency keys.
 
 mod billing;
 mod idempotency;
 mod policies;
 mod reservations;
+mod soft;
+mod terms;
 mod usage;

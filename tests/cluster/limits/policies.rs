@@ -24,37 +24,49 @@ async fn responses_for_clients_list_the_limits_that_applied() {
     let api = cluster.api();
     put(api, 1, "login", 5, 60_000).await;
     let until_ms = 9_000_000_000_000_u64;
-    for (path, body) in [
-        ("trial", json!({"limits": {"requests": 1, "windowMs": 1000}, "shadow": true})),
-        ("login/identifiers/paid", json!({"limits": {"requests": 50, "windowMs": 60_000}})),
-        ("login/identifiers/free", json!({"unlimited": true})),
-        ("login/identifiers/bad", json!({"limits": {"requests": 7, "windowMs": 60_000}})),
-        ("login/identifiers/bad", json!({"blocked": true, "until": until_ms})),
+    api.put(
+        1,
+        &format!("{PATH}/trial"),
+        &json!({"limits": {"requests": 1, "windowMs": 1000, "soft": true}}),
+    )
+    .await;
+    for plan in ["paid", "unused"] {
+        let body = json!({"limits": {"1m": {"requests": 50}}});
+        api.put(1, &format!("{PATH}/login/plans/{plan}"), &body).await;
+    }
+    for (identifier, mut terms) in [
+        ("bad", json!({"overrides": {"1m": {"requests": 7}}, "block": {"expiresTime": until_ms}})),
+        ("leaving", json!({"plan": "paid", "pendingPlan": {"time": until_ms}})),
+        ("staying", json!({"plan": "paid"})),
     ] {
-        api.put(1, &format!("{PATH}/{path}"), &body).await;
+        (terms["type"], terms["identifier"]) = (json!("login"), json!(identifier));
+        assert_eq!(api.post(1, "/terms", terms.to_string()).await.status, 200);
     }
     let listed = |response: Response| -> Vec<Value> {
         let requests = |one: &Value| one["limits"][0]["requests"].clone();
         let row = |one: &Value| {
-            json!([one["type"], one["identifier"], requests(one), one["expiresTime"]])
+            json!([one["type"], one["identifier"], one["plan"], requests(one), one["expiresTime"]])
         };
         response.json()["policies"].as_array().unwrap().iter().map(row).collect()
     };
-    let mut checks =
-        ["plain", "bad", "paid", "paid", "free", "bad"].map(|one| by_policy(one, "login")).to_vec();
+    let identifiers = ["plain", "bad", "staying", "staying", "leaving", "bad"];
+    let mut checks = identifiers.map(|one| by_policy(one, "login")).to_vec();
     checks.extend([by_policy("plain", "trial"), by_policy("plain", "unknown")]);
     let response =
         api.post(1, "/check/batch", format!(r#"{{"checks":[{}]}}"#, checks.join(","))).await;
+    assert_eq!(response.json()["policies"][2]["limits"][0]["soft"], true);
     let expected = [
-        json!(["login", null, 5, null]),
-        json!(["login", "bad", 0, until_ms]),
-        json!(["login", "bad", 7, null]),
-        json!(["login", "free", null, null]),
-        json!(["login", "paid", 50, null]),
-        json!(["trial", null, null, null]),
+        json!(["login", null, null, 5, null]),
+        json!(["login", null, "paid", 50, null]),
+        json!(["trial", null, null, 1, null]),
+        json!(["login", "bad", null, 0, until_ms]),
+        json!(["login", "bad", null, 7, null]),
+        json!(["login", "leaving", "paid", null, until_ms]),
+        json!(["login", "staying", "paid", null, null]),
     ];
     assert_eq!(listed(response), expected);
-    assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..3]);
+    let reserved = api.post(1, "/reserve", by_policy("bad", "login")).await;
+    assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
 
 /// A client that has never received a policy has no limit to enforce during an outage.
@@ -158,7 +170,7 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     let updated = shown["updatedTime"].as_u64().expect("a time");
     let expected = json!({"binding": "RATE_LIMITER", "type": "a/b é", "limits": [{"requests": 0, "windowMs": 1,
         "period": null, "timeZone": null, "algorithm": "fixed-window", "burst": null, "name": null}],
-        "shadow": false, "exceptions": 0, "revision": 1, "updatedTime": updated});
+        "plans": [], "identifiers": 0, "revision": 1, "updatedTime": updated});
     assert_eq!(shown, expected);
     assert_eq!(api.get(1, PATH).await.json(), json!({"policies": [expected]}));
 
@@ -204,87 +216,23 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     assert!(err.contains("no policy is stored"), "{err}");
 }
 
-/// A policy can observe without denying, supports exceptions for identifiers, and is updated conditionally on the
-/// revision that was read.
 #[tokio::test]
-async fn a_policy_has_exceptions_and_a_revision() {
-    let cluster = TestCluster::start().await;
+async fn a_policy_is_changed_only_at_the_revision_that_was_read() {
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let path = format!("{PATH}/wix");
-    let limits = json!({"requests": 1, "windowMs": 600_000});
-    let change = async |revision: u64, shadow: bool| {
+    let change = async |revision: u64, requests: u64| {
         let request =
             api.request(Method::PUT, 1, &path).header("if-match", format!("\"{revision}\""));
-        let body = json!({"limits": limits, "shadow": shadow}).to_string();
+        let body = json!({"limits": {"requests": requests, "windowMs": 600_000}}).to_string();
         Response::fetch(request.body(body)).await.expect("a response")
     };
-    change(1, true).await.problem(412, "revision_changed");
-    assert_eq!(change(0, true).await.status, 200);
-    assert_eq!(api.get(2, &path).await.header("etag"), "\"1\"");
-    api.post(2, "/check", by_policy("u", "wix")).await.assert_allowed(1, 0);
-    let watched = api.post(3, "/check", by_policy("u", "wix")).await;
-    assert_eq!((watched.status, &watched.json()["wouldDeny"]), (200, &json!(true)));
-    assert_eq!(change(1, false).await.status, 200);
-    api.post(3, "/check", by_policy("u", "wix")).await.assert_denied(1);
-
-    let exception = async |identifier: &str, body: Value| {
-        let path = format!("{path}/identifiers/{identifier}");
-        api.send(Method::PUT, 2, &path, body.to_string()).await
-    };
-    let until = json!(crate::support::now_ms() + 600_000);
-    for (identifier, body) in [
-        ("a%2Fb", json!({"limits": {"requests": 3, "windowMs": 600_000}})),
-        ("free", json!({"unlimited": true})),
-        ("bad", json!({"blocked": true, "until": until})),
-    ] {
-        assert_eq!(exception(identifier, body).await.status, 200);
-    }
-    let free = format!("{path}/identifiers/free");
-    let revision = api.get(1, &free).await.json()["revision"].as_u64().expect("a revision");
-    let remove = async |revision: u64| {
-        let request =
-            api.request(Method::DELETE, 1, &free).header("if-match", format!("\"{revision}\""));
-        Response::fetch(request).await.expect("a response")
-    };
-    remove(revision + 1).await.problem(412, "revision_changed");
-    let past = json!({"blocked": true, "until": 1});
-    for body in
-        [json!({}), json!({"unlimited": true, "blocked": true}), json!({"blocked": true}), past]
-    {
-        exception("u", body).await.problem(400, "invalid_field");
-    }
-    for id in api.ids() {
-        api.post(id, "/check", by_policy("a/b", "wix")).await.assert_allowed(3, 3 - id);
-        api.post(id, "/check", by_policy("free", "wix"))
-            .await
-            .assert_allowed((1 << 53) - 1, (1 << 53) - 1);
-        assert_eq!(api.post(id, "/check", by_policy("bad", "wix")).await.assert_denied(0).0, until);
-        let explained = api.get(id, &format!("{path}/identifiers/bad")).await.json();
-        assert_eq!(
-            (&explained["source"], &explained["blocked"]),
-            (&json!("exception"), &json!(true))
-        );
-    }
-    for (identifier, limit, remaining) in [("a%2Fb", 3, 0), ("bad", 1, 0), ("u", 1, 0)] {
-        let object = format!("/admin/limiters/RATE_LIMITER/name/wix%3A{identifier}");
-        let shown = api.get(2, &format!("{object}?type=wix&identifier={identifier}")).await.json();
-        let shown = &shown["limits"][0];
-        let expected = (&json!(limit), &json!(remaining));
-        assert_eq!((&shown["limit"], &shown["remaining"]), expected, "{identifier}");
-    }
-    let deleted = api.delete(1, &format!("{path}/identifiers/bad")).await;
-    assert_eq!(deleted.text(), r#"{"success":true,"existed":true}"#);
-    api.post(3, "/check", by_policy("bad", "wix")).await.assert_allowed(1, 0);
-    let table =
-        "IDENTIFIER  LIMITS     UNTIL\na/b         3/10m      -\nfree        unlimited  -\n";
-    assert_eq!(cluster.command_ok("policy exceptions wix").await, table);
-    assert_eq!(
-        cluster.command_ok("policy explain wix u").await,
-        "the policy of the type applies: 1/10m\n"
-    );
-    let out = cluster.command_ok("policy except wix u --unlimited --expires-in 1h").await;
-    assert!(out.ends_with("it has no limit; afterwards: 1/10m\n"), "{out}");
-    cluster.assert_equal_state().await;
+    change(1, 1).await.problem(412, "revision_changed");
+    assert_eq!(change(0, 1).await.status, 200);
+    assert_eq!(api.get(1, &path).await.header("etag"), "\"1\"");
+    assert_eq!(change(1, 2).await.status, 200);
+    change(1, 3).await.problem(412, "revision_changed");
+    api.post(1, "/check", by_policy("u", "wix")).await.assert_allowed(2, 1);
 }
 
 /// A new cluster starts with the policies of its configuration.
@@ -327,29 +275,23 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_count() {
         printed
     };
     succeeds("policy put api plan=1000/300days").await;
-    succeeds("policy except api paid plan=50000/300days").await;
+    succeeds("terms override api paid plan=50000").await;
     assert_eq!(
         (remaining(api, "paid", 4000).await, remaining(api, "slowed", 900).await),
         (json!(46_000), json!(100))
     );
 
-    let printed = succeeds("policy except api paid --blocked --expires-in 1h").await;
-    assert!(printed.contains("afterwards: plan=50000"), "{printed}");
+    succeeds("terms block api paid --expires-in 1h").await;
     assert_eq!(remaining(api, "paid", 1).await, 0);
-    succeeds("policy except api paid --delete").await;
+    succeeds("terms remove api paid --block").await;
     assert_eq!(remaining(api, "paid", 0).await, 46_000);
 
-    let printed = succeeds("policy except api slowed 5/1s --expires-in 1h").await;
-    assert!(printed.contains("counts from zero: 5/1s"), "{printed}");
-    succeeds("policy except api slowed --delete").await;
+    succeeds("terms override api slowed plan=5 --expires-in 1h").await;
+    assert_eq!(remaining(api, "slowed", 1).await, 0);
+    succeeds("terms remove api slowed --override plan").await;
     assert_eq!(remaining(api, "slowed", 1).await, 99);
 
-    succeeds("policy except api paid plan=50000/200days --yes").await;
-    for line in [
-        "policy except api paid plan=50001/300days",
-        "policy except api slowed plan=2000/200days",
-        "policy put api 1000/300days 10/1m",
-    ] {
+    for line in ["policy put api plan=1000/200days", "policy put api 1000/300days 10/1m"] {
         let (code, printed) = command(line).await;
         assert!(code == 4 && printed.contains("would end"), "{line}: {printed}");
         let (code, printed) = command(&format!("{line} --dry-run")).await;
@@ -371,17 +313,22 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exceptions_are_listed_in_pages() {
+async fn terms_are_listed_in_pages() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "api", 5, 60_000).await;
-    let path = format!("{PATH}/api/identifiers");
+    let path = format!("{PATH}/api/terms");
     for identifier in ["c", "a", "b"] {
-        let path = format!("{path}/{identifier}");
-        assert_eq!(api.send(Method::PUT, 1, &path, r#"{"unlimited":true}"#).await.status, 200);
+        let terms = json!({"type": "api", "identifier": identifier, "block": {}});
+        assert_eq!(api.post(1, "/terms", terms.to_string()).await.status, 200);
     }
     let identifiers = |page: &Value| -> Vec<Value> {
-        page["exceptions"].as_array().unwrap().iter().map(|one| one["identifier"].clone()).collect()
+        page["identifiers"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|one| one["identifier"].clone())
+            .collect()
     };
     let first = api.get(1, &format!("{path}?limit=2")).await.json();
     assert_eq!(identifiers(&first), ["a", "b"]);
@@ -420,13 +367,11 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
     assert_eq!(stored, None);
 
     put(api, 1, "web", 1, 60_000).await;
-    let path = format!("{PATH}/web/identifiers/u");
-    api.send(Method::PUT, 1, &path, r#"{"unlimited":true}"#).await;
-    api.send(Method::PUT, 1, &format!("{path}?dryRun=true"), r#"{"unlimited":true}"#).await;
+    let path = format!("{PATH}/web/plans/pro");
+    api.put(1, &path, &json!({"limits": {}})).await;
     api.delete(1, &path).await;
-    let changed =
-        json!({"kind": "exception", "binding": "RATE_LIMITER", "type": "web", "identifier": "u"});
+    let changed = json!({"kind": "plan", "binding": "RATE_LIMITER", "type": "web", "plan": "pro"});
     let changes = recorded("web", 3).await;
-    assert!(changes.contains(&json!({"changed": changed, "before": null, "unlimited": true})));
-    assert!(changes.contains(&json!({"changed": changed, "before": {"unlimited": true}})));
+    assert!(changes.contains(&json!({"changed": changed, "before": null, "limits": {}})));
+    assert!(changes.contains(&json!({"changed": changed, "before": {"limits": {}}})));
 }

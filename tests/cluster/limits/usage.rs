@@ -182,16 +182,20 @@ async fn what_is_allowed_beyond_a_used_up_limit_is_metered() {
         let body = json!({"type": "api", "identifier": identifier, "cost": cost});
         api.post(1, "/check", body.to_string()).await.status
     };
-    for (identifier, path, change) in [
-        ("a", "/admin/policies/api/identifiers/a", json!({"unlimited": true})),
-        ("b", "/admin/policies/api", json!({"limits": [calls(3_600_000)], "shadow": true})),
+    let mut soft = calls(3_600_000);
+    soft["soft"] = json!(true);
+    let terms = json!({"type": "api", "identifier": "a", "overrides": {"calls": {"soft": true}}});
+    for (identifier, method, path, change) in [
+        ("a", Method::POST, "/terms", terms),
+        ("b", Method::PUT, "/admin/policies/api", json!({"limits": [soft]})),
     ] {
         assert_eq!([check(identifier, 100).await, check(identifier, 1).await], [200, 429]);
-        api.put(1, path, &change).await;
+        assert_eq!(api.send(method, 1, path, change.to_string()).await.status, 200);
         for _ in 0..5 {
             assert_eq!(check(identifier, 1).await, 200);
         }
-        assert_eq!(periods(api, 1, &format!("identifier={identifier}")).await[0]["total"], 105);
+        let period = &periods(api, 1, &format!("identifier={identifier}")).await[0];
+        assert_eq!([&period["total"], &period["overage"]], [105, 5]);
     }
 }
 

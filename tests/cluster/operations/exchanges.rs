@@ -101,8 +101,12 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     ]);
     let policy = format!("/admin/policies/{name}");
     api.put(node, &policy, &json!({"limits": limits})).await;
-    let block = json!({"blocked": true, "until": now_ms + DAY_MS});
-    api.put(node, &format!("{policy}/identifiers/mallory"), &block).await;
+    let plan = json!({"limits": {"fixed": {"requests": 80}, "tokens": {"soft": true, "alertRemaining": [0]}}});
+    api.put(node, &format!("{policy}/plans/pro"), &plan).await;
+    let terms = json!({"type": name, "identifier": "mallory", "plan": "pro", "pendingPlan": {},
+        "overrides": {"bucket": {"burst": 5}}, "block": {"expiresTime": now_ms + DAY_MS},
+        "billingPeriod": {"timeZone": "Europe/Berlin"}});
+    send("POST /terms", terms).await;
     let grant =
         json!({"type": name, "identifier": "alice", "id": "p", "limit": "tokens", "amount": 30});
     send("POST /grants", grant).await;
@@ -120,6 +124,7 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         Exchange::new("POST /check", check("carol", 0)),
         Exchange::new("POST /check", check("mallory", 1)),
         Exchange::get(&format!("/reservations/{}", reservation.as_str().unwrap())),
+        Exchange::get(&format!("/terms?type={name}&identifier=mallory")),
         Exchange::get(&format!("/grants?type={name}&identifier=alice")),
         Exchange::get(&format!("/usage?type={name}&identifier=alice")),
     ]

@@ -121,6 +121,7 @@ mod tests {
             id: None,
             identifier: None,
             status,
+            would_deny: false,
             duration_ms: 0.1,
             request_id: "r".into(),
         }
@@ -158,9 +159,12 @@ mod tests {
             ("binding=C", false),
             ("name=gamma*", false),
             ("endpoint=/log", false),
+            ("wouldDeny=true", false),
         ] {
             assert_eq!(takes(query, &denied), is_so, "{query}");
         }
+        let trial = TailedRequest { would_deny: true, ..event("B", None, 200) };
+        assert!(takes("wouldDeny=true", &trial) && takes("", &trial));
         assert!(!takes("name=*", &event("B", None, 200)), "without a name");
         for query in [
             "status=abc",

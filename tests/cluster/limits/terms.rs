@@ -1,0 +1,233 @@
+//! Plans and terms: who may change them, what is rejected, and their commands.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::billing::{DAY_MS, check, now_ms, policy, post, usage_log, with_token};
+use crate::support::{Setup, TestCluster};
+
+const POLICY: &str = "/admin/policies/api";
+const ACME: &str = "/terms?type=api&identifier=acme";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plans_and_terms_apply_on_every_node_at_once() {
+    let cluster = TestCluster::start().await;
+    let api = cluster.api();
+    api.put(1, POLICY, &json!({"limits": {"requests": 1, "windowMs": 600_000}})).await;
+    let plan = |requests: u64| json!({"limits": {"10m": {"requests": requests}}});
+    let check =
+        async |node| api.post(node, "/check", r#"{"type":"api","identifier":"acme"}"#).await;
+    check(1).await.assert_allowed(1, 0);
+    api.put(2, &format!("{POLICY}/plans/a%2Fb"), &plan(9)).await;
+    post(api, "/terms", json!({"plan": "a/b"})).await;
+    for node in api.ids() {
+        // A node that has just denied a check must not repeat the denial from its own state.
+        api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
+        let other = node % 3 + 1;
+        check(other).await.assert_denied(node);
+        api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node + 1)).await;
+        check(other).await.assert_allowed(node + 1, 0);
+    }
+
+    let until_ms = now_ms(api).await + DAY_MS;
+    let terms = json!({"overrides": {"10m": {"requests": 7}}, "block": {"expiresTime": until_ms}});
+    post(api, "/terms", terms).await;
+    let limiter = "/admin/limiters/RATE_LIMITER/name/api%3Aacme";
+    for node in api.ids() {
+        assert_eq!(check(node).await.assert_denied(0).0, until_ms);
+        assert_eq!(api.get_json(node, ACME).await["block"]["expiresTime"], until_ms);
+        let shown = &api.get_json(node, limiter).await["limits"][0];
+        assert_eq!([&shown["limit"], &shown["remaining"]], [7, 0]);
+    }
+    let unblock = r#"{"type":"api","identifier":"acme","remove":["block"]}"#;
+    api.post_with_key(1, "/terms", "unblock", unblock).await;
+    check(3).await.assert_allowed(7, 2);
+    // A delayed attempt must not undo a later change.
+    post(api, "/terms", json!({"block": {}})).await;
+    assert_eq!(api.post_with_key(2, "/terms", "unblock", unblock).await.status, 200);
+    check(3).await.assert_denied(0);
+    cluster.assert_equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scope_billing_sets_the_plan_and_the_billing_period_but_no_other_term() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
+    api.put(1, POLICY, &policy(100, now_ms)).await;
+    let (path, plan) =
+        (format!("{POLICY}/plans/pro"), json!({"limits": {"tokens": {"requests": 900}}}));
+    api.put(1, &path, &plan).await;
+    let shop = with_token(api, "shop", "billing", &["api:"]).await;
+    let support = with_token(api, "support", "admin", &[]).await;
+    let other = with_token(api, "other", "billing", &["api:other"]).await;
+    let app = with_token(api, "app", "check", &[]).await;
+    let reader = with_token(api, "reader", "read", &[]).await;
+
+    let sign_up = json!({"plan": "pro", "billingPeriod": {"anchorTime": now_ms}});
+    let limit = json!({"overrides": {"hour": {"requests": 9}}});
+    // The repeated change is not logged.
+    for (token, change) in [(&shop, &sign_up), (&shop, &sign_up), (&support, &limit)] {
+        assert_eq!(post(token, "/terms", change.clone()).await.status, 200, "{change}");
+    }
+    for (token, change, code) in [
+        (&shop, limit, "scope_missing"),
+        (&shop, json!({"removeOverrides": ["hour"]}), "scope_missing"),
+        (&shop, json!({"block": {}}), "scope_missing"),
+        (&shop, json!({"remove": ["plan", "block"]}), "scope_missing"),
+        (&app, json!({"remove": ["plan"]}), "scope_missing"),
+        (&reader, json!({"remove": ["plan"]}), "scope_missing"),
+        (&other, json!({"remove": ["plan"]}), "name_not_allowed"),
+    ] {
+        post(token, "/terms", change).await.problem(403, code);
+    }
+    shop.send(Method::PUT, 1, &path, plan.to_string()).await.problem(403, "scope_missing");
+    shop.get(1, &format!("{POLICY}/terms")).await.problem(403, "scope_missing");
+    other.get(1, ACME).await.problem(403, "name_not_allowed");
+    app.get(1, ACME).await.problem(403, "scope_missing");
+
+    let cancelled = post(&shop, "/terms", json!({"pendingPlan": {}})).await.json();
+    assert_eq!(reader.get_json(1, ACME).await, cancelled);
+    let limits = &check(&app, 1).await.json()["limits"];
+    assert_eq!([&limits[0]["limit"], &limits[1]["limit"]], [9, 900]);
+    let pending = json!({"plan": null, "time": limits[1]["resetTime"], "atPeriodEnd": true});
+    assert_eq!(cancelled["pendingPlan"], pending);
+    let summarize = |entry: &Value| {
+        let details = &entry["details"];
+        json!([
+            entry["action"],
+            details["author"],
+            details["before"]["plan"],
+            details["after"]["plan"]
+        ])
+    };
+    assert_eq!(
+        Value::from_iter(usage_log(api).await.iter().map(summarize)),
+        json!([
+            ["terms", "shop", null, "pro"],
+            ["terms", "support", "pro", "pro"],
+            ["terms", "shop", "pro", "pro"],
+        ])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_plan_or_term_changes_nothing() {
+    let cluster = TestCluster::start_single().await;
+    let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
+    let path = format!("{POLICY}/plans/pro");
+    api.send(Method::PUT, 1, &path, r#"{"limits":{}}"#).await.problem(404, "not_found");
+    post(api, "/terms", json!({"block": {}})).await.problem(404, "not_found");
+    api.put(1, POLICY, &policy(100, now_ms)).await;
+    let before = api.get_json(1, POLICY).await;
+    for (limits, part) in [
+        (json!({"day": {"requests": 1}}), "no limit day"),
+        (json!({"hour": {"windowMs": 1000}}), "windowMs"),
+        (json!({"hour": {"burst": 2}}), "only allowed with token-bucket"),
+        (json!({"hour": {"alertRemaining": [0]}}), "only allowed with metered"),
+        (json!({"tokens": {"requests": 0, "alertPercents": [80]}}), "allowance of 0"),
+        (json!({"hour": {"expiresTime": 5}}), "expected a time in the future"),
+    ] {
+        let terms = post(api, "/terms", json!({"overrides": limits})).await;
+        assert!(terms.problem(400, "invalid_field").contains(part), "{}", terms.text());
+        let plan = api.send(Method::PUT, 1, &path, json!({"limits": limits}).to_string()).await;
+        plan.problem(400, "invalid_field");
+    }
+    for (change, code) in [
+        (json!({"plan": "pro", "block": {}}), "unknown_plan"),
+        (json!({"pendingPlan": {"plan": "pro"}}), "unknown_plan"),
+        (json!({"pendingPlan": {"time": 5}}), "invalid_field"),
+        (json!({"block": {"expiresTime": 5}}), "invalid_field"),
+        (json!({"block": {"until": now_ms + DAY_MS}}), "invalid_field"),
+        (json!({"block": {}, "remove": ["block"]}), "invalid_field"),
+        (json!({"remove": ["overrides"]}), "invalid_field"),
+        (json!({"removeOverrides": ["day"]}), "invalid_field"),
+        (json!({"billingPeriod": {"anchorTime": now_ms + 1}}), "invalid_field"),
+        (json!({"billingPeriod": {"timeZone": "Mars"}}), "invalid_field"),
+    ] {
+        post(api, "/terms", change).await.problem(400, code);
+    }
+    assert_eq!(api.get_json(1, POLICY).await, before);
+
+    cluster.command_ok("policy put api 5/1h --yes").await;
+    let response = post(api, "/terms", json!({"pendingPlan": {}})).await;
+    assert!(response.problem(400, "invalid_field").contains("expected a time"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_set_and_remove_each_term_by_itself() {
+    let cluster = TestCluster::start_single().await;
+    let run = async |line: &str| cluster.command_ok(line).await;
+    let fails = async |line: &str, code: i32, part: &str| {
+        let (actual, _, stderr) = cluster.command(line).await;
+        assert!(actual == Some(code) && stderr.contains(part), "{line}: {actual:?} {stderr}");
+    };
+    run("policy put api 5/1h tokens=100/year,metered").await;
+    run("plans put api free").await;
+    run("plans put api pro 1h=50 tokens=900,soft").await;
+    fails("plans put api pro 1h=50 1h=soft", 4, "appears twice").await;
+    fails("plans put api pro 1h=50/1m", 2, "without a window").await;
+    fails("terms plan api acme --no-plan", 2, "--at").await;
+    fails("terms billing-period api acme", 2, "--anchor").await;
+    fails("terms remove api acme", 2, "--block").await;
+
+    run("terms plan api acme pro").await;
+    run("terms plan api acme free --at 2200-01-01").await;
+    run("terms override api acme 1h=70").await;
+    run("terms billing-period api acme --anchor 2020-03-04T05:06:07Z --timezone Asia/Tokyo").await;
+    let shown = "plan          pro\n\
+        pending plan  free at 2200-01-01T00:00:00.000Z\n\
+        override      1h=70 until removed\n\
+        blocked       until removed\n\
+        anchor        2020-03-04T05:06:07Z\n\
+        time zone     Asia/Tokyo\n\
+        limits        70/1h tokens=900/year,";
+    let printed = run("terms block api acme").await;
+    assert!(printed.starts_with(shown) && printed.ends_with(",soft\n"), "{printed}");
+    assert_eq!(run("terms show api acme").await, printed);
+
+    // Storing the policy keeps its plans and terms.
+    run("policy put api 6/1h tokens=100/year,metered").await;
+    assert_eq!(
+        run("plans list api").await,
+        "PLAN  IDENTIFIERS  CHANGES\nfree  1\npro   1            1h=50 tokens=900,soft\n"
+    );
+    fails("plans delete api free", 4, "plan_in_use").await;
+    run("charge acme --type api").await;
+    fails("terms remove api acme --billing-period", 4, "--yes").await;
+    run("terms remove api acme --billing-period --pending-plan --block --yes").await;
+    assert_eq!(
+        run("terms list api").await,
+        "IDENTIFIER  TERMS\nacme        plan pro; override 1h=70 until removed\n"
+    );
+    assert_eq!(run("plans delete api free").await, "the plan \"free\" is removed\n");
+
+    let before_ms = now_ms(cluster.api()).await;
+    run("terms override api acme tokens=5 --expires-in 1d").await;
+    run("terms plan api acme --no-plan --at period-end").await;
+    let terms = run("terms remove api acme --plan --override 1h --json").await;
+    let terms: Value = serde_json::from_str(&terms).unwrap();
+    assert_eq!(terms["plan"], Value::Null);
+    assert_eq!(terms["pendingPlan"]["atPeriodEnd"], true);
+    assert_eq!([&terms["limits"][0]["requests"], &terms["limits"][1]["requests"]], [6, 5]);
+    let start_ms = terms["overrides"]["tokens"]["expiresTime"].as_u64().unwrap() - DAY_MS;
+    assert!((before_ms..now_ms(cluster.api()).await + 1000).contains(&start_ms), "{terms}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_keeps_plans_and_terms() {
+    let cluster = TestCluster::start_single().await;
+    let file = cluster.dir().join("limits.yaml");
+    let import = async |fields: &str| {
+        let limit = "rate_limit: {unit: hour, requests_per_unit: 5}";
+        let text = format!("domain: web\ndescriptors: [{{key: user, {limit}, {fields}}}]");
+        std::fs::write(&file, text).unwrap();
+        cluster.command_ok(&format!("policy import {}", file.display())).await
+    };
+    import("shadow_mode: false").await;
+    cluster.command_ok("plans put web/user pro 1h=50").await;
+    cluster.command_ok("terms plan web/user acme pro").await;
+    let printed = import("shadow_mode: true").await;
+    assert_eq!(printed, "~ web/user  5/1h -> 5/1h,soft  (terms kept: 1)\n");
+    let printed = cluster.command_ok("terms show web/user acme").await;
+    assert_eq!(printed, "plan    pro\nlimits  50/1h,soft\n");
+}
