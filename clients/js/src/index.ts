@@ -22,6 +22,7 @@ export * from "./audit/reader.js";
 export type { AuditLoggerEnv, FetchNamespace, RateLimiterEnv, WaitUntil } from "./env.js";
 export type { LimitResult, RateLimitConfig, RateLimitResult } from "./limits/check.js";
 export { chargeRateLimit, checkRateLimit, refundRateLimit, resetRateLimit } from "./limits/rate-limit.js";
+export type { RefundResult } from "./limits/rate-limit.js";
 export * from "./limits/usage.js";
 export { rateLimitHeaders, type RateLimitHeadersOptions, type StandardHeaders } from "./limits/headers.js";
 export * from "./limits/reservation.js";

@@ -66,7 +66,7 @@ test("bindings of a team", async (t) => {
     assert.equal((await checkRateLimits(env, [check])).remaining, 8);
     await (await reserveRateLimit(env, check)).reservation.commit(3);
     assert.equal((await chargeRateLimit(env, identifier, "a", CONFIG)).remaining, 4);
-    assert.equal(await refundRateLimit(env, identifier, "a", 2), 2);
+    assert.deepEqual(await refundRateLimit(env, identifier, "a", 2), { refunded: 2 });
     assert.equal((await LIMITS.getByName(`a:${identifier}`).count(CONFIG, { key: identifier })).remaining, 5);
     assert.equal((await checkRateLimit(guide, identifier, "a", CONFIG, 0)).remaining, 10);
     await resetRateLimit(env, identifier, "a");

@@ -142,41 +142,60 @@ test("in a known outage checks return at once, one probe is in flight, and its d
   assert.equal(probes.length, 1);
 });
 
-test("a policy, an exception, a block and a shadow policy apply as the cluster has told them", async (t) => {
+test("a policy, its plans and the terms of identifiers apply as the cluster has told them", async (t) => {
   errorLines(t);
   const cluster = await installCluster(t);
-  const admin = async (method, path, body) => {
+  const send = async (method, path, body) => {
     const init = { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const answer = await cluster.fetch(`/admin/policies/${path}`, init);
+    const answer = await cluster.fetch(path, init);
     assert.ok(answer.ok, await answer.text());
   };
-  const limitOf = (requests) => ({ limits: { requests, windowMs: 600_000 } });
-  await admin("PUT", "api", limitOf(2));
-  await admin("PUT", "new", { ...limitOf(1), shadow: true });
-  await admin("PUT", "api/identifiers/gold", limitOf(5));
-  await admin("PUT", "api/identifiers/former", limitOf(5));
-  await admin("PUT", "api/identifiers/trial", { ...limitOf(6), until: Date.now() + 3_600_000 });
-  await admin("PUT", "api/identifiers/evil", { blocked: true, until: Date.now() + 3_600_000 });
+  const putPlan = (name, change) => send("PUT", `/admin/policies/api/plans/${name}`, { limits: { "10m": change } });
+  await send("PUT", "/admin/policies/api", { limits: { requests: 2, windowMs: 600_000 } });
+  await putPlan("gold", { requests: 4 });
+  await putPlan("soft", { soft: true });
   const [env, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
     return durableObjects({ url: cluster.url, timeoutMs: 60_000, ...options });
   });
-  for (const identifier of ["gold", "former", "evil"]) await checkRateLimit(env, identifier, "api");
+  const changeAndCheck = async (identifier, change) => {
+    await send("POST", "/terms", { type: "api", identifier, ...change });
+    await checkRateLimit(env, identifier, "api");
+  };
+  const expiresTime = Date.now() + 3_600_000;
+  await changeAndCheck("gold", { plan: "gold" });
+  await changeAndCheck("soft", { plan: "soft" });
+  await changeAndCheck("anchored", { billingPeriod: { timeZone: "Asia/Tokyo" } });
+  await changeAndCheck("evil", { block: { expiresTime } });
+  await changeAndCheck("former", { plan: "gold" });
+  await changeAndCheck("former", { remove: ["plan"] });
+  // The response for one identifier tells the client the new limits of the whole plan.
+  await putPlan("gold", { requests: 5 });
+  const overrides = { "10m": { requests: 6, expiresTime } };
+  await send("POST", "/terms", { type: "api", identifier: "trial", plan: "gold", overrides });
   await reserveRateLimit(env, { identifier: "trial", type: "api" });
-  await checkRateLimit(env, "a", "new");
-  await admin("DELETE", "api/identifiers/former");
-  await checkRateLimit(env, "former", "api");
   await cluster.signal(1, "SIGKILL");
 
   const passed = (identifier, type, of = env) => passing(10, () => checkRateLimit(of, identifier, type));
-  const identifiers = ["anybody", "gold", "former", "evil", "trial"];
-  assert.deepEqual(await Promise.all(identifiers.map((identifier) => passed(identifier, "api"))), [2, 5, 2, 0, 6]);
-  assert.deepEqual(
-    [await passed("a", "new"), await passed("a", "unknown"), await passed("a", "unknown", strict)],
-    [10, 3, 0],
-  );
+  const expected = { anybody: 2, gold: 5, soft: 10, anchored: 2, former: 2, evil: 0, trial: 6 };
+  for (const [identifier, count] of Object.entries(expected)) {
+    assert.equal(await passed(identifier, "api"), count, identifier);
+  }
+  assert.deepEqual([await passed("a", "unknown"), await passed("a", "unknown", strict)], [3, 0]);
   const laterMs = Date.now() + 7_200_000;
   t.mock.method(Date, "now", () => laterMs);
-  assert.equal(await passed("trial", "api"), 2);
+  assert.deepEqual([await passed("trial", "api"), await passed("evil", "api")], [5, 2]);
+});
+
+test("a soft limit is not enforced, and does not set the result", async (t) => {
+  const env = await deadEnv(t);
+  const soft = { identifier: "a", type: "trial", config: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
+  const mixed = { identifier: "a", type: "api", config: [soft.config, { ...CONFIG, requests: 5 }], cost: 2 };
+  const results = [];
+  for (const _ of [1, 2, 3]) results.push(await checkRateLimits(env, [soft, mixed]));
+  assert.deepEqual(
+    results.map(({ allowed, remaining }) => `${allowed} ${remaining}`),
+    ["true 3", "true 1", "false 1"],
+  );
 });
 
 test("checks together are counted in all, or in none, also if they have the same identifier", async (t) => {
@@ -281,8 +300,7 @@ test("a cost with a name that no limit has is denied", async (t) => {
   const tokens = { ...CONFIG, name: "tokens" };
   const policies = [
     { type: "llm", limits: [tokens] },
-    { type: "llm", identifier: "vip", limits: [tokens, CONFIG] },
-    { type: "shadow", limits: [] },
+    { type: "trial", limits: [{ ...tokens, requests: 1, soft: true }] },
   ];
   let isDown = false;
   const node = await fakeNode(t, ({ url }, response) => {
@@ -305,12 +323,9 @@ test("a cost with a name that no limit has is denied", async (t) => {
     }
   }
   assert.ok(node.requests.every(({ body }) => body.includes('"cost":{"x":1}')));
-  for (const [identifier, type] of [
-    ["a", "llm"],
-    ["vip", "llm"],
-    ["a", "shadow"],
-  ]) {
-    assert.ok((await checkRateLimit(env, identifier, type, undefined, { tokens: 2 })).allowed);
+  for (const type of ["llm", "trial"]) {
+    assert.ok((await checkRateLimit(env, "a", type, undefined, { tokens: 2 })).allowed);
+    assert.ok(!(await checkRateLimit(env, "a", type, undefined, { x: 1 })).allowed);
   }
 });
 
@@ -339,13 +354,13 @@ test("a reservation that has ended before its retry is no decision, and no outag
   assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
 });
 
-test("the first exception that has not expired applies, of those in the last response", async (t) => {
+test("the first stage of terms that has not expired applies, of those in the last response", async (t) => {
   errorLines(t);
   let nowMs = 0;
   t.mock.method(Date, "now", () => nowMs);
   const policy = (requests, more) => ({ type: "api", limits: [{ requests, windowMs: 1_000 }], ...more });
-  const exception = (requests, expiresTime) => policy(requests, { identifier: "a", expiresTime });
-  const lists = [[exception(7)], [exception(0, 10_000), exception(5, 20_000)]];
+  const stage = (requests, expiresTime) => policy(requests, { identifier: "a", expiresTime });
+  const lists = [[stage(7)], [stage(0, 10_000), stage(5, 20_000)]];
   const node = await fakeNode(t, (_, response) => {
     if (lists.length === 0) problem(response, 507, "objects_full");
     else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies: [policy(2), ...lists.shift()] });

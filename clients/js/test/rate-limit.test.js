@@ -49,15 +49,15 @@ test("a charge takes and returns what a check does, and a refund returns how man
   const tokens = { ...CONFIG, name: "tokens" };
   assert.deepEqual(await chargeRateLimit(env, "a", "login", tokens, { tokens: 17.5 }), ALLOWED);
   await chargeRateLimit(env, "a\n", "login");
-  assert.equal(await refundRateLimit(env, "a", "login", 3), 2);
-  await refundRateLimit(env, "", "login", { tokens: 18 });
+  assert.deepEqual(await refundRateLimit(env, "a", "login", 3), { refunded: 2 });
+  await refundRateLimit(env, "", "login", { tokens: 18 }, 7);
   assert.deepEqual(
     node.requests.map(({ path, body }) => [path, JSON.parse(body)]),
     [
       ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }],
       ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a\\u000a" }],
       ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "a", amount: 3 }],
-      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 } }],
+      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 }, time: 7 }],
     ],
   );
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);

@@ -4,14 +4,19 @@ import assert from "node:assert/strict";
 import test from "node:test";
 
 import {
+  changeTerms,
   chargeRateLimit,
   checkRateLimit,
   checkRateLimits,
   durableObjects,
   flushUsage,
+  getTerms,
   grantCredits,
   listGrants,
+  queryAudit,
   queryUsage,
+  rateLimitHeaders,
+  refundRateLimit,
   Reservation,
   reserveRateLimit,
   resetRateLimit,
@@ -102,23 +107,23 @@ test("requests at the same time are limited until their reservations end", async
   await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "reservation_required" });
 });
 
-test("a shadow policy refuses nobody, and the result says whom it would refuse", async (t) => {
+test("a soft limit denies nobody and gets no headers, and the result says whom it would deny", async () => {
   const env = durableObjects({ url: cluster.url });
-  const stored = await cluster.fetch("/admin/policies/new", {
-    method: "PUT",
-    headers: { "Content-Type": "application/json" },
-    body: JSON.stringify({ limits: { requests: 1, windowMs: 60_000 }, shadow: true }),
-  });
-  assert.equal(stored.status, 200);
-  const results = [];
-  for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "a", "new"));
+  const trial = { requests: 1, windowMs: 1_000_000, soft: true };
+  const check = async (config) => {
+    const result = await checkRateLimit(env, "a", "new", config);
+    const headers = rateLimitHeaders(result, config, { standardHeaders: "draft-12", type: "new" });
+    return { ...result, headers };
+  };
+  const alone = await check(trial);
+  assert.deepEqual([alone.allowed, alone.wouldDeny, alone.headers], [true, undefined, {}]);
+  const { allowed, wouldDeny, limits, headers } = await check([trial, { requests: 9, windowMs: 60_000 }]);
+  assert.deepEqual([allowed, wouldDeny, limits[0].soft, limits[0].wouldDeny], [true, true, true, true]);
   assert.deepEqual(
-    results.map(({ allowed, wouldDeny }) => [allowed, wouldDeny]),
-    [
-      [true, undefined],
-      [true, true],
-    ],
+    [headers["X-RateLimit-Limit"], headers["X-RateLimit-Remaining"], headers["RateLimit-Policy"]],
+    ["9", "8", '"new";q=9;w=60'],
   );
+  assert.match(headers.RateLimit, /^"new";a=8;w=\d+$/);
 });
 
 test("checks and reservations go to the cluster's own paths", async (t) => {
@@ -214,23 +219,54 @@ test("credits are granted once, used, listed and revoked, and a reset keeps the 
   assert.deepEqual(await grantCredits(...customer, grant), await grantCredits(...customer, grant));
   await assert.rejects(grantCredits(...customer, { ...grant, amount: 1 }), { code: "grant_exists" });
   assert.equal((await use(30)).balance, 70);
-  await resetRateLimit(...customer, "tokens");
+  await assert.rejects(resetRateLimit(...customer, "tokens"), { status: 400 });
   assert.equal((await use(30)).allowed, false);
   await resetRateLimit(...customer, "burst");
   await chargeRateLimit(...customer, undefined, { tokens: 5 }, Date.now());
   assert.equal((await use(30)).balance, 35);
-  assert.equal((await listGrants(...customer))[0].balance, 35);
+  assert.equal((await listGrants(...customer)).grants[0].balance, 35);
+  const { amount, removed, balance } = await revokeGrant(...customer, "payment", 90);
+  assert.deepEqual([amount, removed, balance], [90, 10, 25]);
   assert.equal((await revokeGrant(...customer, "payment")).state, "revoked");
-  assert.deepEqual(await listGrants(...customer), []);
-  assert.deepEqual(await readTotals(...customer), { tokens: 65 });
+  const { metered } = await refundRateLimit(...customer, { tokens: 4 }, Date.now());
+  assert.deepEqual(metered, { tokens: { allowance: 0, credits: 4, overage: 0 } });
+  assert.deepEqual(await listGrants(...customer), { grants: [], returned: { tokens: 4 } });
+  assert.deepEqual(await readTotals(...customer), { tokens: 61 });
   const anchorTime = (Math.floor(Date.now() / 1000) + 3_600) * 1000;
   assert.equal((await checkRateLimit(...customer, { requests: 1, period: "year", anchorTime })).resetTime, anchorTime);
+});
+
+test("a billing token changes terms, and reads the usage log", async () => {
+  await cluster.run("policy", "put", "sold", "tokens=10/year,metered");
+  await cluster.run("plans", "put", "sold", "pro", "tokens=50");
+  const url = await cluster.createToken(["billing"], "--connection-string");
+  const customer = [durableObjects({ url, timeoutMs: 60_000 }), "a +&", "sold"];
+  const terms = await changeTerms(...customer, { plan: "pro", pendingPlan: {} });
+  assert.deepEqual([terms.plan, terms.pendingPlan.atPeriodEnd, terms.limits[0].requests], ["pro", true, 50]);
+  assert.deepEqual(await getTerms(...customer), terms);
+  assert.equal((await changeTerms(...customer, { remove: ["pendingPlan"] })).pendingPlan, null);
+  const logs = durableObjects({
+    url,
+    timeoutMs: 60_000,
+    bindings: { "tallykeep.usage": { className: "AuditLogger" } },
+  });
+  const { entries } = await queryAudit({ AUDIT_LOGGER: logs["tallykeep.usage"] }, { type: "sold", order: "asc" });
+  assert.deepEqual(
+    entries.map(({ action, details }) => [action, details.before.plan]),
+    [
+      ["terms", null],
+      ["terms", "pro"],
+    ],
+  );
 });
 
 test("the statement includes what the fallback served while all nodes were down", async (t) => {
   errorLines(t);
   await cluster.run("policy", "put", "plan", "small=20/year,metered", "large=100/year,metered");
+  await cluster.run("plans", "put", "plan", "payg", "small=soft");
+  await cluster.run("terms", "plan", "plan", "b", "payg");
   const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
+  await checkRateLimit(env, "b", "plan", undefined, 0);
   const use = async (cost) => (await checkRateLimit(env, "a", "plan", undefined, cost)).allowed;
   const reserve = async (cost, from = env) =>
     (await reserveRateLimit(from, { identifier: "a", type: "plan", cost })).reservation;
@@ -244,7 +280,16 @@ test("the statement includes what the fallback served while all nodes were down"
   const repeated = await reserve(4);
   await repeated.commit({ large: 2 });
   await repeated.commit({ large: 2 });
-  await (await reserve({ large: 50 })).commit(7);
+  const partial = await reserve({ large: 50 });
+  await assert.rejects(partial.commit({ small: 1 }), { code: "unknown_limit" });
+  await partial.commit(7);
+  const parts = [
+    { identifier: "b", type: "plan", cost: { small: 0, large: 1 } },
+    { identifier: "c", type: "plan", cost: { large: 1 } },
+  ];
+  await (await reserveRateLimit(env, parts)).reservation.commit(3);
+  await (await reserveRateLimit(env, parts)).reservation.commit({ small: 2 });
+  assert.equal((await checkRateLimit(env, "b", "plan", undefined, { small: 500 })).allowed, true);
   await (await reserve(3)).release();
   const admitted = [];
   for (const cost of [
@@ -269,4 +314,6 @@ test("the statement includes what the fallback served while all nodes were down"
   await waitFor("the commit is resent", async () => (await readTotals(env, "a", "plan")).large > 1_000);
   await Promise.all([flushUsage(env), flushUsage(fresh)]);
   assert.deepEqual(await readTotals(env, "a", "plan"), { small: 1 + 4 + 16 + 1, large: 1 + 2 + 7 + 10 + 300 + 1_000 });
+  assert.deepEqual(await readTotals(env, "b", "plan"), { small: 3 + 2 + 500, large: 3 + 1 });
+  assert.deepEqual(await readTotals(env, "c", "plan"), { large: 3 + 1 });
 });

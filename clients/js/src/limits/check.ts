@@ -31,6 +31,8 @@ interface LimitFields {
   burst?: number | undefined;
   /** The name of the limit: 1 to 64 bytes. Limits with different names are counted separately. */
   name?: string | undefined;
+  /** Whether the limit only counts, and sets `wouldDeny` instead of denying a request. */
+  soft?: boolean | undefined;
 }
 
 /** A rate limit: the number of requests allowed per window, per calendar period, or at the same time. */
@@ -57,8 +59,8 @@ export interface RateLimitResult {
   /** The unused prepaid credits of a metered calendar limit, or the smallest balance of several. */
   balance?: number;
   /**
-   * The result of each limit, if the check has several. The top-level fields then describe the limit with the longest
-   * wait or, if the request is allowed, the limit with the fewest remaining requests.
+   * The result of each limit, if the check has several or a soft one. The top-level fields ignore soft limits. They
+   * describe the limit with the longest wait or, if the request is allowed, the limit with the fewest remaining requests.
    */
   limits?: LimitResult[];
   /**
@@ -66,9 +68,7 @@ export interface RateLimitResult {
    * check with the longest wait or, if all are allowed, the check with the fewest remaining requests.
    */
   results?: RateLimitResult[];
-  /**
-   * `true` if the request is over its limit, but was allowed because its `type` has a shadow policy. Otherwise absent.
-   */
+  /** `true` if the request was allowed only because an unmetered limit is soft. Otherwise absent. */
   wouldDeny?: true;
   /**
    * `false` if the `fallback` option decided the check, or if no limit could ever allow the cost. In that case,
@@ -77,7 +77,7 @@ export interface RateLimitResult {
   counted?: false;
 }
 
-/** The result for one limit of a check that has several. */
+/** The result for one limit of a check. */
 export interface LimitResult extends Pick<RateLimitResult, "allowed" | "remaining" | "resetTime" | "retryAfter"> {
   /** The name of the limit, or `null` if it has no name. */
   name: string | null;
@@ -85,6 +85,10 @@ export interface LimitResult extends Pick<RateLimitResult, "allowed" | "remainin
   limit: number;
   /** The unused prepaid credits, if this is a metered calendar limit. */
   balance?: number;
+  /** `true` if the limit is soft, and so allows every request. Otherwise absent. */
+  soft?: true;
+  /** `true` if the limit is soft and unmetered, and would otherwise deny the request. */
+  wouldDeny?: true;
 }
 
 /** A validated limit. Only the limits of a policy can be `metered`. */
@@ -174,7 +178,7 @@ export function costForLimit({ name }: Pick<Limit, "name">, cost: Check["cost"],
   return cost && name !== undefined && Object.hasOwn(cost, name) ? cost[name]! : defaultCost;
 }
 
-/** Returns the limits that a request consults (docs/reference/counting.md, rules 7 and 8). */
+/** Returns the limits that a request consults (docs/reference/counting.md, rules 5 and 6). */
 export function selectConsulted(limits: readonly Limit[], cost: Check["cost"] = 1): Limit[] {
   const costMin = limits.some((limit) => limit.metered && costForLimit(limit, cost, 0) > 0) ? 1 : 0;
   return limits.filter((limit) => !limit.metered || costForLimit(limit, cost, -1) >= costMin);
@@ -220,6 +224,7 @@ export function validateConfig(config: Limits): Limit | Limit[] {
 function validateLimit(limit: RateLimitConfig): Limit {
   const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name } = limit ?? {};
   validateInteger("config.requests", requests, 0);
+  const { anchorTime, soft } = limit;
   if (period !== undefined) validateChoice("config.period", period, PERIODS);
   else if (algorithm !== "concurrency") validateInteger("config.windowMs", windowMs as number, 1, WINDOW_MS_MAX);
   if (timeZone !== undefined) validateName("config.timeZone", timeZone);
@@ -227,14 +232,15 @@ function validateLimit(limit: RateLimitConfig): Limit {
     if (period !== "week" && period !== "month") throw new TypeError("config.anchorDay is only for a week or a month");
     validateInteger("config.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
   }
-  if (limit.anchorTime !== undefined) validateInteger("config.anchorTime", limit.anchorTime, 0);
+  if (anchorTime !== undefined) validateInteger("config.anchorTime", anchorTime, 0);
   if (algorithm !== undefined) validateChoice("config.algorithm", algorithm, ALGORITHMS);
   if (burst !== undefined) validateInteger("config.burst", burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
     throw new TypeError("config.burst is only for a token-bucket");
   }
   if (name !== undefined) validateName("config.name", name, LIMIT_NAME_BYTES_MAX);
-  return { requests, windowMs, period, timeZone, anchorDay, anchorTime: limit.anchorTime, algorithm, burst, name };
+  if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("config.soft must be a boolean");
+  return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
 }
 
 /** Returns a key for a limit's algorithm and window. Limits with the same key and name share a counter. */

@@ -3,24 +3,24 @@
 import type { Check, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
 import { costForLimit, hasUnknownName, listAmounts, mapCost, selectConsulted, uncountedDenial } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { batchItem, type Reply } from "../error.js";
+import { batchItem, type Reply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
 import type { Settings } from "../options.js";
 import { UsageReports } from "./reports.js";
 import type { BindingRoute } from "../transport/cluster.js";
 
-/** Maximum number of cached policies, and of cached identifiers with exceptions. */
+/** Maximum number of cached policies and plans, and of cached identifiers with terms. */
 const CACHED_MAX = 10_000;
 export const DEFAULT_TTL_MS = 60_000;
 
-/** An element of a response's `policies` field: the limits of a type, or those that result for an identifier. */
+/** An element of a response's `policies`: the limits of a type, of a plan, or of one stage of an identifier's terms. */
 interface Policy {
   type: string;
   identifier?: string | undefined;
-  limits: Limit[];
-  /** Whether requests are billed, which is possible even without `limits`. */
-  metered?: boolean;
+  plan?: string | undefined;
+  /** Absent for an identifier that has the limits of its `plan`, or else of its type. */
+  limits?: Limit[];
   expiresTime?: number | undefined;
 }
 
@@ -46,10 +46,10 @@ export class Fallback {
   readonly failures = new FailureLog("a check got no decision", "checks got no decision");
   readonly reports: UsageReports | undefined;
   readonly #settings: Settings | undefined;
-  /** The cached policies, keyed by type. */
-  readonly #policies = new Map<string, Policy>();
-  /** The cached exceptions, keyed by {@link toKey}. The first unexpired exception applies. */
-  readonly #exceptions = new Map<string, Policy[]>();
+  /** The cached limits, keyed by type and plan. A type's own policy has no plan. */
+  readonly #plans = new Map<string, Policy>();
+  /** The cached stages of terms, keyed by type and identifier. The first that has not expired applies. */
+  readonly #stages = new Map<string, Policy[]>();
 
   /** @param route Undefined for a namespace that this package did not create. The defaults apply then. */
   constructor(route: BindingRoute | undefined) {
@@ -57,22 +57,23 @@ export class Fallback {
     this.reports = route && new UsageReports(route);
   }
 
-  /** Caches the policies and exceptions that the cluster applied to these checks. */
+  /** Caches the policies, plans and terms that the cluster applied to these checks. */
   cachePolicies(checks: readonly Check[], reply: Reply): void {
     const { policies } = Object(reply.body) as { policies?: Policy[] };
     if (!Array.isArray(policies)) return;
-    if (this.#exceptions.size > 0) {
+    if (this.#stages.size > 0) {
       checks.forEach((check, index) => {
         const isDecided = "allowed" in Object(batchItem(reply, index).body);
-        if (check.config === undefined && isDecided) this.#exceptions.delete(toKey(check));
+        if (check.config === undefined && isDecided) this.#stages.delete(toKey(check.type, check.identifier));
       });
     }
     const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
-      if (typeof policy.identifier !== "string") putBounded(this.#policies, policy.type, policy);
-      else listed.set(toKey(policy), [...(listed.get(toKey(policy)) ?? []), policy]);
+      const key = toKey(policy.type, policy.identifier ?? policy.plan);
+      if (typeof policy.identifier !== "string") putBounded(this.#plans, key, policy);
+      else listed.set(key, [...(listed.get(key) ?? []), policy]);
     }
-    for (const [key, exceptions] of listed) putBounded(this.#exceptions, key, exceptions);
+    for (const [key, stages] of listed) putBounded(this.#stages, key, stages);
   }
 
   /**
@@ -83,72 +84,77 @@ export class Fallback {
     this.failures.recordFailure(error);
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
-    const policies = checks.map((check) => this.#findPolicy(check, nowMs));
-    const known = checks.map((check, index) => this.#findLimits(check, policies[index]));
-    const isNeverAllowed = checks.some((check, index) => isCostInvalid(check, known[index] ?? []));
+    // Terms change neither the names of a policy's limits, nor which of them are metered.
+    const defined = checks.map(({ type, config }) => (config ? [config].flat() : this.#plans.get(toKey(type))?.limits));
+    const known = checks.map((check) => this.#findLimits(check, nowMs));
+    const isNeverAllowed = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
     if (mode === "deny" || isNeverAllowed || (mode === "local" && known.includes(undefined))) {
       return { result: uncountedDenial() };
     }
     const limited = checks.map((check, index) => {
-      return { check, limits: mode === "allow" ? [] : selectConsulted(known[index]!, check.cost) };
+      const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
+      return { check, limits: consulted.filter(({ soft }) => !soft) };
     });
     const { results: byLimit, settle: correctCounts } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
-    const results = byLimit.map((limits) => combineLimitResults(limits, nowMs));
+    // `allow` returns the result in the guide's section "Error Handling".
+    const remaining = mode === "allow" ? 0 : Number.MAX_SAFE_INTEGER;
+    const unenforced: RateLimitResult = { allowed: true, remaining, resetTime: nowMs + 60_000 };
+    const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
     const report = (actual?: Cost) => {
       for (const [index, check] of checks.entries()) {
-        const policy = policies[index];
-        if (mayBeBilled || check.config !== undefined || (policy && !policy.metered)) continue;
-        // No limits are listed for an unlimited identifier, which is billed in those of its type.
-        const billed = (policy?.limits.length ? policy : this.#policies.get(check.type))?.limits ?? [];
-        for (const cost of computeCharges(check.cost ?? 1, actual, billed)) this.reports?.add(check, cost, nowMs, ctx);
+        const metered = defined[index]?.filter((limit) => limit.metered);
+        if (mayBeBilled || metered?.length === 0) continue;
+        for (const cost of computeCharges(check.cost ?? 1, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
       }
     };
     if (summary.allowed && ttlMs === undefined) report();
     const settle: Settle = (cost, atMs) => {
+      const reserved = checks.flatMap((check, index) => selectReserved(defined[index] ?? [], check.cost ?? 1));
+      if (!defined.includes(undefined) && hasUnknownName(cost, reserved)) {
+        const details = { status: 400, code: "unknown_limit", retryable: false };
+        throw new TallykeepError("the cost names a limit that was not reserved", details);
+      }
       correctCounts(cost, atMs);
       report(cost);
     };
     return { result: { ...summary, ...details, counted: false }, settle };
   }
 
-  #findPolicy(check: Check, nowMs: number): Policy | undefined {
-    const exception = this.#exceptions.get(toKey(check))?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
-    return exception ?? this.#policies.get(check.type);
-  }
-
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
-  #findLimits(check: Check, policy: Policy | undefined): Limit[] | undefined {
-    const limits = check.config ?? policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
+  #findLimits({ type, identifier, config }: Check, nowMs: number): Limit[] | undefined {
+    const stages = this.#stages.get(toKey(type, identifier));
+    const stage = stages?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+    const listed = stage?.limits ?? (this.#plans.get(toKey(type, stage?.plan)) ?? this.#plans.get(toKey(type)))?.limits;
+    const limits = config ?? listed?.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
   }
 }
 
 /**
- * Returns true if the cluster would deny the cost regardless of its counters. The limit names of a shadow policy are
- * unknown, so they are not compared.
+ * Returns true if the cluster would deny the cost regardless of its counters.
+ * @param defined The limits that the cost may name. They differ from `applied` for a blocked identifier.
  */
-function isCostInvalid({ cost }: Check, limits: Limit[]): boolean {
-  return limits.some((limit) => exceedsCapacity(cost, limit)) || (limits.length > 0 && hasUnknownName(cost, limits));
+function isCostInvalid({ cost }: Check, applied: Limit[] | undefined, defined = applied): boolean {
+  return applied !== undefined && (applied.some((one) => exceedsCapacity(cost, one)) || hasUnknownName(cost, defined!));
+}
+
+/** Returns the limits that a reservation with this cost includes, if only with 0. */
+function selectReserved(limits: readonly Limit[], cost: Cost): Limit[] {
+  return limits.filter((limit) => !limit.metered || costForLimit(limit, cost, -1) >= 0);
 }
 
 /**
- * Returns the charges that together bill a settled request (docs/reference/counting.md, rule 16).
- * @param limits Empty if the client does not know them.
+ * Returns the charges that together bill a settled request (docs/reference/counting.md, rule 13).
+ * @param metered The metered limits, or undefined if the client does not know them.
  */
-function computeCharges(reserved: Cost, actual: Cost | undefined, limits: Limit[]): Cost[] {
+function computeCharges(reserved: Cost, actual: Cost | undefined, metered: Limit[] | undefined): Cost[] {
   if (actual === undefined) return [reserved];
-  const metered = limits.filter((limit) => limit.metered);
-  const consulted = selectConsulted(metered, reserved);
-  const computeCost = (limit: Limit) => {
-    if (typeof actual === "number") return consulted.includes(limit) ? actual : 0;
-    return costForLimit(limit, actual, costForLimit(limit, reserved, 0));
-  };
-  if (metered.length > 0) return metered.map((limit) => ({ [limit.name!]: computeCost(limit) }));
-  const hasCost = listAmounts(reserved).some((amount) => amount > 0);
-  if (typeof actual === "number") return [mapCost(reserved, (amount) => (amount > 0 || !hasCost ? actual : 0))];
-  if (typeof reserved === "object") return [{ ...reserved, ...actual }];
+  const computeCost = (name: string | undefined) => costForLimit({ name }, actual, costForLimit({ name }, reserved, 0));
+  if (metered) return selectReserved(metered, reserved).map(({ name }) => ({ [name!]: computeCost(name) }));
+  if (typeof reserved === "object") return [mapCost(reserved, (_, name) => computeCost(name))];
+  if (typeof actual === "number") return [actual];
   // Only a number reaches limits with unknown names. It must not exceed the cost in any named limit.
   const common = Math.min(reserved, ...listAmounts(actual));
   return [common, mapCost(actual, (amount) => amount - common)];
@@ -159,8 +165,9 @@ function putBounded<Value>(cache: Map<string, Value>, key: string, value: Value)
   if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value!);
 }
 
-function toKey({ type, identifier }: Pick<Policy, "type" | "identifier">): string {
-  return `${type}\0${identifier}`;
+/** Returns the key of a plan or an identifier. Without a name, it is the key of the type's own policy. */
+function toKey(type: string, name = ""): string {
+  return `${type}\0${name}`;
 }
 
 function withoutNulls(limit: Limit): Limit {
@@ -169,15 +176,14 @@ function withoutNulls(limit: Limit): Limit {
 
 /** Returns true if the limit could never allow this cost. A plain number does not apply to a `concurrency` limit. */
 function exceedsCapacity(cost: Check["cost"], limit: Limit): boolean {
+  if (limit.soft) return false;
   // Credits may cover a cost above the allowance.
   if (limit.metered && limit.period !== undefined) return false;
   if (limit.algorithm === "concurrency" && typeof cost === "number") return false;
   return costForLimit(limit, cost, 1) > Math.max(1, capacityOf(limit));
 }
 
-function combineLimitResults(limits: LimitResult[], nowMs: number): RateLimitResult {
-  // This is the result in the guide's section "Error Handling".
-  if (limits.length === 0) return { allowed: true, remaining: 0, resetTime: nowMs + 60_000 };
+function combineLimitResults(limits: LimitResult[]): RateLimitResult {
   const { name, ...result } = strictest(limits);
   return limits.length === 1 ? result : { ...result, limits };
 }

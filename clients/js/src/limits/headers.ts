@@ -19,7 +19,7 @@ const INTEGER_MAX = 999_999_999_999_999;
 /**
  * Returns the response headers that the guide's callers set: `X-RateLimit-Remaining`, `X-RateLimit-Reset` (ISO 8601),
  * and `Retry-After` if the request is denied. Adds `X-RateLimit-Limit` if the result or the `config` contains the
- * limit. If the cluster did not decide the check, returns at most `Retry-After`.
+ * limit. Soft limits get no headers. If the cluster did not decide the check, returns at most `Retry-After`.
  *
  * @throws {TypeError} if `standardHeaders` is an unsupported revision.
  */
@@ -28,19 +28,20 @@ export function rateLimitHeaders(
   config?: Limits,
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
-  const { allowed, remaining, resetTime, retryAfter, counted, limits } = result;
+  const { allowed, remaining, resetTime, retryAfter, counted } = result;
+  const limits = result.limits?.filter(({ soft }) => !soft);
   const wait = allowed ? {} : { "Retry-After": String(retryAfter ?? 60) };
-  if (counted === false) return wait;
+  if (counted === false || limits?.length === 0) return wait;
   // If there are several limits, find the limit that determined the result.
   const decided = limits?.find((one) => one.remaining === remaining && one.resetTime === resetTime);
-  const own: readonly RateLimitConfig[] = config === undefined ? [] : [config].flat();
+  const own: readonly RateLimitConfig[] = config === undefined ? [] : [config].flat().filter(({ soft }) => !soft);
   const limit = result.limit ?? decided?.limit ?? own[0]?.burst ?? own[0]?.requests;
   return {
     ...(limit === undefined ? {} : { "X-RateLimit-Limit": String(limit) }),
     "X-RateLimit-Remaining": String(remaining),
     "X-RateLimit-Reset": new Date(resetTime).toISOString(),
     ...wait,
-    ...(options?.standardHeaders === undefined ? {} : buildStandardHeaders(result, own, options)),
+    ...(options?.standardHeaders === undefined ? {} : buildStandardHeaders(result, limits, own, options)),
   };
 }
 
@@ -54,11 +55,12 @@ export function validateRevision(revision: StandardHeaders | undefined): void {
  */
 function buildStandardHeaders(
   result: RateLimitResult,
+  limits: readonly LimitResult[] | undefined,
   config: readonly RateLimitConfig[],
   { standardHeaders, type }: RateLimitHeadersOptions,
 ): Record<string, string> {
   validateRevision(standardHeaders);
-  const states = result.limits ?? [{ ...result, name: config[0]?.name ?? null }];
+  const states = limits ?? [{ ...result, name: config[0]?.name ?? null }];
   const available = states.map((state, index) => {
     return formatItem(limitName(states, index, type), { a: state.remaining, w: secondsUntilRefill(state) });
   });

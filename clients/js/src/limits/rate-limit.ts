@@ -3,8 +3,18 @@
 import { validateCost, validateInteger, buildCheck, parseResult } from "./check.js";
 import type { Cost, Limits, RateLimitResult } from "./check.js";
 import type { RateLimiterEnv, WaitUntil } from "../env.js";
-import { replyError } from "../error.js";
+import { expectField, replyError } from "../error.js";
 import { getLimiter } from "./limiter.js";
+
+/** The result of {@link refundRateLimit}. */
+export interface RefundResult {
+  /** The number of refunded requests, or the largest such number if there are several limits. */
+  refunded: number;
+  /** The limit names in `amount` that had no effect. Absent if there are none. */
+  unmatched?: string[];
+  /** What each metered limit has returned, by its name. Absent if no metered limit was refunded. */
+  metered?: Record<string, Record<"allowance" | "credits" | "overage", number>>;
+}
 
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
@@ -75,16 +85,18 @@ export async function chargeRateLimit(
 
 /**
  * Refunds requests that {@link checkRateLimit} or {@link chargeRateLimit} counted, but never more than were counted.
- * Returns the number of refunded requests, or the largest such number if there are several limits. Windows do not
- * change.
+ * Windows do not change.
  *
  * `amount` is a number for all limits, or an object with a number for each limit name, such as `{ tokens: 300 }`.
  * Limits that the object omits get no refund. Metered limits are refunded only with the scope `billing`.
  *
+ * With a `time`, in milliseconds since the Unix epoch and up to 35 days back, only metered limits are refunded, in the
+ * period of that time.
+ *
  * A refund has no fallback: it throws during an outage. The cluster may still have applied it, so a retry may refund
  * twice.
  *
- * @throws {TypeError} if `env` lacks `RATE_LIMITER`, or `type` or `amount` is invalid.
+ * @throws {TypeError} if `env` lacks `RATE_LIMITER`, or `type`, `amount` or `time` is invalid.
  * @throws {TallykeepError} in the same cases as {@link checkRateLimit}, and during an outage.
  */
 export async function refundRateLimit(
@@ -92,17 +104,16 @@ export async function refundRateLimit(
   identifier: string,
   type: string,
   amount: Cost,
-): Promise<number> {
-  const body = { ...buildCheck(identifier, type), amount: validateCost("amount", amount) };
-  const reply = await getLimiter(env).post("refund", body);
-  const { refunded } = (reply.body ?? {}) as { refunded?: unknown };
-  if (reply.status !== 200 || typeof refunded !== "number") throw replyError("refund", reply);
-  return refunded;
+  time?: number,
+): Promise<RefundResult> {
+  if (time !== undefined) validateInteger("time", time, 0);
+  const body = { ...buildCheck(identifier, type), amount: validateCost("amount", amount), time };
+  return expectField("refund", await getLimiter(env).post("refund", body), "refunded");
 }
 
 /**
- * Resets the counters of an identifier, or only those of the limit named `limit`, both in this process and in the
- * cluster. A reset never changes a bill or a balance.
+ * Resets the unmetered counters of an identifier, or only those of the limit named `limit`, both in this process and in
+ * the cluster.
  *
  * @throws {TypeError} if `env` lacks `RATE_LIMITER`, or `type` is invalid.
  * @throws {TallykeepError} in the same cases as {@link checkRateLimit}, and during an outage.

@@ -121,13 +121,15 @@ export class Reservation {
    * more, all of it is counted, even beyond the limit.
    *
    * `cost` is a number for all limits, or an object with a number for each limit name. Limits that the object omits
-   * keep their reserved cost, as do all limits if `cost` is omitted.
+   * keep their reserved cost, as do all limits if `cost` is omitted. A metered limit is billed only if it was reserved,
+   * if only with 0.
    *
    * After an outage error, the commit is also resent in the background for five minutes, except in a Worker.
    *
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
-   * release or a commit with a different cost, or 404 `unknown_reservation`.
+   * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
+   * that was not reserved.
    */
   async commit(cost?: Cost): Promise<void> {
     const whole = validateCost("cost", cost);

@@ -2,7 +2,7 @@
 
 import express from "express";
 import {
-  chargeRateLimit, checkRateLimit, checkRateLimits, durableObjects, exportAudit, logAudit, queryAudit,
+  changeTerms, chargeRateLimit, checkRateLimit, checkRateLimits, durableObjects, exportAudit, logAudit, queryAudit,
   type RateLimitConfig, rateLimitHeaders, readAudit, refundRateLimit, Reservation, reserveRateLimit, TallykeepError,
 } from "tallykeep-client";
 import { rateLimit } from "tallykeep-client/express";
@@ -71,8 +71,14 @@ export async function tokensLeft(user: string): Promise<number | undefined> {
   return result.limits?.find((limit) => limit.name === "tokens")?.remaining;
 }
 export async function used(user: string, tokens: number): Promise<number> {
-  if (tokens < 1_800) return refundRateLimit(env, user, "chat", { tokens: 1_800 - tokens });
+  if (tokens < 1_800) return (await refundRateLimit(env, user, "chat", { tokens: 1_800 - tokens })).refunded;
   return (await chargeRateLimit(env, user, "chat", limits[1], tokens - 1_800)).remaining;
+}
+export async function cancel(user: string): Promise<number | undefined> {
+  const terms = await changeTerms(env, user, "chat", { pendingPlan: { plan: "free" }, remove: ["billingPeriod"] });
+  // @ts-expect-error Only an operator can block an identifier.
+  await changeTerms(env, user, "chat", { block: {} });
+  return terms.limits[0]?.alertRemaining?.[0] ?? terms.pendingPlan?.time;
 }
 export async function reserved(identifier: string): Promise<string | undefined> {
   const config: RateLimitConfig[] = [
