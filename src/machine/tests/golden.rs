@@ -6,17 +6,18 @@
 //! | command | |
 //! |---|---|
 //! | `open node=1` | opens a session |
-//! | `check ID LIMIT… [object=NAME] [cost=COST]` | `LIMIT` like `3/1s`, `COST` like `2`; default object: named like ID |
+//! | `check ID LIMIT… [object=NAME] [cost=COST]` | `LIMIT` like `3/1s`, `COST` like `2` or `"a=2,b=1"`; default object: named like ID |
 //! | `check ID policy=TYPE [object=NAME] [cost=n]` | uses the stored policy of the type |
 //! | `reset ID [object=NAME] [policy=TYPE] [limit=NAME]` | |
-//! | `grant ID [amount=n] [expires=ms] [limit=NAME]` | for `u`, the type `api` and the limit `calls`; revokes it without an amount |
+//! | `grant ID [amount=n] [expires=ms] [limit=NAME]` | for `u`, the type `api` and the limit `calls` |
+//! | `grant ID [keep=n]` | without `amount`: revokes the grant, or lowers its amount to n |
 //! | `charge ID LIMIT… [object=NAME] [cost=COST] [time=ms]` | like `check`, but always counted |
-//! | `refund ID amount=COST [policy=TYPE] [billed=TYPE] [object=NAME]` | |
+//! | `refund ID amount=COST [policy=TYPE] [billed=TYPE [time=ms]] [object=NAME]` | |
 //! | `append NAME [type=…] [action=…] [user=…] [ip=…] [body=…]` | `nameless=true`: id only; `today`: today's shard |
 //! | … `[key=NAME] [by=CLIENT] [request=NAME] [ttl=ms]` | for `check`, `charge`, `reset`, `refund`, `append`: once per key |
 //! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true] [pad=n]` | entries with these times and ids, and n more bytes |
-//! | `atomic ID LIMIT… [also=ID,…] [cost=COST]` | checks all these identifiers: all are counted or none |
-//! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
+//! | `atomic ID LIMIT… [also=ID[:COST]] [cost=COST]` | checks both identifiers: both are counted or neither |
+//! | `reserve ID LIMIT… [also=ID[:COST]] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
 //! | `hit TYPE[:COST]… [mode=StatedCost] [mode=Report]` | a gateway's request, by these policies |
 //! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N [from=N] size=N [generation=n]` | notes that a file has these entries; NAME may be `ledger` |
@@ -27,8 +28,12 @@
 //! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
-//! | `policy TYPE [LIMIT…] [space=NAME] [shadow=true] [revision=n]` | stores the policy; removes it if no limit is given |
-//! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms] [anchor=ms] [zone=NAME]` | the same, for one identifier |
+//! | `policy TYPE [LIMIT…] [space=NAME] [revision=n]` | stores the policy; removes it if no limit is given |
+//! | `plan NAME [CHANGE…] [type=TYPE] [delete=true] [repeat=n]` | `CHANGE` like `"calls=5,soft"`; default type: `api` |
+//! | `terms ID [CHANGE…] [block=true] [until=ms] [type=TYPE]` | sets overrides and a block, which expire at `until` |
+//! | … `[plan=NAME] [pending=NAME [from=ms]]` | `pending=none` is for no plan; without `from`, at the period's end |
+//! | … `[anchor=ms] [zone=NAME] [confirm=true]` | sets the billing period |
+//! | … `[remove=TERM] [restore=LIMIT]` | removes a term, such as `pendingPlan`, or an override |
 //! | `configure [retention=ms] [usage=ms] [keep=ms] [responses=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
 //! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
 //! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME; with the scope 128, a join token |
@@ -51,7 +56,7 @@
 //! commands have numbered identifiers or, with `spread=true`, numbered objects. In a batch, `at=` belongs to `begin`.
 //! The tag `[with]` adds a command to the previous group, and `[effects]` shows the writes. With `key=` or
 //! `together=true`, the repeated operations are equal and in one command. With `apart=true`, each has its own numbered
-//! key.
+//! key. `author=NAME` names the token of a `grant`, `terms`, `charge`, `refund` or `commit`.
 //!
 //! After every batch the tables must be sound ([`assert_sound`]).
 
@@ -68,7 +73,8 @@ use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_primitives::usage::{Grant, UsageEntry};
+use tallykeep_primitives::terms::{Block, LimitChange, LimitChanges, NewPendingPlan, TermsChange};
+use tallykeep_primitives::usage::{Action, Grant, Payment, UsageEntry};
 
 use super::invariants::assert_sound;
 use super::memory::Memory;
@@ -78,14 +84,16 @@ use crate::audit::ledger;
 use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::{JoinScope, TokenClaim, TokenRecord, TokenTotals};
-use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
+use crate::limits::billing::{Account, BillingRecord, FinishedGrant, MeteredClaim, PeriodUsage};
 use crate::limits::limiter::{
     Cell, Concurrency, Counter, Counters, LimitClaim, LimitCounter, SlidingWindow, TokenBucket,
     Window,
 };
-use crate::limits::policy::{Exception, Exceptions, PolicyRecord, PolicyTotals};
+use crate::limits::plan::PlanRecord;
+use crate::limits::policy::{PolicyRecord, PolicyTotals};
 use crate::limits::reservation::{ReservationRecord, ReservationsRecord, ReservedCounts};
 use crate::limits::schedule::Task;
+use crate::limits::terms::TermsRecord;
 use crate::*;
 
 #[test]
@@ -247,8 +255,11 @@ impl Runner {
         if name == "domain" {
             return self.domain(subject, args);
         }
-        if name == "except" {
-            return self.except(subject, args);
+        if name == "plan" {
+            return self.plan(subject, args);
+        }
+        if name == "terms" {
+            return self.terms(subject, args);
         }
         if let "commit" | "release" | "extend" = name {
             return self.settle(name, subject.parse()?, args);
@@ -328,7 +339,7 @@ impl Runner {
         let is_one = !apart && (together || key.is_some());
         let options: BTreeMap<&str, &str> = [
             "object", "policy", "cost", "amount", "charged", "body", "nameless", "also", "for",
-            "expiry", "billed", "limit", "time",
+            "expiry", "billed", "limit", "time", "author",
         ]
         .into_iter()
         .chain(FIELDS)
@@ -383,10 +394,13 @@ impl Runner {
         limits: &Option<Limits>,
         options: &BTreeMap<&str, &str>,
     ) -> Result<Operation> {
-        let others = options.get("also").map(|also| also.split(',')).into_iter().flatten();
-        let checks = [subject].into_iter().chain(others).map(|identifier| {
+        let checks = [subject].into_iter().chain(options.get("also").copied()).map(|text| {
+            let (identifier, cost) =
+                text.split_once(':').map_or((text, None), |(id, cost)| (id, Some(cost)));
             let object = self.object(identifier);
-            match count_operation("check", object, identifier.to_owned(), limits, options)? {
+            let mut options = options.clone();
+            options.extend(cost.map(|cost| ("cost", cost)));
+            match count_operation("check", object, identifier.to_owned(), limits, &options)? {
                 Operation::Check(check) => Ok(check),
                 _ => unreachable!("a check"),
             }
@@ -408,7 +422,7 @@ impl Runner {
         args: &mut ArgumentConsumer,
     ) -> Result<Vec<Command>> {
         let ttl_ms = self::number(args, "for")?;
-        let cost = args.take_key("cost").map(serde_json::from_str).transpose()?;
+        let cost = args.take_key("cost").map(str::parse).transpose()?;
         let settlement = match name {
             "commit" => Settlement::Commit { cost },
             "release" => Settlement::Release,
@@ -416,42 +430,63 @@ impl Runner {
         };
         let id = self.reservations.get(number - 1).copied().unwrap_or_default();
         let object = args.take_key("object").map(|name| self.namespace.object(name).id);
-        let namespace = self.namespace.id();
-        Ok(vec![Command::One(Operation::Settle(Settle { namespace, object, id, settlement }))])
+        let (namespace, author) = (self.namespace.id(), take_author(args));
+        let settle = Settle { namespace, object, id, settlement, author };
+        Ok(vec![Command::One(Operation::Settle(settle))])
     }
 
     fn grant(&self, id: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let (limit, expires_ms) =
             (args.take_key("limit").unwrap_or("calls").into(), number(args, "expires")?);
-        let new = number(args, "amount")?.map(|amount| NewGrant { limit, amount, expires_ms });
+        let action = match number(args, "amount")? {
+            Some(amount) => GrantAction::Create(NewGrant { limit, amount, expires_ms }),
+            None => GrantAction::Revoke { amount: number(args, "keep")?.unwrap_or(0) },
+        };
         let (namespace, type_, identifier) = (self.namespace.id(), "api".into(), "u".into());
-        let change = ChangeGrant { namespace, type_, identifier, id: id.into(), author: None, new };
+        let (id, author) = (id.into(), take_author(args));
+        let change = ChangeGrant { namespace, type_, identifier, id, author, action };
         Ok(vec![Command::One(Operation::ChangeGrant(change))])
     }
 
-    fn except(&self, identifier: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
-        let until_ms = number(args, "until")?;
-        let exception = match args.take_key("is") {
-            Some("unlimited") => Some(Exception::Unlimited),
-            Some("blocked") => Some(Exception::Blocked),
-            _ => take_limits(args)?.map(Exception::Limits),
+    /// Sets one plan, or `repeat` numbered plans.
+    fn plan(&self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let (namespace, type_) = (self.namespace.id(), args.take_key("type").unwrap_or("api"));
+        let limits = Some(take_changes(args)?).filter(|_| args.take_key("delete").is_none());
+        let set = |name| {
+            let (type_, limits) = (type_.to_owned(), limits.clone());
+            Command::One(Operation::SetPlan(SetPlan { namespace, type_, name, limits }))
         };
-        let (namespace, identifier) = (self.namespace.id(), identifier.to_owned());
-        let type_ = args.take_key("type").ok_or("of which type?")?.to_owned();
-        let revision = number(args, "revision")?;
+        Ok(match number(args, "repeat")? {
+            None => vec![set(name.to_owned())],
+            Some(most) => (0..most).map(|i| set(format!("{name}-{i}"))).collect(),
+        })
+    }
+
+    fn terms(&self, identifier: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let type_ = args.take_key("type").unwrap_or("api");
+        let mut change = TermsChange::new(type_.parse()?, identifier.parse()?);
+        let expires_time = number(args, "until")?;
+        change.overrides = take_changes(args)?;
+        change.overrides.values_mut().for_each(|one| one.expires_time = expires_time);
+        change.block = args.take_key("block").map(|_| Block { expires_time });
+        change.plan = args.take_key("plan").map(str::parse).transpose()?;
+        if let Some(name) = args.take_key("pending") {
+            let plan = (name != "none").then(|| name.parse()).transpose()?;
+            let time = args.take_key("from").map(str::parse).transpose()?;
+            change.pending_plan = Some(NewPendingPlan { plan, time });
+        }
         let time_zone = args.take_key("zone").map(str::parse).transpose()?;
         let period = BillingPeriod { anchor_time: number(args, "anchor")?, time_zone };
-        let billing_period = (period != BillingPeriod::default()).then_some(period);
-        let set = SetException {
-            billing_period,
-            namespace,
-            type_,
-            identifier,
-            exception,
-            until_ms,
-            revision,
-        };
-        Ok(vec![Command::One(Operation::SetException(set))])
+        change.billing_period = (period != BillingPeriod::default()).then_some(period);
+        change.confirm = args.take_key("confirm").is_some();
+        if let Some(term) = args.take_key("remove") {
+            change.remove.push(serde_json::from_value(term.into())?);
+        }
+        if let Some(limit) = args.take_key("restore") {
+            change.remove_overrides.push(limit.parse()?);
+        }
+        let set = SetTerms { namespace: self.namespace.id(), change, author: take_author(args) };
+        Ok(vec![Command::One(Operation::SetTerms(set.into()))])
     }
 
     fn append(&mut self, name: &str, options: &BTreeMap<&str, &str>) -> Result<Operation> {
@@ -474,16 +509,15 @@ impl Runner {
     /// Sets the policy of one type, or of `repeat` numbered types.
     fn policy(&self, type_: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let repeat = number(args, "repeat")?;
-        let is_shadow = args.take_key("shadow").is_some();
         let revision = number(args, "revision")?;
-        let policy = take_limits(args)?.map(|limits| NewPolicy { limits, is_shadow });
+        let limits = take_limits(args)?;
         let namespace = match args.take_key("space") {
             Some(name) => Namespace::new(name).id(),
             None => self.namespace.id(),
         };
         let set = |type_| {
-            let policy = policy.clone();
-            Command::One(Operation::SetPolicy(SetPolicy { namespace, type_, policy, revision }))
+            let limits = limits.clone();
+            Command::One(Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision }))
         };
         Ok(match repeat {
             None => vec![set(type_.to_owned())],
@@ -515,8 +549,7 @@ impl Runner {
                 Some((key, limit)) => (key, limit.parse::<Limit>()?.into()),
                 None => (&text[..], Limits::NONE),
             };
-            let policy = NewPolicy { limits, is_shadow: false };
-            Ok(DomainPolicy { type_: format!("{name}/{key}"), policy, position })
+            Ok(DomainPolicy { type_: format!("{name}/{key}"), limits, position })
         });
         let (namespace, prefixes) = (self.namespace.id(), vec![format!("{name}/")]);
         let set = SetDomains { namespace, prefixes, policies: policies.collect::<Result<_>>()? };
@@ -527,10 +560,9 @@ impl Runner {
         let mut policies = Vec::new();
         while let Some(policy) = args.next_pos() {
             let (type_, limit) = policy.split_once(':').ok_or("a policy is TYPE:LIMIT")?;
-            let limits = limit.parse::<Limit>()?.into();
-            let policy = Some(NewPolicy { limits, is_shadow: false });
+            let limits = Some(limit.parse::<Limit>()?.into());
             let (namespace, type_) = (self.namespace.id(), type_.to_owned());
-            policies.push(SetPolicy { namespace, type_, policy, revision: None });
+            policies.push(SetPolicy { namespace, type_, limits, revision: None });
         }
         let namespace =
             args.take_key("space").map_or(self.namespace.id(), |name| Namespace::new(name).id());
@@ -784,34 +816,26 @@ impl Runner {
                 format!("accounts={} lost={lost_ms:?}", accounts.values().sum::<u64>())
             }
             Table::Register if key == "policies" => {
-                let PolicyTotals { policies, exceptions, changes, .. } = codec::decode(value)?;
-                let exceptions = match exceptions {
-                    0 => String::new(),
-                    _ => format!(" exceptions={exceptions}"),
-                };
-                format!("policies={policies}{exceptions} changes={changes}")
+                let PolicyTotals { policies, identifiers, changes } = codec::decode(value)?;
+                format!(
+                    "policies={policies}{} changes={changes}",
+                    show_count("identifiers", identifiers)
+                )
             }
             Table::Register if key.starts_with("policy ") => {
-                let PolicyRecord { limits, is_shadow, updated_ms, revision, exceptions, .. } =
+                let PolicyRecord { limits, updated_ms, revision, identifiers, .. } =
                     codec::decode(value)?;
-                let shadow = if is_shadow { " shadow" } else { "" };
-                let exceptions = match exceptions {
-                    0 => String::new(),
-                    _ => format!(" exceptions={exceptions}"),
-                };
-                format!("{limits}{shadow} updated={updated_ms} revision={revision}{exceptions}")
+                let identifiers = show_count("identifiers", identifiers);
+                format!("{limits} updated={updated_ms} revision={revision}{identifiers}")
             }
-            Table::Register if key.starts_with("exception ") => {
-                let show = |exception| match exception {
-                    Exception::Limits(limits) => limits.to_string(),
-                    Exception::Unlimited => "unlimited".to_owned(),
-                    Exception::Blocked => "blocked".to_owned(),
-                };
-                let Exceptions { permanent, timed, revision, .. } = codec::decode(value)?;
-                let timed =
-                    timed.map(|(timed, until_ms)| format!("{} until={until_ms}", show(timed)));
-                let both = Vec::from_iter(timed.into_iter().chain(permanent.map(show)));
-                format!("{} revision={revision}", both.join(", over "))
+            Table::Register if key.starts_with("plan ") => {
+                let PlanRecord { limits, updated_ms, identifiers } = codec::decode(value)?;
+                let identifiers = show_count("identifiers", identifiers);
+                format!("{} updated={updated_ms}{identifiers}", show_changes(&limits).join(" "))
+            }
+            Table::Register if key.starts_with("terms ") => {
+                let TermsRecord { terms, updated_ms } = codec::decode(value)?;
+                format!("{} updated={updated_ms}", show_terms(&terms))
             }
             Table::Register if key == "reservations" => {
                 let ReservationsRecord { reservations, .. } = codec::decode(value)?;
@@ -864,7 +888,14 @@ impl Runner {
             Table::Cell if key.starts_with("account ") => {
                 let Account { type_, meters } = codec::decode(value)?;
                 let shown = meters.iter().flat_map(|one| {
-                    one.periods.iter().map(show_period).chain(one.grants.iter().map(show_grant))
+                    let sums =
+                        show_count("returned", one.returned) + &show_count("holds", one.holds);
+                    let sums = sums.strip_prefix(' ').map(str::to_owned);
+                    one.periods
+                        .iter()
+                        .map(show_period)
+                        .chain(one.grants.iter().map(show_grant))
+                        .chain(sums)
                 });
                 format!("{type_} {}", shown.collect::<Vec<_>>().join("; "))
             }
@@ -911,6 +942,13 @@ impl Runner {
             let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
             if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
                 let mut text = entry.json_fields().replace('"', "");
+                if let Action::Terms { before, after, .. } = &entry.action {
+                    for (field, terms) in [("before", before), ("after", after)] {
+                        let json = serde_json::to_string(terms)?.replace('"', "");
+                        let short = format!("{field}:({})", show_terms(terms));
+                        text = text.replace(&format!("{field}:{json}"), &short);
+                    }
+                }
                 // Usual values are omitted, to keep the lines short.
                 let namespace = format!(",namespace:{}", entry.namespace);
                 for usual in [
@@ -919,6 +957,8 @@ impl Runner {
                     ",incomplete:false",
                     ",refunded:0",
                     ",overage:0",
+                    ",returned:0",
+                    ",removed:0",
                     ",author:null",
                 ] {
                     text = text.replace(usual, "");
@@ -940,11 +980,14 @@ impl Runner {
                 (Some((_, type_)), _) => format!("policy elsewhere/{type_}"),
                 (None, Some(id)) => format!("token {}", u64::from_be_bytes(id.0)),
                 (None, None) => {
-                    match (keys::parse_client_usage_key(key), key.strip_prefix(b"except")) {
-                        (Some(client), _) => format!("keys of {}", text(&client)),
-                        (_, Some(exception)) => {
-                            format!("exception {}", String::from_utf8_lossy(&exception[8..]))
-                        }
+                    match (
+                        keys::parse_client_usage_key(key),
+                        keys::split_plan(key),
+                        keys::split_terms(key),
+                    ) {
+                        (Some(client), ..) => format!("keys of {}", text(&client)),
+                        (_, Some((_, name)), _) => format!("plan {name}"),
+                        (.., Some((_, identifier))) => format!("terms of {identifier}"),
                         _ => match key.strip_prefix(b"reservation/") {
                             Some(client) => format!("reservations of {}", text(client)),
                             None => String::from_utf8_lossy(key).into_owned(),
@@ -1027,6 +1070,15 @@ fn take_limits(args: &mut ArgumentConsumer) -> Result<Option<Limits>> {
     Ok(if limits.is_empty() { None } else { Some(Limits::new(limits)?) })
 }
 
+/// The remaining arguments, as changes of limits.
+fn take_changes(args: &mut ArgumentConsumer) -> Result<LimitChanges> {
+    std::iter::from_fn(|| args.next_pos()).map(|text| Ok(LimitChange::parse(text)?)).collect()
+}
+
+fn take_author(args: &mut ArgumentConsumer) -> Option<String> {
+    args.take_key("author").map(str::to_owned)
+}
+
 fn count_operation(
     name: &str,
     object: ObjectRef,
@@ -1043,25 +1095,23 @@ fn count_operation(
             limit: option("limit"),
         }));
     }
+    let (at_ms, author) = (options.get("time").map(|ms| ms.parse()).transpose()?, option("author"));
     if name == "refund" {
-        let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
+        let amount: Cost = options.get("amount").ok_or("how many?")?.parse()?;
         let amount = amount.zero_unnamed_limits();
         let charged = option("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
-        let billed = option("billed")
-            .map(|type_| RefundScope::Billed { type_, author: Some("support".into()) });
+        let billed = option("billed").map(|type_| RefundScope::Billed { type_, at_ms, author });
         let scope = charged.or(billed).unwrap_or(RefundScope::All(option("policy")));
         return Ok(Operation::Refund(Refund { scope, object, identifier, amount }));
     }
-    let cost =
-        options.get("cost").map_or(Ok(Cost::default()), |cost| serde_json::from_str(cost))?;
+    let cost = options.get("cost").map_or(Ok(Cost::default()), |cost| cost.parse())?;
     let limits = match options.get("policy") {
         Some(type_) => CheckLimits::Policy((*type_).to_owned()),
         None => CheckLimits::Own(limits.clone().ok_or("which limit?")?),
     };
     let check = Check { object, identifier, cost, limits };
-    let at_ms = options.get("time").map(|ms| ms.parse()).transpose()?;
     Ok(if name == "charge" {
-        Operation::Charge(Charge { check, at_ms })
+        Operation::Charge(Charge { check, at_ms, author })
     } else {
         Operation::Check(check)
     })
@@ -1198,9 +1248,11 @@ fn show_outcome(outcome: &Outcome) -> String {
         }
         Outcome::Reset { existed: true } => "reset".to_owned(),
         Outcome::Reset { existed: false } => "nothing to reset".to_owned(),
-        Outcome::Refunded { requests, unmatched } => {
+        Outcome::Refunded { requests, unmatched, metered } => {
             let unmatched = unmatched.iter().map(|name| format!(", no count of {name}"));
-            format!("{requests} given back{}", unmatched.collect::<String>())
+            let metered =
+                metered.iter().map(|(name, paid)| format!("\n  {name}: {}", show_payment(*paid)));
+            format!("{requests} given back{}", unmatched.chain(metered).collect::<String>())
         }
         Outcome::Logged { id } => {
             // Its time, and its number among the entries of this time.
@@ -1229,13 +1281,10 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Grant { grant, is_replay } => {
             format!("{}{}", if *is_replay { "replayed: " } else { "" }, show_grant(grant))
         }
-        Outcome::ExceptionSet { before } if before.is_empty() => {
+        Outcome::PolicySet { before: None } | Outcome::PlanSet { before: None } => {
             "set, where there was none".to_owned()
         }
-        Outcome::PolicySet { before: None } => "set, where there was none".to_owned(),
-        Outcome::PolicySet { .. } | Outcome::ExceptionSet { .. } => {
-            "set, in place of one".to_owned()
-        }
+        Outcome::PolicySet { .. } | Outcome::PlanSet { .. } => "set, in place of one".to_owned(),
         Outcome::Recorded { shard, head } => {
             format!("shard {shard} had {} entries, see ledger {}", head.size, head.event)
         }
@@ -1277,12 +1326,8 @@ fn show_decision(Decision { limit_decision, limits, would_deny, now_ms }: &Decis
         let name = name.as_deref().unwrap_or("without a name");
         format!("\n  {name}: {}", show_limit_decision(limit_decision))
     });
-    let shadow = if *would_deny { ", by a shadow policy that would refuse it" } else { "" };
-    format!(
-        "{now_ms}: {}{shadow}{}",
-        show_limit_decision(limit_decision),
-        named.collect::<String>()
-    )
+    let trial = if *would_deny { ", but a soft limit would deny it" } else { "" };
+    format!("{now_ms}: {}{trial}{}", show_limit_decision(limit_decision), named.collect::<String>())
 }
 
 fn show_state(state: &ReservationState) -> String {
@@ -1299,13 +1344,16 @@ fn show_state(state: &ReservationState) -> String {
 
 fn show_reservation(record: &ReservationRecord) -> String {
     let parts = record.open.iter().flat_map(|open| &open.parts);
-    let parts = parts.map(|ReservedCounts { identifier, claims: holds, .. }| {
-        let holds =
-            holds.unmetered.iter().map(|LimitClaim { limit, reserved, requests, .. }| {
+    let parts = parts.map(|ReservedCounts { identifier, claims, .. }| {
+        let metered = claims.metered.iter().map(|MeteredClaim { limit, reserved, held }| {
+            format!(" {}:{held}/{reserved}", limit.key())
+        });
+        let unmetered =
+            claims.unmetered.iter().map(|LimitClaim { limit, reserved, requests, .. }| {
                 let name = limit.name.as_ref().map_or(String::new(), |name| format!("{name}:"));
                 format!(" {name}{requests}/{reserved}")
             });
-        format!(" {identifier}{}", holds.collect::<String>())
+        format!(" {identifier}{}", unmetered.chain(metered).collect::<String>())
     });
     let (state, parts) = (show_state(&record.state), parts.collect::<String>());
     let alarm = record.alarm_ms.map_or(String::new(), |alarm_ms| format!(" alarm={alarm_ms}"));
@@ -1313,23 +1361,61 @@ fn show_reservation(record: &ReservationRecord) -> String {
 }
 
 fn show_limit_decision(limit_decision: &LimitDecision) -> String {
-    let LimitDecision { allowed, limit, remaining, reset_ms, retry_ms, balance } = limit_decision;
+    let LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance } =
+        limit_decision;
     let balance =
         balance.filter(|balance| *balance > 0).map_or(String::new(), |n| format!(", balance {n}"));
     let allowed = if *allowed { "admitted" } else { "refused" };
     let is_later = allowed == "refused" && retry_ms != reset_ms;
     let again = if is_later { format!(", again at {retry_ms}") } else { String::new() };
-    format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}{balance}")
+    let soft = if *is_soft { ", soft" } else { "" };
+    format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{soft}")
 }
 
-fn show_period(
-    PeriodUsage { start_ms, end_ms, count, reserved, sums, .. }: &PeriodUsage,
-) -> String {
-    format!("{start_ms}..{end_ms} count={count} reserved={reserved} admitted={}", sums.admitted)
+/// Formats a field that is omitted if it is 0.
+fn show_count(name: &str, count: impl Into<u128>) -> String {
+    match count.into() {
+        0 => String::new(),
+        count => format!(" {name}={count}"),
+    }
 }
 
-fn show_grant(Grant { id, state, amount, balance, reserved, .. }: &Grant) -> String {
-    format!("{id} is {state:?}, {balance} of {amount} left, {reserved} reserved")
+fn show_payment(Payment { allowance, credits, overage }: Payment) -> String {
+    format!("allowance={allowance} credits={credits} overage={overage}")
+}
+
+fn show_period(PeriodUsage { start_ms, end_ms, paid, .. }: &PeriodUsage) -> String {
+    format!("{start_ms}..{end_ms} paid by {}", show_payment(*paid))
+}
+
+fn show_grant(Grant { id, state, amount, balance, removed, .. }: &Grant) -> String {
+    let removed = if *removed > 0 { format!(", {removed} removed") } else { String::new() };
+    format!("{id} is {state:?}, {balance} of {amount} left{removed}")
+}
+
+fn show_expiry(expires_ms: Option<u64>) -> String {
+    expires_ms.map_or(String::new(), |ms| format!(" until {ms}"))
+}
+
+fn show_changes(changes: &LimitChanges) -> Vec<String> {
+    let show = |(key, change): (_, &LimitChange)| {
+        format!("{key}={change}{}", show_expiry(change.expires_time))
+    };
+    changes.iter().map(show).collect()
+}
+
+fn show_terms(terms: &tallykeep_primitives::terms::Terms) -> String {
+    let mut parts = Vec::from_iter(terms.plan.iter().map(|plan| format!("plan {plan}")));
+    parts.extend(terms.pending_plan.iter().map(|pending| {
+        format!("then {} from {}", pending.plan.as_deref().unwrap_or("none"), pending.time)
+    }));
+    parts.extend(show_changes(&terms.overrides));
+    parts.extend(terms.block.map(|block| format!("blocked{}", show_expiry(block.expires_time))));
+    if let Some(BillingPeriod { anchor_time, time_zone }) = &terms.billing_period {
+        parts.extend(anchor_time.map(|ms| format!("anchor {ms}")));
+        parts.extend(time_zone.iter().map(|zone| format!("zone {}", zone.name())));
+    }
+    if parts.is_empty() { "none".to_owned() } else { parts.join("; ") }
 }
 
 fn show_counters(counters: &Counters) -> String {

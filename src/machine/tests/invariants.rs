@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tallykeep_primitives::codec;
-use tallykeep_primitives::usage::{Action, Credits, GrantState, UsageEntry};
+use tallykeep_primitives::usage::{Action, GrantState, UsageEntry};
 use tallykeep_tlog::Frontier;
 
 use super::memory::Memory;
@@ -12,13 +12,15 @@ use crate::audit::{feed, ledger};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
-use crate::format::{LATE_USAGE_MS_MAX, POLICIES_MAX, TOKENS_MAX};
+use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
 use crate::keys::Alarm;
 use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
 use crate::limits::limiter::Cell;
-use crate::limits::policy::{Exceptions, PolicyTotals};
+use crate::limits::plan::PlanRecord;
+use crate::limits::policy::PolicyTotals;
 use crate::limits::reservation::ReservationRecord;
 use crate::limits::schedule::Task;
+use crate::limits::terms::TermsRecord;
 use crate::*;
 
 /// Panics unless the tables satisfy all invariants, and contain everything that the machine keeps in memory.
@@ -35,6 +37,7 @@ pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
     assert_shards(rows, &shards, machine.clock().moves);
     assert_keys(machine, rows);
     assert_policies(rows);
+    assert_plans(rows);
     assert_tokens(machine, rows);
     assert_usage(rows);
     assert_reservations(rows);
@@ -253,25 +256,46 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     );
 }
 
-/// The number of policies is right, and each of them has its own revision.
+/// The numbers of policies and of their terms are right, and each policy has its own revision.
 fn assert_policies(rows: &Memory) {
-    let register = rows.table(Table::Register).find(|(key, _)| *key == keys::POLICIES);
-    let PolicyTotals { policies, exceptions, changes, revision } =
-        register.map(|(_, value)| codec::decode(value).unwrap()).unwrap_or_default();
+    let PolicyTotals { policies, identifiers, changes } = policy::load_totals(rows).unwrap();
     let stored = policy::list(rows).unwrap();
     assert_eq!(stored.len() as u64, policies, "the policies are counted");
-    assert!(stored.iter().all(|one| one.record.revision <= revision), "none is newer than all");
     assert!(policies <= POLICIES_MAX, "they are bounded");
     let found: Vec<_> =
-        rows.table(Table::Register).filter_map(|(key, _)| keys::split_exception(key)).collect();
-    assert_eq!(found.len() as u64, exceptions, "the exceptions are counted");
+        rows.table(Table::Register).filter_map(|(key, _)| keys::split_terms(key)).collect();
+    assert_eq!(found.len() as u64, identifiers, "the rows of terms are counted");
     for policy in &stored {
         let own = found.iter().filter(|(number, _)| *number == policy.record.number);
-        assert_eq!(own.count() as u64, policy.record.exceptions, "also by policy");
+        assert_eq!(own.count() as u64, policy.record.identifiers, "also by policy");
     }
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
     assert_eq!(revisions.len(), stored.len(), "a revision is of one change");
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
+}
+
+/// Each plan belongs to a policy, and counts the identifiers whose stored terms name it. Those terms name no other plans.
+fn assert_plans(rows: &Memory) {
+    let policies = policy::list(rows).unwrap();
+    let numbers: BTreeSet<_> = policies.iter().map(|policy| policy.record.number).collect();
+    let mut named = BTreeMap::<_, u64>::new();
+    for (key, value) in rows.table(Table::Register) {
+        if let Some((number, _)) = keys::split_terms(key).filter(|(it, _)| numbers.contains(it)) {
+            for name in codec::decode::<TermsRecord>(value).unwrap().terms.plans() {
+                *named.entry(keys::plan_key(number, name)).or_default() += 1;
+            }
+        }
+    }
+    let mut plans = BTreeMap::<_, usize>::new();
+    for (key, value) in rows.table(Table::Register) {
+        let Some((number, name)) = keys::split_plan(key) else { continue };
+        assert!(numbers.contains(&number), "the plan {name} has a policy");
+        let PlanRecord { identifiers, .. } = codec::decode(value).unwrap();
+        assert_eq!(identifiers, named.remove(key).unwrap_or(0), "the identifiers of {name}");
+        *plans.entry(number).or_default() += 1;
+    }
+    assert!(named.is_empty(), "terms name plans that do not exist: {named:?}");
+    assert!(plans.values().all(|plans| *plans <= PLANS_MAX), "a policy's plans are bounded");
 }
 
 /// The number of tokens is right, and unexpired tokens have different names.
@@ -344,71 +368,67 @@ fn assert_reservations(rows: &Memory) {
     assert_eq!(counted.collect::<BTreeMap<_, u64>>(), clients, "also by client");
 }
 
-/// Accounts are counted, their credits reconcile, and their reserved credits are those that reservations hold.
+/// Accounts are counted, and their meters are valid. A meter's holds are the sum over the stored reservations.
 fn assert_accounts(rows: &Memory) {
-    let mut held = BTreeMap::<_, u64>::new();
+    let mut held = BTreeMap::<_, u128>::new();
     for (_, value) in rows.table(Table::Reservation) {
         let record: ReservationRecord = codec::decode(value).unwrap();
         for part in record.open.iter().flat_map(|open| &open.parts) {
-            for (id, amount) in part.claims.metered.iter().flat_map(|claim| &claim.hold.credits) {
-                *held
-                    .entry((part.policy.clone().unwrap(), part.identifier.clone(), id.clone()))
-                    .or_default() += amount;
+            for claim in part.claims.metered.iter().filter(|claim| claim.held > 0) {
+                assert_eq!(claim.held, claim.reserved, "a claim holds its whole cost or nothing");
+                let type_ = keys::type_hash(part.policy.as_ref().unwrap());
+                let account = keys::account_key(record.namespace, type_, &part.identifier);
+                *held.entry((account, claim.limit.name.clone())).or_default() +=
+                    u128::from(claim.held);
             }
         }
     }
     let mut uncounted = BillingRecord::load(rows).unwrap().accounts;
     for (key, value) in rows.table(Table::Cell) {
-        let Some((namespace, _, identifier)) = keys::split_account(key) else { continue };
+        let Some((namespace, ..)) = keys::split_account(key) else { continue };
         *uncounted.get_mut(&namespace).unwrap() -= 1;
-        let Account { type_, meters } = codec::decode(value).unwrap();
+        let Account { meters, .. } = codec::decode(value).unwrap();
         assert!(!meters.is_empty(), "an account has a meter");
         for meter in meters {
-            assert!(meter.periods.len() + meter.grants.len() > 0, "a meter is in use");
-            assert!(meter.periods.iter().all(|period| period.start_ms < period.end_ms));
-            assert!(
-                meter.periods.is_sorted_by(|one, next| one.end_ms <= next.start_ms),
-                "{meter:?}"
-            );
-            let mut balance = 0;
+            meter.assert_invariants();
+            let has_rows = meter.periods.len() + meter.grants.len() > 0;
+            assert!(has_rows || meter.returned > 0 || meter.holds > 0, "a meter is in use");
+            let held = held.remove(&(key.to_vec(), meter.limit.name.clone()));
+            assert_eq!(meter.holds, held.unwrap_or(0), "the holds are those of the reservations");
             for grant in &meter.grants {
-                assert!((1..=grant.amount).contains(&(grant.balance + grant.reserved)));
-                let held = held.remove(&(type_.clone(), identifier.to_owned(), grant.id.clone()));
-                assert_eq!(
-                    grant.reserved,
-                    held.unwrap_or(0),
-                    "reservations hold the reserved credits"
-                );
-                assert_eq!(
-                    rows.get(Table::Billing, &keys::grant_key(key, &grant.id)).unwrap(),
-                    None
-                );
-                balance += grant.balance + grant.reserved;
+                let finished = rows.get(Table::Billing, &keys::grant_key(key, &grant.id)).unwrap();
+                assert_eq!(finished, None, "a grant is stored once");
             }
-            let changes = meter.periods.iter().map(|period| period.sums.credits);
-            assert_eq!(changes.fold(meter.stated_balance, apply_changes), balance, "{meter:?}");
         }
     }
-    assert!(held.is_empty(), "held credits without a grant: {held:?}");
+    assert!(held.is_empty(), "holds without a meter: {held:?}");
     assert!(uncounted.values().all(|accounts| *accounts == 0), "the accounts are counted");
 }
 
-fn apply_changes(balance: u64, changes: Credits) -> u64 {
-    balance + changes.granted - changes.used - changes.expired - changes.revoked
-}
-
-/// Every statement and correction adds up.
+/// Every statement, correction and refund adds up. Only a correction can be negative.
 fn assert_statements(rows: &Memory) {
     for value in rows.entries().values() {
         let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
-        if let Some(Action::Statement(one) | Action::Correction(one)) =
-            entry.map(|entry| entry.action)
-        {
-            let credits = one.credits.unwrap_or_default();
-            assert_eq!(apply_changes(credits.opening, credits), credits.closing, "{one:?}");
-            assert_eq!(one.days.values().sum::<i64>(), one.total.cast_signed(), "{one:?}");
-            assert!(one.overage <= one.total, "{one:?}");
-        }
+        let one = match entry.map(|entry| entry.action) {
+            Some(Action::Statement(one)) => {
+                assert!((0..=one.total).contains(&one.overage), "{one:?}");
+                one
+            }
+            Some(Action::Correction(one)) => one,
+            Some(Action::Refund { amount, returned, .. }) => {
+                assert_eq!(amount, returned.total());
+                continue;
+            }
+            _ => continue,
+        };
+        let credits = one.credits.unwrap_or_default();
+        assert_eq!(
+            credits.opening + credits.granted + credits.returned,
+            credits.used + credits.expired + credits.revoked + credits.closing,
+            "{one:?}"
+        );
+        assert_eq!(one.days.values().sum::<i64>(), one.total, "{one:?}");
+        assert_eq!(one.admitted.cast_signed() - one.refunded.cast_signed(), one.total, "{one:?}");
     }
 }
 
@@ -432,7 +452,7 @@ fn assert_tasks(rows: &Memory) {
     for (key, value) in rows.table(Table::Billing) {
         if grants.remove(key) {
             let FinishedGrant { grant, .. } = codec::decode(value).unwrap();
-            assert!(grant.state != GrantState::Active && grant.balance + grant.reserved == 0);
+            assert!(grant.state != GrantState::Active && grant.balance == 0);
         } else {
             let period: PeriodUsage = codec::decode(value).unwrap();
             assert_eq!(period.sums, Default::default(), "the usage of a closed period is logged");
@@ -446,11 +466,10 @@ fn assert_tasks(rows: &Memory) {
     assert!(grants.is_empty(), "tasks without a grant");
     let policies = policy::list(rows).unwrap();
     for (key, value) in rows.table(Table::Register) {
-        let Some((number, _)) = keys::split_exception(key) else { continue };
-        let due_ms = codec::decode::<Exceptions>(value).unwrap().removal_ms();
-        expected.extend(due_ms.map(|due_ms| Task::RemoveExceptions.alarm_key(due_ms, key)));
-        let is_swept =
-            orphans.range(keys::exception_key(number, "")..=key.to_vec()).next().is_some();
+        let Some((number, _)) = keys::split_terms(key) else { continue };
+        let due_ms = codec::decode::<TermsRecord>(value).unwrap().due_ms();
+        expected.extend(due_ms.map(|due_ms| Task::UpdateTerms.alarm_key(due_ms, key)));
+        let is_swept = orphans.range(keys::terms_key(number, "")..=key.to_vec()).next().is_some();
         assert_ne!(is_swept, policies.iter().any(|policy| policy.record.number == number));
     }
     // After the clock was set back, a period can close twice with different ends. Its second removal does nothing.

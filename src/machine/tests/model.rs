@@ -11,6 +11,8 @@ use bytes::Bytes;
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits};
+use tallykeep_primitives::terms::{LimitChanges, Term, Terms as IdentifierTerms};
+use tallykeep_primitives::usage::{Action, BINDING, UsageEntry};
 
 use super::memory::Memory;
 use crate::audit::EntryRecord;
@@ -23,7 +25,6 @@ use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenRecord;
 use crate::format::WITNESS_NOTES_MAX;
 use crate::limits::limiter::{Cell, CountMode};
-use crate::limits::policy::{Exception, Exceptions};
 use crate::*;
 
 /// The expected state of the machine, in the simplest form.
@@ -48,12 +49,9 @@ pub(super) struct Model {
     keys: BTreeMap<[u8; 16], KeyRecord>,
     /// The capacity used by stored outcomes: the client, when the capacity is freed, and the number of outcomes.
     places: Vec<([u8; 16], u64, usize)>,
-    /// The policies and their time, by namespace and type.
-    policies: BTreeMap<(NamespaceId, String), (NewPolicy, u64)>,
-    /// What applies to an identifier, by namespace, type and identifier.
-    exceptions: BTreeMap<(NamespaceId, String, String), Exceptions>,
-    policy_revision: u64,
-    /// The number of deleted policies whose exceptions no tick has removed yet.
+    /// The policies, by namespace and type.
+    policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
+    /// The number of deleted policies whose terms no tick has removed yet.
     orphaned: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
@@ -65,6 +63,31 @@ pub(super) struct Model {
     holds: LegalHolds,
     /// The number of entries in the ledger.
     ledger: u64,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct ModelPolicy {
+    limits: Limits,
+    updated_ms: u64,
+    plans: BTreeMap<String, LimitChanges>,
+    /// The terms that are not empty, by identifier.
+    terms: BTreeMap<String, IdentifierTerms>,
+}
+
+impl ModelPolicy {
+    /// Returns the limits of an identifier, and whether it is blocked.
+    fn resolve(&self, identifier: &str) -> (Vec<Limit>, bool) {
+        let terms = self.terms.get(identifier).cloned().unwrap_or_default();
+        let mut limits = self.limits.to_vec();
+        let plan = terms.plan.iter().flat_map(|plan| &self.plans[plan]);
+        for (name, change) in plan.chain(&terms.overrides) {
+            for limit in limits.iter_mut().filter(|limit| limit.name.as_ref() == Some(name)) {
+                limit.requests = change.requests.unwrap_or(limit.requests);
+                limit.soft = change.soft.unwrap_or(limit.soft);
+            }
+        }
+        (limits, terms.block.is_some())
+    }
 }
 
 /// The limits of one identifier, and when a tick checks them next.
@@ -118,6 +141,7 @@ impl History {
         let retry_ms = if allowed { now_ms } else { reset_ms };
         LimitDecision {
             allowed,
+            is_soft: limit.soft,
             limit: limit.requests,
             remaining,
             reset_ms,
@@ -145,6 +169,8 @@ impl ModelCell {
 #[derive(Default)]
 struct ModelShard {
     number: u64,
+    /// Whether the shard is a usage log, which is in a namespace of its own.
+    is_usage: bool,
     day: Option<u32>,
     /// The number of removed entries.
     removed: usize,
@@ -158,7 +184,7 @@ struct ModelShard {
     entries: Vec<(u64, Terms, Bytes)>,
 }
 
-/// The first days since the Unix epoch, as many as the plans reach.
+/// The first days since the Unix epoch, as many as the random batches reach.
 const DAYS: [&str; 6] =
     ["1970-01-01", "1970-01-02", "1970-01-03", "1970-01-04", "1970-01-05", "1970-01-06"];
 
@@ -224,7 +250,7 @@ impl Model {
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
             Command::One(_) | Command::Several { .. } => Outcome::Rejected(Rejection::Misplaced),
-            Command::StartClock { .. } => unreachable!("no plan moves the clock"),
+            Command::StartClock { .. } => unreachable!("no random batch moves the clock"),
         }
     }
 
@@ -256,18 +282,20 @@ impl Model {
     fn operation(&mut self, operation: &Operation) -> Outcome {
         match operation {
             Operation::SetClock { .. } | Operation::ConfirmClock { .. } => {
-                unreachable!("no plan moves the clock")
+                unreachable!("no random batch moves the clock")
             }
             Operation::Check(check) => self.check(check, CountMode::Checked),
             Operation::Charge(Charge { check, .. }) => self.check(check, CountMode::Charged),
-            Operation::Hit(_) | Operation::SetDomains(_) => unreachable!("no plan has a gateway"),
+            Operation::Hit(_) | Operation::SetDomains(_) => {
+                unreachable!("no random batch has a gateway")
+            }
             Operation::CheckAll(_) | Operation::Settle(_) => unreachable!("the oracle tests them"),
             Operation::Reset(reset) => {
                 let cell = self.cells.remove(&(reset.object.id, reset.identifier.clone()));
                 Outcome::Reset { existed: cell.and_then(|cell| cell.ends_ms()) > Some(self.now_ms) }
             }
             Operation::Refund(refund) => self.refund(refund),
-            Operation::RecordHead(_) => unreachable!("no plan exports a bundle"),
+            Operation::RecordHead(_) => unreachable!("no random batch exports a bundle"),
             Operation::RecordHeads { until_ms } => {
                 self.record_heads(*until_ms);
                 Outcome::Done
@@ -276,9 +304,10 @@ impl Model {
             Operation::Import(import) => self.import(import),
             Operation::SetPolicy(set) => self.set_policy(set),
             Operation::ChangeGrant(_) => unreachable!("the oracle tests grants"),
-            Operation::SetException(set) => self.set_exception(set),
+            Operation::SetPlan(set) => self.set_plan(set),
+            Operation::SetTerms(set) => self.set_terms(set),
             Operation::Archive(_) | Operation::RedactArchived(..) => {
-                unreachable!("no plan has a leader that archives")
+                unreachable!("no random batch has a leader that archives")
             }
             Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
                 if (self.holds.get(name))
@@ -296,12 +325,12 @@ impl Model {
                 Outcome::LegalHoldSet { existed: before.is_some() }
             }
             Operation::Redact(redact) => self.redact(redact),
-            Operation::Erase => unreachable!("no plan asks for an erasure"),
+            Operation::Erase => unreachable!("no random batch asks for an erasure"),
             Operation::CreateToken(new) => self.create_token(new),
             Operation::AnnounceSigners(_) | Operation::Endorse(_) => {
-                unreachable!("no plan changes the voters")
+                unreachable!("no random batch changes the voters")
             }
-            Operation::ClaimToken(_) => unreachable!("no plan has a join token"),
+            Operation::ClaimToken(_) => unreachable!("no random batch has a join token"),
             Operation::RevokeToken(id) => {
                 let existed = self.tokens.remove(id).is_some();
                 self.token_changes += u64::from(existed);
@@ -397,49 +426,70 @@ impl Model {
         Outcome::Several(results)
     }
 
-    fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
-        let SetPolicy { namespace, type_, policy, .. } = set;
+    fn set_policy(&mut self, SetPolicy { namespace, type_, limits, .. }: &SetPolicy) -> Outcome {
         let key = (*namespace, type_.clone());
-        let before = self.policies.remove(&key);
-        self.policy_revision += u64::from(before.as_ref().map(|(old, _)| old) != policy.as_ref());
-        let outcome = Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) };
-        match policy {
-            Some(policy) => {
-                let since_ms = match before {
-                    Some((same, since_ms)) if same == *policy => since_ms,
-                    _ => self.now_ms,
-                };
-                self.policies.insert(key, (policy.clone(), since_ms));
+        let old = self.policies.remove(&key);
+        let before = old.as_ref().map(|old| old.limits.clone());
+        match (old, limits.clone()) {
+            (Some(old), Some(limits)) if old.limits == limits => {
+                drop(self.policies.insert(key, old))
+            }
+            (old, Some(limits)) => {
+                let (plans, terms) = old.map(|old| (old.plans, old.terms)).unwrap_or_default();
+                self.policies
+                    .insert(key, ModelPolicy { limits, updated_ms: self.now_ms, plans, terms });
                 self.had_policies = true;
             }
-            None => {
-                let removed = self
-                    .exceptions
-                    .extract_if(.., |(space, of, _), _| (*space, of) == (*namespace, type_));
-                self.orphaned += u64::from(removed.count() > 0);
-            }
+            (old, None) => self.orphaned += u64::from(old.is_some_and(|old| !old.terms.is_empty())),
         }
-        outcome
+        Outcome::PolicySet { before }
     }
 
-    fn set_exception(&mut self, set: &SetException) -> Outcome {
-        let SetException { namespace, type_, identifier, exception, .. } = set;
-        if !self.policies.contains_key(&(*namespace, type_.clone())) {
+    fn set_plan(&mut self, SetPlan { namespace, type_, name, limits }: &SetPlan) -> Outcome {
+        let Some(policy) = self.policies.get_mut(&(*namespace, type_.clone())) else {
             return Outcome::Rejected(Rejection::NoPolicy);
+        };
+        let before = match limits {
+            Some(limits) => policy.plans.insert(name.clone(), limits.clone()),
+            None if policy.terms.values().any(|terms| terms.plan.as_ref() == Some(name)) => {
+                return Outcome::Rejected(Rejection::PlanInUse);
+            }
+            None => policy.plans.remove(name),
+        };
+        Outcome::PlanSet { before }
+    }
+
+    fn set_terms(&mut self, SetTerms { namespace, change, author }: &SetTerms) -> Outcome {
+        let [type_, identifier] =
+            [&change.r#type, &change.identifier].map(|it| String::from(it.clone()));
+        let Some(policy) = self.policies.get_mut(&(*namespace, type_.clone())) else {
+            return Outcome::Rejected(Rejection::NoPolicy);
+        };
+        let before = policy.terms.get(&identifier).cloned().unwrap_or_default();
+        let mut after = before.clone();
+        after.plan.take_if(|_| change.remove.contains(&Term::Plan));
+        after.block.take_if(|_| change.remove.contains(&Term::Block));
+        for name in &change.remove_overrides {
+            after.overrides.remove(&**name);
         }
-        let key = (*namespace, type_.clone(), identifier.clone());
-        let before = self.exceptions.get(&key).cloned().unwrap_or_default();
-        if before.permanent != *exception {
-            self.policy_revision += 1;
-            let (permanent, updated_ms, revision) =
-                (exception.clone(), self.now_ms, self.policy_revision);
-            self.exceptions.insert(
-                key,
-                Exceptions { permanent, updated_ms, revision, ..Exceptions::default() },
-            );
-            self.exceptions.retain(|_, row| row.permanent.is_some());
+        after.plan = change.plan.clone().map(String::from).or(after.plan);
+        after.block = change.block.or(after.block);
+        after.overrides.extend(change.overrides.clone());
+        if after.plan.as_ref().is_some_and(|plan| !policy.plans.contains_key(plan)) {
+            return Outcome::Rejected(Rejection::UnknownPlan);
         }
-        Outcome::ExceptionSet { before: before.into() }
+        if after != before {
+            policy.terms.insert(identifier.clone(), after.clone());
+            policy.terms.retain(|_, terms| *terms != IdentifierTerms::default());
+            let action = Action::Terms {
+                before: before.into(),
+                after: after.into(),
+                author: author.clone(),
+            };
+            let namespace = hex::encode(namespace.0);
+            self.log_usage(&UsageEntry { r#type: type_, action, user_id: identifier, namespace });
+        }
+        Outcome::Done
     }
 
     fn create_token(&mut self, NewToken { id, token }: &NewToken) -> Outcome {
@@ -457,6 +507,10 @@ impl Model {
 
     fn refund(&mut self, refund: &Refund) -> Outcome {
         let (now_ms, id) = (self.now_ms, (refund.object.id, refund.identifier.clone()));
+        if matches!(refund.scope, RefundScope::Billed { at_ms: Some(_), .. }) {
+            // The model is given no policy with a metered limit.
+            return Outcome::Rejected(Rejection::NoPolicy);
+        }
         let mut cell = self.cells.get(&id).cloned().unwrap_or_default();
         cell.remove_ended(now_ms);
         let Cost { requests: all, by_name } = &refund.amount;
@@ -478,7 +532,7 @@ impl Model {
                 None => drop(self.cells.remove(&id)),
             }
         }
-        Outcome::Refunded { requests, unmatched }
+        Outcome::Refunded { requests, unmatched, metered: BTreeMap::new() }
     }
 
     fn open(&mut self, node: u64) -> Outcome {
@@ -504,67 +558,47 @@ impl Model {
     }
 
     fn decide(&mut self, check: &Check, count: CountMode) -> Outcome {
-        let (mut is_shadow, mut names) = (false, Vec::new());
-        let limits = match &check.limits {
-            CheckLimits::Own(limits) => limits.clone(),
+        let (limits, is_blocked) = match &check.limits {
+            CheckLimits::Own(limits) => (limits.to_vec(), false),
             CheckLimits::Policy(type_) => {
-                let key = (check.object.namespace, type_.clone());
-                let Some((policy, _)) = self.policies.get(&key) else {
-                    return Outcome::Rejected(Rejection::NoPolicy);
-                };
-                is_shadow = policy.is_shadow;
-                names.extend(policy.limits.iter().filter_map(|limit| limit.name.clone()));
-                let exception = self.exceptions.get(&(key.0, key.1, check.identifier.clone()));
-                let now_ms = self.now_ms;
-                match exception.and_then(|row| row.permanent.as_ref()) {
-                    Some(Exception::Limits(changes)) => {
-                        let mut limits = policy.limits.to_vec();
-                        for new in changes.iter().cloned() {
-                            match limits.iter_mut().find(|old| old.name == new.name) {
-                                Some(old) => *old = new,
-                                None => limits.push(new),
-                            }
-                        }
-                        Limits::new(limits).unwrap()
-                    }
-                    Some(_) if check.cost.by_name.keys().any(|name| !names.contains(name)) => {
-                        return Outcome::Rejected(Rejection::UnknownLimit);
-                    }
-                    None => policy.limits.clone(),
-                    Some(_) => {
-                        let (limit, remaining) = ((1 << 53) - 1, (1 << 53) - 1);
-                        let limit_decision = LimitDecision {
-                            allowed: true,
-                            limit,
-                            remaining,
-                            reset_ms: now_ms,
-                            retry_ms: now_ms,
-                            balance: None,
-                        };
-                        return Outcome::Checked(Decision {
-                            limit_decision,
-                            limits: Vec::new(),
-                            would_deny: false,
-                            now_ms,
-                        });
-                    }
+                match self.policies.get(&(check.object.namespace, type_.clone())) {
+                    Some(policy) => policy.resolve(&check.identifier),
+                    None => return Outcome::Rejected(Rejection::NoPolicy),
                 }
             }
         };
-        let Cost { requests: cost, by_name } = &check.cost;
-        names.extend(limits.iter().filter_map(|limit| limit.name.clone()));
-        if by_name.keys().any(|name| !names.contains(name)) {
+        let (Cost { requests: cost, by_name }, now_ms) = (&check.cost, self.now_ms);
+        if by_name.keys().any(|name| limits.iter().all(|limit| limit.name.as_ref() != Some(name))) {
             return Outcome::Rejected(Rejection::UnknownLimit);
+        }
+        let without_limits = |limit, at_ms| LimitDecision {
+            allowed: limit > 0,
+            is_soft: false,
+            limit,
+            remaining: limit,
+            reset_ms: at_ms,
+            retry_ms: at_ms,
+            balance: None,
+        };
+        if is_blocked && count != CountMode::Charged {
+            let limit_decision = without_limits(0, now_ms + 60 * 60 * 1000);
+            return Outcome::Checked(Decision {
+                limit_decision,
+                limits: Vec::new(),
+                would_deny: false,
+                now_ms,
+            });
         }
         let costs = limits
             .iter()
             .map(|limit| limit.name.as_ref().and_then(|name| by_name.get(name)).unwrap_or(cost));
         let costs: Vec<u64> = costs.copied().collect();
-        let is_too_much = |(limit, cost): (&Limit, &u64)| *cost > 1 && *cost > limit.requests;
-        if !is_shadow && count != CountMode::Charged && limits.iter().zip(&costs).any(is_too_much) {
+        let is_too_much =
+            |(limit, cost): (&Limit, &u64)| !limit.soft && *cost > limit.requests.max(1);
+        if count != CountMode::Charged && limits.iter().zip(&costs).any(is_too_much) {
             return Outcome::Rejected(Rejection::CostExceedsLimit);
         }
-        let (id, now_ms) = ((check.object.id, check.identifier.clone()), self.now_ms);
+        let id = (check.object.id, check.identifier.clone());
         let before = self.cells.get(&id).cloned();
         let histories = limits.iter().map(|limit| {
             let known = before.as_ref().and_then(|cell| cell.limits.get(&limit.name)).cloned();
@@ -580,7 +614,7 @@ impl Model {
             .collect()
         };
         let mut ruled = rule(&costs);
-        if ruled.iter().any(|(_, limit_decision)| !limit_decision.allowed) {
+        if ruled.iter().any(|(_, one)| !one.allowed && !one.is_soft) {
             let costs = ruled.iter().zip(&costs);
             let costs = costs
                 .map(|((_, limit_decision), cost)| if limit_decision.allowed { 0 } else { *cost });
@@ -588,26 +622,20 @@ impl Model {
         }
         let limit_decisions: Vec<LimitDecision> =
             ruled.iter().map(|(_, limit_decision)| *limit_decision).collect();
-        let longest = limit_decisions
-            .iter()
-            .filter(|limit_decision| !limit_decision.allowed)
-            .max_by_key(|limit_decision| limit_decision.retry_ms);
-        let least = limit_decisions.iter().min_by_key(|limit_decision| limit_decision.remaining);
+        let enforced = || limit_decisions.iter().copied().filter(|one| !one.is_soft);
+        let longest = enforced().filter(|one| !one.allowed).max_by_key(|one| one.retry_ms);
+        let least = enforced().min_by_key(|one| one.remaining);
         let names = limits.iter().map(|limit| limit.name.clone());
-        let mut decision = Decision {
-            limit_decision: *longest.or(least).unwrap(),
-            would_deny: false,
-            limits: if limits.len() > 1 {
+        let decision = Decision {
+            limit_decision: longest.or(least).unwrap_or(without_limits((1 << 53) - 1, now_ms)),
+            would_deny: longest.is_none() && limit_decisions.iter().any(|one| !one.allowed),
+            limits: if limits.len() > 1 || limits[0].soft {
                 names.zip(limit_decisions.clone()).collect()
             } else {
                 Vec::new()
             },
             now_ms,
         };
-        if is_shadow && !decision.limit_decision.allowed {
-            (decision.limit_decision.allowed, decision.limit_decision.retry_ms) = (true, now_ms);
-            decision.would_deny = true;
-        }
         let changed =
             limits.iter().zip(ruled).zip(&histories).filter_map(|((limit, (new, _)), old)| {
                 (!new.counted.is_empty() && new != *old).then(|| (limit.name.clone(), new))
@@ -647,13 +675,13 @@ impl Model {
         self.check_quota(object, size, after)
     }
 
-    /// The size of each object in bytes.
+    /// The size in bytes of each object that the quota applies to.
     fn sizes(&self) -> BTreeMap<ObjectId, u64> {
         let mut sizes = BTreeMap::new();
         for ((object, identifier), cell) in &self.cells {
             *sizes.entry(*object).or_default() += cell.bytes(identifier);
         }
-        for (object, shard) in &self.shards {
+        for (object, shard) in self.shards.iter().filter(|(_, shard)| !shard.is_usage) {
             let entries = shard.entries.iter().map(|(_, _, body)| 64 + body.len() as u64);
             *sizes.entry(*object).or_default() += entries.sum::<u64>();
         }
@@ -688,11 +716,15 @@ impl Model {
     /// The shard, to which an entry is added. The first one of today seals the days before.
     fn shard(&mut self, object: &ObjectRef, day: Option<u32>) -> &mut ModelShard {
         let today = (self.now_ms / 86_400_000) as u32;
+        let is_usage = object.namespace == Namespace::new(BINDING).id();
         let known = self.shards.get(&object.id);
         let last_ms = known.and_then(|shard| Some(shard.entries.last()?.0)).unwrap_or(0);
         let own = known.and_then(|shard| shard.day).or(day);
         if own == Some(today) && last_ms / 86_400_000 < today.into() {
-            let before = self.shards.values_mut().filter(|shard| shard.day < own);
+            let before = self
+                .shards
+                .values_mut()
+                .filter(|shard| shard.is_usage == is_usage && shard.day < own);
             for shard in before.filter(|shard| shard.day.is_some() && !shard.is_sealed) {
                 (shard.is_sealed, shard.changed_ms) = (true, None);
                 self.ledger += 1;
@@ -702,7 +734,7 @@ impl Model {
         let shard = self.shards.entry(object.id).or_insert_with(|| {
             *made += 1;
             *ledger += 1;
-            ModelShard { number: *made, ..ModelShard::default() }
+            ModelShard { number: *made, is_usage, ..ModelShard::default() }
         });
         *ledger += u64::from(std::mem::take(&mut shard.is_sealed));
         shard.day = shard.day.or(day);
@@ -718,19 +750,34 @@ impl Model {
         id | (number & 0x3fff) << 48 | random
     }
 
-    fn log(&mut self, entry: &NewEntry) -> Outcome {
+    /// Returns the id and the body of a new entry.
+    fn new_entry(&mut self, members: &str) -> (u128, Bytes) {
         let (now_ms, id) = (self.now_ms, self.next_id());
         let digits = format!("{id:032x}");
         let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]);
-        let members = String::from_utf8_lossy(&entry.fields);
-        let text = format!(r#"{{"id":"{}","timestamp":{now_ms},{members}}}"#, parts.join("-"));
+        (id, format!(r#"{{"id":"{}","timestamp":{now_ms},{members}}}"#, parts.join("-")).into())
+    }
+
+    fn log_usage(&mut self, entry: &UsageEntry) {
+        let (now_ms, (_, body)) = (self.now_ms, self.new_entry(&entry.json_fields()));
+        let [type_, action, user] =
+            [&*entry.r#type, "terms", &*entry.user_id].map(|it| Some(it.into()));
+        let today = now_ms / 86_400_000;
+        let object = Namespace::new(BINDING).object(DAYS[today as usize]);
+        let shard = self.shard(&object, Some(today as u32));
+        shard.entries.push((now_ms, [type_, action, user, None, None, None], body));
+    }
+
+    fn log(&mut self, entry: &NewEntry) -> Outcome {
+        let (now_ms, (id, body)) =
+            (self.now_ms, self.new_entry(&String::from_utf8_lossy(&entry.fields)));
         let today = (now_ms / 86_400_000) as usize;
         let object = match &entry.shard {
-            ShardRef::Day { .. } => super::plans::namespace().object(DAYS[today]),
+            ShardRef::Day { .. } => super::batches::namespace().object(DAYS[today]),
             ShardRef::Object { object, .. } => object.clone(),
         };
-        let day = DAYS.iter().position(|day| super::plans::namespace().object(day).id == object.id);
-        let body = Bytes::from(text);
+        let day =
+            DAYS.iter().position(|day| super::batches::namespace().object(day).id == object.id);
         if let Some(rejection) = self.check_entry_quota(&object, &body) {
             return Outcome::Rejected(rejection);
         }
@@ -853,7 +900,7 @@ impl Model {
     }
 
     fn tick(&mut self) -> Outcome {
-        let (now_ms, retention_ms) = (self.now_ms, self.settings.retention_ms);
+        let now_ms = self.now_ms;
         self.sessions.retain(|_, session| now_ms - session.used_ms < 60 * 60 * 1000);
         let cells = self.cells.len();
         self.cells.retain(|_, cell| {
@@ -865,11 +912,15 @@ impl Model {
         });
         let mut done =
             TickStats { windows: (cells - self.cells.len()) as u64, ..TickStats::default() };
-        let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
         self.shards.retain(|_, shard| {
             if self.settings.archive.is_some() {
                 return true;
             }
+            let retention_ms = match shard.is_usage {
+                true => self.settings.usage_retention_ms,
+                false => self.settings.retention_ms,
+            };
+            let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
             if shard.held_ms.take_if(|held_ms| is_due(*held_ms)).is_none()
                 && shard.held_ms.is_some()
             {
@@ -924,7 +975,7 @@ impl Model {
         assert_eq!(found, kept, "the outcomes that are kept for a retry");
 
         let expected = self.cells.iter().map(|((object, identifier), cell)| {
-            let key = [&super::plans::namespace().id().0[..], &object.0, identifier.as_bytes()];
+            let key = [&super::batches::namespace().id().0[..], &object.0, identifier.as_bytes()];
             let counts =
                 cell.limits.iter().map(|(name, one)| (name.clone(), (one.count(), one.ends_ms())));
             (key.concat(), (cell.alarm_ms, counts.collect::<BTreeMap<_, _>>()))
@@ -970,8 +1021,12 @@ impl Model {
 
         let found = policy::list(rows).unwrap().into_iter().map(|stored| {
             let policy::StoredPolicy { namespace, type_, record } = stored;
-            let policy = NewPolicy { limits: record.limits, is_shadow: record.is_shadow };
-            ((namespace, type_), (policy, record.updated_ms))
+            let plans = plan::list(rows, record.number).unwrap().into_iter();
+            let plans = plans.map(|(name, plan)| (name, plan.limits)).collect();
+            let terms = terms::list(rows, &record, ("", usize::MAX), self.now_ms).unwrap();
+            let (limits, updated_ms) = (record.limits, record.updated_ms);
+            let terms = terms.into_iter().collect();
+            ((namespace, type_), ModelPolicy { limits, updated_ms, plans, terms })
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.policies, "the policies");
         assert_eq!(policy::was_any_policy_set(rows).unwrap(), self.had_policies);
@@ -986,7 +1041,7 @@ impl Model {
 
         let sizes = self.sizes();
         let usage = quota::load_sizes(rows).unwrap();
-        let usage = usage.get(&super::plans::namespace().id()).copied().unwrap_or_default();
+        let usage = usage.get(&super::batches::namespace().id()).copied().unwrap_or_default();
         assert_eq!(usage.objects, sizes.len() as u64, "the number of objects");
         assert_eq!(usage.bytes, sizes.values().sum::<u64>(), "their bytes");
 

@@ -2,10 +2,10 @@
 
 use proptest::prelude::*;
 
+use super::batches::{BILLED, Sender, TTL_MS, drafts};
 use super::invariants::assert_sound;
 use super::memory::Memory;
 use super::model::Model;
-use super::plans::{BILLED, Sender, TTL_MS, plans};
 use crate::*;
 
 /// A machine with its tables.
@@ -33,11 +33,11 @@ proptest! {
 
     /// The machine's outcomes and tables equal the model's.
     #[test]
-    fn the_machine_agrees_with_the_model(plans in plans(2 * TTL_MS)) {
+    fn the_machine_agrees_with_the_model(drafts in drafts(2 * TTL_MS)) {
         let (mut model, mut sender) = (Model::default(), Sender::default());
         let mut replica = Replica::new();
-        for plan in &plans {
-            let mut batch = sender.batch(plan, model.sessions_made);
+        for draft in &drafts {
+            let mut batch = sender.batch(draft, model.sessions_made);
             batch.groups.retain(is_modelled);
             prop_assert_eq!(replica.apply(&batch), model.apply(&batch));
             model.assert_equal(&replica.machine, &replica.rows);
@@ -46,10 +46,10 @@ proptest! {
 
     /// The invariants of the tables also hold while reservations are made, settled and expired.
     #[test]
-    fn the_tables_stay_sound(plans in plans(2 * TTL_MS)) {
+    fn the_tables_stay_sound(drafts in drafts(2 * TTL_MS)) {
         let (mut replica, mut sender) = (Replica::new(), Sender::default());
-        for plan in &plans {
-            let batch = sender.batch(plan, replica.machine.registers.sessions);
+        for draft in &drafts {
+            let batch = sender.batch(draft, replica.machine.registers.sessions);
             sender.learn(&replica.apply(&batch));
         }
     }
@@ -57,18 +57,24 @@ proptest! {
     /// Ticks change no outcome except that of an import or a redaction, which shows whether an entry still exists. This
     /// holds while no session expires, and without quotas, because ticks free storage.
     #[test]
-    fn no_outcome_depends_on_ticks(plans in plans(1_000)) {
+    fn no_outcome_depends_on_ticks(drafts in drafts(1_000)) {
         let (mut ticked, mut sender) = (Replica::new(), Sender::default());
         let mut unticked = Replica::new();
-        for plan in &plans {
-            let mut batch = sender.batch(plan, ticked.machine.registers.sessions);
+        for draft in &drafts {
+            let mut batch = sender.batch(draft, ticked.machine.registers.sessions);
             batch.groups.retain(|group| {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
                 // A tick refunds what expired reservations have counted, and fixes the allowance that late usage finds.
+                // It also rewrites the terms that name a previous plan, which can be deleted only then.
                 !matches!(group.commands[..], [Command::Configure { .. }])
                     && !operations.any(|operation| {
-                        matches!(operation, Operation::CheckAll(_) | Operation::Charge(Charge { at_ms: Some(_), .. }))
+                        matches!(
+                            operation,
+                            Operation::CheckAll(_)
+                                | Operation::Charge(Charge { at_ms: Some(_), .. })
+                                | Operation::SetPlan(SetPlan { limits: None, .. })
+                        )
                     })
             });
             let is_tick = |group: &Group| matches!(group.commands[..], [Command::Tick]);
@@ -90,7 +96,7 @@ proptest! {
     /// The tables stay sound however the clock is moved, and a tick is due only if it has something to do.
     #[test]
     fn the_clock_may_be_moved_at_any_time(
-        plans in plans(1_000),
+        drafts in drafts(1_000),
         moves in prop::collection::vec(prop::option::of(-300..300i64), 1..20),
         scale_ms in prop::sample::select(&[1i64, 100_000][..]),
     ) {
@@ -101,8 +107,8 @@ proptest! {
         };
         // A long gap, which leaves room to go back.
         outside(&mut replica, Command::StartClock { at_ms: 100_000_000, incarnation: None });
-        for (plan, by) in plans.iter().zip(moves.iter().cycle()) {
-            let mut batch = sender.batch(plan, replica.machine.registers.sessions);
+        for (draft, by) in drafts.iter().zip(moves.iter().cycle()) {
+            let mut batch = sender.batch(draft, replica.machine.registers.sessions);
             batch.at_ms = batch.at_ms.max(replica.machine.steady_ms());
             if let Some(by) = by {
                 let to_ms = replica.machine.now_ms().saturating_add_signed(by * scale_ms);
@@ -135,7 +141,8 @@ fn is_modelled(group: &Group) -> bool {
         | Operation::Hit(_)
         | Operation::ChangeGrant(_) => false,
         Operation::SetPolicy(set) => set.type_ != BILLED,
-        Operation::SetException(set) => set.type_ != BILLED,
+        Operation::SetPlan(set) => set.type_ != BILLED,
+        Operation::SetTerms(set) => &*set.change.r#type != BILLED,
         _ => true,
     })
 }

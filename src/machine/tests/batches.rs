@@ -7,20 +7,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::terms::{
+    Block, LimitChange, LimitChanges, NewPendingPlan, Term, TermsChange,
+};
 
 use crate::format::SESSION_OUTCOMES_MAX;
-use crate::limits::policy::Exception;
 use crate::*;
 
-/// The plan of a batch. It becomes a batch when the earlier batches are known.
+/// The draft of a batch. It becomes a batch when the earlier batches are known.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct BatchDraft {
     clock: Clock,
-    groups: Vec<PlannedGroup>,
+    groups: Vec<GroupDraft>,
 }
 
 #[derive(Clone, Debug)]
@@ -30,8 +33,8 @@ enum Clock {
 }
 
 #[derive(Clone, Debug)]
-enum PlannedGroup {
-    /// A command that is sent as planned.
+enum GroupDraft {
+    /// A command that is sent unchanged.
     Outside(Command),
     Operations {
         /// 0 is the newest session, 1 the one before it. If that session does not exist, the next one is used.
@@ -39,7 +42,7 @@ enum PlannedGroup {
         number: Number,
         /// The number of newest groups that are unacknowledged, if the group reports it.
         unacked: Option<u64>,
-        commands: Vec<PlannedCommand>,
+        commands: Vec<CommandDraft>,
     },
     /// A command that is not allowed where it is.
     Misplaced { outside: bool },
@@ -55,14 +58,14 @@ enum Number {
 }
 
 #[derive(Clone, Debug)]
-enum PlannedCommand {
-    One(PlannedOperation),
-    Several { key: Option<PlannedKey>, operations: Vec<PlannedOperation> },
+enum CommandDraft {
+    One(OperationDraft),
+    Several { key: Option<KeyDraft>, operations: Vec<OperationDraft> },
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum PlannedOperation {
-    /// An operation that is sent as planned.
+pub(super) enum OperationDraft {
+    /// An operation that is sent unchanged.
     Same(Operation),
     /// An operation on an account. Its times are relative to the newest batch.
     Billed(Operation),
@@ -72,7 +75,7 @@ pub(super) enum PlannedOperation {
     },
     Import {
         keep_expired: bool,
-        entries: Vec<PlannedEntry>,
+        entries: Vec<EntryDraft>,
     },
     CreateToken {
         new: NewToken,
@@ -88,7 +91,7 @@ pub(super) enum PlannedOperation {
 
 /// An entry to import. Few places are possible, so that entries repeat.
 #[derive(Clone, Debug)]
-pub(super) struct PlannedEntry {
+pub(super) struct EntryDraft {
     shard: u8,
     /// The age in ms relative to the newest time; 0 is in the future.
     ago_ms: u64,
@@ -99,7 +102,7 @@ pub(super) struct PlannedEntry {
 
 /// An idempotency key. There are few, so that they repeat. The same key and fingerprint always have the same request.
 #[derive(Clone, Debug)]
-struct PlannedKey {
+struct KeyDraft {
     key: u8,
     fingerprint: u8,
     ttl_ms: Option<u64>,
@@ -109,7 +112,7 @@ struct PlannedKey {
 const FIXED: u8 = 2;
 pub(super) const TTL_MS: u64 = 60 * 60 * 1000;
 
-pub(super) fn plans(longest_step_ms: u64) -> impl Strategy<Value = Vec<Plan>> {
+pub(super) fn drafts(longest_step_ms: u64) -> impl Strategy<Value = Vec<BatchDraft>> {
     let clock = prop_oneof![
         4 => Just(Clock::Forward(0)),
         4 => (1..8u64).prop_map(Clock::Forward),
@@ -117,28 +120,28 @@ pub(super) fn plans(longest_step_ms: u64) -> impl Strategy<Value = Vec<Plan>> {
         1 => (60..=longest_step_ms).prop_map(Clock::Forward),
         1 => (1..20u64).prop_map(Clock::Back),
     ];
-    let plan = (clock, prop::collection::vec(group(), 0..8))
-        .prop_map(|(clock, groups)| Plan { clock, groups });
-    let plans = prop::collection::vec(plan, 1..60);
-    (plans, prop::bool::weighted(0.01)).prop_map(|(mut plans, fills_session)| {
-        plans.extend(fills_session.then(full_session));
-        plans
+    let draft = (clock, prop::collection::vec(group(), 0..8))
+        .prop_map(|(clock, groups)| BatchDraft { clock, groups });
+    let drafts = prop::collection::vec(draft, 1..60);
+    (drafts, prop::bool::weighted(0.01)).prop_map(|(mut drafts, fills_session)| {
+        drafts.extend(fills_session.then(full_session));
+        drafts
     })
 }
 
 /// More groups without a confirmation than a session remembers. Chance alone hardly ever gets there.
-fn full_session() -> Plan {
-    let unconfirmed = || PlannedGroup::Operations {
+fn full_session() -> BatchDraft {
+    let unconfirmed = || GroupDraft::Operations {
         back: 0,
         number: Number::Next,
         unacked: None,
         commands: Vec::new(),
     };
     let groups = (0..=SESSION_OUTCOMES_MAX).map(|_| unconfirmed());
-    Plan { clock: Clock::Forward(0), groups: groups.collect() }
+    BatchDraft { clock: Clock::Forward(0), groups: groups.collect() }
 }
 
-fn group() -> impl Strategy<Value = PlannedGroup> {
+fn group() -> impl Strategy<Value = GroupDraft> {
     let back = prop_oneof![8 => Just(0u64), 4 => Just(1), 1 => 2..4u64];
     let number = prop_oneof![
         6 => Just(Number::Next),
@@ -149,7 +152,7 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
     let commands = prop::collection::vec(command(), 0..5);
     let operations =
         (back, number, unacked, commands).prop_map(|(back, number, unacked, commands)| {
-            PlannedGroup::Operations { back, number, unacked, commands }
+            GroupDraft::Operations { back, number, unacked, commands }
         });
     let outside = prop_oneof![
         1 => (1..4u64).prop_map(|node| Command::OpenSession { node }),
@@ -159,14 +162,14 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
             .prop_map(|(settings, revision)| Command::Configure { settings, revision }),
     ];
     let billed =
-        prop::collection::vec(billed().prop_map(PlannedCommand::One), 1..8).prop_map(|commands| {
-            PlannedGroup::Operations { back: 0, number: Number::Next, unacked: None, commands }
+        prop::collection::vec(billed().prop_map(CommandDraft::One), 1..8).prop_map(|commands| {
+            GroupDraft::Operations { back: 0, number: Number::Next, unacked: None, commands }
         });
     prop_oneof![
         12 => billed,
-        7 => outside.prop_map(PlannedGroup::Outside),
+        7 => outside.prop_map(GroupDraft::Outside),
         40 => operations,
-        1 => any::<bool>().prop_map(|outside| PlannedGroup::Misplaced { outside }),
+        1 => any::<bool>().prop_map(|outside| GroupDraft::Misplaced { outside }),
     ]
 }
 
@@ -200,15 +203,15 @@ fn settings() -> impl Strategy<Value = Settings> {
     )
 }
 
-fn command() -> impl Strategy<Value = PlannedCommand> {
+fn command() -> impl Strategy<Value = CommandDraft> {
     let several = (prop::option::weighted(0.9, key()), prop::collection::vec(often(), 0..4));
-    let several = several.prop_map(|(key, operations)| PlannedCommand::Several { key, operations });
-    let one = prop_oneof![13 => often(), 3 => import(), 2 => seldom()];
-    prop_oneof![18 => one.prop_map(PlannedCommand::One), 4 => several]
+    let several = several.prop_map(|(key, operations)| CommandDraft::Several { key, operations });
+    let one = prop_oneof![13 => often(), 3 => import(), 3 => seldom()];
+    prop_oneof![18 => one.prop_map(CommandDraft::One), 4 => several]
 }
 
 /// Frequent operations of clients.
-fn often() -> impl Strategy<Value = PlannedOperation> {
+fn often() -> impl Strategy<Value = OperationDraft> {
     let reset = (0..4u8, 0..2u8).prop_map(|(limiter, identifier)| {
         Operation::Reset(Reset {
             object: limiter_named(limiter),
@@ -233,7 +236,7 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
     let charge =
         check().prop_map(|check| match (0..FIXED).any(|one| check.object == limiter_named(one)) {
             true => Operation::Check(check),
-            false => Operation::Charge(Charge { check, at_ms: None }),
+            false => Operation::Charge(Charge { check, at_ms: None, author: None }),
         });
     let shard = prop_oneof![
         5 => (0..3u8, any::<bool>()).prop_map(|(shard, has_name)| {
@@ -248,12 +251,12 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
             ShardRef::Object { object, key: *namespace().key() }
         }),
     ];
-    let log = (shard, terms()).prop_map(|(shard, terms)| PlannedOperation::Log { shard, terms });
+    let log = (shard, terms()).prop_map(|(shard, terms)| OperationDraft::Log { shard, terms });
     let counting =
         prop_oneof![12 => check().prop_map(Operation::Check), 1 => charge, 1 => reset, 1 => refund];
-    let reserving = check_all().prop_map(|all| PlannedOperation::Same(Operation::CheckAll(all)));
+    let reserving = check_all().prop_map(|all| OperationDraft::Same(Operation::CheckAll(all)));
     prop_oneof![
-        14 => counting.prop_map(PlannedOperation::Same),
+        14 => counting.prop_map(OperationDraft::Same),
         4 => log,
         2 => reserving,
         2 => settle(),
@@ -264,56 +267,76 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
 pub(super) const BILLED: &str = "billed";
 
 /// Operations on one account. Anchors let its days end within the first seconds.
-fn billed() -> impl Strategy<Value = PlannedOperation> {
+fn billed() -> impl Strategy<Value = OperationDraft> {
     let (space, object) = (namespace().id(), || namespace().object(BILLED));
-    let limits = || {
-        let texts = &["a=0/day", "a=3/day", "a=3/week", "a=3/25ms", "b=2/day"][..];
-        prop::sample::select(texts)
-            .prop_map(|text| Limits::from(Limit { metered: true, ..text.parse().unwrap() }))
-    };
+    let texts = [
+        "a=0/day,metered,alert-remaining=0,alert-remaining=3",
+        "a=3/day,metered,alert=50%,alert-remaining=1",
+        "a=3/day,metered,soft",
+        "a=3/week,metered",
+        "a=3/25ms",
+        "b=2/day,metered",
+    ];
+    // A token bucket keeps the row of terms that have ended.
+    let limits =
+        (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
+            let metered = Limit { metered: true, ..text.parse().unwrap() };
+            let bucket = has_bucket.then(|| "rate=9/20ms,token-bucket".parse().unwrap());
+            match bucket.filter(|_| metered.period.is_some()) {
+                Some(bucket) => Limits::new(vec![metered, bucket]).unwrap(),
+                // This skips the validation, which allows no metered window that is short enough.
+                None => metered.into(),
+            }
+        });
+    let policy = prop::option::weighted(0.9, limits).prop_map(move |limits| {
+        let type_ = BILLED.into();
+        Operation::SetPolicy(SetPolicy { namespace: space, type_, limits, revision: None })
+    });
+    let changes =
+        || changes(&["a=0", "a=6", "a=soft", "a=2,hard,alert-remaining=2", "b=1", "rate=1"]);
+    let plan = (0..2u8, prop::option::weighted(0.8, changes())).prop_map(move |(plan, limits)| {
+        Operation::SetPlan(SetPlan {
+            namespace: space,
+            type_: BILLED.into(),
+            name: name(plan),
+            limits,
+        })
+    });
     let span_ms = || prop::option::of(1..200u64);
-    let policy = (prop::option::weighted(0.9, limits()), prop::bool::weighted(0.1)).prop_map(
-        move |(limits, is_shadow)| {
-            let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
-            Operation::SetPolicy(SetPolicy {
-                namespace: space,
-                type_: BILLED.into(),
-                policy,
-                revision: None,
-            })
+    let pending = prop::option::weighted(0.3, (prop::option::of(0..2u8), span_ms()));
+    let anchor = prop::option::weighted(0.3, 0..4u64);
+    let change = terms_change(BILLED.into(), BILLED.into(), changes());
+    let terms = (change, pending, anchor, span_ms(), prop::bool::weighted(0.8)).prop_map(
+        move |(mut change, pending, anchor, expires_ms, confirm)| {
+            change.pending_plan = pending.map(|(plan, span_ms)| NewPendingPlan {
+                plan: plan.map(|plan| name(plan).parse().unwrap()),
+                time: span_ms.map(|ms| TimeMs::new(ms).unwrap()),
+            });
+            change.billing_period =
+                anchor.map(|s| BillingPeriod { anchor_time: Some(s * 1000), time_zone: None });
+            change.overrides.values_mut().for_each(|one| one.expires_time = expires_ms);
+            change.block = change.block.map(|_| Block { expires_time: expires_ms });
+            change.confirm = confirm;
+            Operation::SetTerms(Box::new(SetTerms { namespace: space, change, author: None }))
         },
     );
-    let exception = prop_oneof![limits().prop_map(Exception::Limits), Just(Exception::Unlimited)];
-    let anchor =
-        (0..4u64).prop_map(|s| BillingPeriod { anchor_time: Some(s * 1000), time_zone: None });
-    let exception = (prop::option::of(exception), prop::option::weighted(0.3, anchor), span_ms())
-        .prop_map(move |(exception, billing_period, until_ms)| {
-            Operation::SetException(SetException {
-                namespace: space,
-                type_: BILLED.into(),
-                identifier: BILLED.into(),
-                exception,
-                billing_period,
-                until_ms,
-                revision: None,
-            })
-        });
-    let new = (1..9u64, span_ms()).prop_map(|(amount, expires_ms)| NewGrant {
-        limit: "a".into(),
-        amount,
-        expires_ms,
-    });
-    let grant = (0..12u8, prop::option::weighted(0.7, new)).prop_map(move |(id, new)| {
+    let action = prop_oneof![
+        7 => (1..9u64, span_ms()).prop_map(|(amount, expires_ms)| {
+            GrantAction::Create(NewGrant { limit: "a".into(), amount, expires_ms })
+        }),
+        3 => (0..4u64).prop_map(|amount| GrantAction::Revoke { amount }),
+    ];
+    let grant = (0..12u8, action).prop_map(move |(id, action)| {
         Operation::ChangeGrant(ChangeGrant {
             namespace: space,
             type_: BILLED.into(),
             identifier: BILLED.into(),
             id: name(id),
             author: None,
-            new,
+            action,
         })
     });
-    let request = (0..8u8, 0..4u64, span_ms()).prop_map(move |(kind, cost, span_ms)| {
+    let request = (0..9u8, 0..4u64, span_ms()).prop_map(move |(kind, cost, span_ms)| {
         let limits = CheckLimits::Policy(BILLED.into());
         let check =
             Check { object: object(), identifier: BILLED.into(), cost: Cost::new(cost), limits };
@@ -323,30 +346,59 @@ fn billed() -> impl Strategy<Value = PlannedOperation> {
                 object,
                 identifier,
                 type_: Some(BILLED.into()),
-                limit: None,
+                limit: span_ms.map(|_| "a".into()),
             }),
-            1 => {
-                let scope = RefundScope::Billed { type_: BILLED.into(), author: None };
+            1 | 2 => {
+                let scope =
+                    RefundScope::Billed { type_: BILLED.into(), at_ms: span_ms, author: None };
                 Operation::Refund(Refund { scope, object, identifier, amount })
             }
-            2 => Operation::Charge(Charge { check, at_ms: span_ms }),
-            3 => {
+            3 => Operation::Charge(Charge { check, at_ms: span_ms, author: None }),
+            4 => {
                 Operation::Hit(GatewayChecks { checks: vec![check], mode: GatewayMode::StatedCost })
             }
-            4 | 5 => {
-                let on_expiry = if kind == 4 { OnExpiry::Charge } else { OnExpiry::Release };
+            5 | 6 => {
+                let on_expiry = if kind == 5 { OnExpiry::Charge } else { OnExpiry::Release };
                 let reserve = span_ms.map(|ttl_ms| Reserve { client: [0; 16], ttl_ms, on_expiry });
                 Operation::CheckAll(CheckAll { checks: vec![check], reserve })
             }
             _ => Operation::Check(check),
         }
     });
-    prop_oneof![2 => policy, 1 => exception, 3 => grant, 8 => request]
-        .prop_map(PlannedOperation::Billed)
+    let operation = prop_oneof![2 => policy, 2 => plan, 3 => terms, 4 => grant, 12 => request];
+    prop_oneof![20 => operation.prop_map(OperationDraft::Billed), 1 => settle()]
+}
+
+/// Up to two of the changes in `texts`.
+fn changes(texts: &'static [&'static str]) -> impl Strategy<Value = LimitChanges> {
+    prop::sample::subsequence(texts, 0..3)
+        .prop_map(|texts| texts.into_iter().map(|text| LimitChange::parse(text).unwrap()).collect())
+}
+
+/// Sets and removes the terms that have no time.
+fn terms_change(
+    type_: String,
+    identifier: String,
+    overrides: impl Strategy<Value = LimitChanges>,
+) -> impl Strategy<Value = TermsChange> {
+    let all = vec![Term::Plan, Term::PendingPlan, Term::Block, Term::BillingPeriod];
+    let removed = prop::sample::subsequence(all, 0..=4);
+    let keys = prop::sample::subsequence(vec!["a", "b", "rate", "minute", "hour", "day"], 0..=6);
+    let (plan, is_blocked) = (prop::option::weighted(0.4, 0..2u8), prop::bool::weighted(0.15));
+    (plan, overrides, is_blocked, removed, keys).prop_map(
+        move |(plan, overrides, is_blocked, remove, keys)| TermsChange {
+            plan: plan.map(|plan| name(plan).parse().unwrap()),
+            overrides,
+            block: is_blocked.then(Block::default),
+            remove,
+            remove_overrides: keys.into_iter().map(|key| key.parse().unwrap()).collect(),
+            ..TermsChange::new(type_.parse().unwrap(), identifier.parse().unwrap())
+        },
+    )
 }
 
 /// Operations of operators.
-fn seldom() -> impl Strategy<Value = PlannedOperation> {
+fn seldom() -> impl Strategy<Value = OperationDraft> {
     let ttl_ms = prop::option::of(prop::sample::select(vec![0u64, 20, 100]));
     let rate = prop::option::of(1..3u32);
     let token = (0..3u8, 0..3u8, ttl_ms, rate).prop_map(|(id, number, ttl_ms, rate)| {
@@ -360,7 +412,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
             sha256: [id; 32],
             purpose: TokenPurpose::General,
         };
-        PlannedOperation::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
+        OperationDraft::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
     });
     let revoke = (0..3u8).prop_map(|id| Operation::RevokeToken(TokenId([id; 8])));
     let (key, replaced) = (|| (0..2u8).prop_map(|byte| [byte; 32]), prop::option::of(0..2u8));
@@ -391,15 +443,15 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
     });
     prop_oneof![
         1 => prop_oneof![0..1_000u64, Just(u64::MAX)]
-            .prop_map(|until_ms| PlannedOperation::Same(Operation::RecordHeads { until_ms })),
-        4 => redact.prop_map(PlannedOperation::Same),
-        2 => hold.prop_map(PlannedOperation::Same),
-        6 => set_policy().prop_map(|set| PlannedOperation::Same(Operation::SetPolicy(set))),
-        1 => enroll.prop_map(PlannedOperation::Same),
-        1 => witnessed.prop_map(PlannedOperation::Same),
+            .prop_map(|until_ms| OperationDraft::Same(Operation::RecordHeads { until_ms })),
+        4 => redact.prop_map(OperationDraft::Same),
+        2 => hold.prop_map(OperationDraft::Same),
+        6 => set_policy().prop_map(|set| OperationDraft::Same(Operation::SetPolicy(set))),
+        1 => enroll.prop_map(OperationDraft::Same),
+        1 => witnessed.prop_map(OperationDraft::Same),
         2 => token,
-        2 => set_exception().prop_map(|set| PlannedOperation::Same(Operation::SetException(set))),
-        1 => revoke.prop_map(PlannedOperation::Same),
+        7 => set_plan_or_terms().prop_map(OperationDraft::Same),
+        1 => revoke.prop_map(OperationDraft::Same),
     ]
 }
 
@@ -408,30 +460,26 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     let limits = prop::option::weighted(0.85, limits());
     (prop::bool::weighted(0.2), 0..2u8, limits).prop_map(|(elsewhere, type_, limits)| {
         let namespace = if elsewhere { Namespace::new("test-Other") } else { namespace() };
-        let policy = limits.map(|limits| NewPolicy { limits, is_shadow: type_ == 1 && elsewhere });
-        SetPolicy { namespace: namespace.id(), type_: name(type_), policy, revision: None }
+        SetPolicy { namespace: namespace.id(), type_: name(type_), limits, revision: None }
     })
 }
 
-/// Only exceptions without an end. The oracle has the others.
-fn set_exception() -> impl Strategy<Value = SetException> {
-    let exception =
-        prop_oneof![2 => limits().prop_map(Exception::Limits), 1 => Just(Exception::Unlimited)];
-    (0..2u8, 0..2u8, prop::option::weighted(0.8, exception)).prop_map(
-        |(type_, identifier, exception)| {
-            let (type_, identifier) = (name(type_), name(identifier));
-            let (namespace, until_ms, revision) = (namespace().id(), None, None);
-            SetException {
-                namespace,
-                type_,
-                identifier,
-                exception,
-                billing_period: None,
-                until_ms,
-                revision,
-            }
-        },
-    )
+/// Only terms without a time, because the model has no others.
+fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
+    let changes = || changes(&["minute=0", "minute=5", "hour=soft", "hour=1,hard", "day=2,soft"]);
+    let plan = (0..2u8, 0..2u8, prop::option::weighted(0.7, changes()));
+    let plan = plan.prop_map(|(type_, plan, limits)| {
+        let (namespace, type_) = (namespace().id(), name(type_));
+        Operation::SetPlan(SetPlan { namespace, type_, name: name(plan), limits })
+    });
+    let change = (0..2u8, 0..2u8).prop_flat_map(move |(type_, identifier)| {
+        terms_change(name(type_), name(identifier), changes())
+    });
+    let terms = change.prop_map(|change| {
+        let (namespace, author) = (namespace().id(), Some("operator".to_owned()));
+        Operation::SetTerms(Box::new(SetTerms { namespace, change, author }))
+    });
+    prop_oneof![plan, terms]
 }
 
 /// Several checks together, most of them reserved. Their windows are fixed, or they count concurrent requests.
@@ -482,7 +530,7 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
     )
 }
 
-fn settle() -> impl Strategy<Value = PlannedOperation> {
+fn settle() -> impl Strategy<Value = OperationDraft> {
     let cost = prop::option::of((0..4u64).prop_map(Cost::new));
     let settlement = prop_oneof![
         4 => cost.prop_map(|cost| Settlement::Commit { cost }),
@@ -490,18 +538,17 @@ fn settle() -> impl Strategy<Value = PlannedOperation> {
         1 => (10..100u64).prop_map(|ttl_ms| Settlement::Extend { ttl_ms }),
     ];
     let object = (FIXED..4).prop_map(|limiter| limiter_named(limiter).id);
-    (0..3usize, prop::option::weighted(0.1, object), settlement).prop_map(
-        |(back, object, settlement)| PlannedOperation::Settle { back, object, settlement },
-    )
+    (0..3usize, prop::option::weighted(0.1, object), settlement)
+        .prop_map(|(back, object, settlement)| OperationDraft::Settle { back, object, settlement })
 }
 
 /// Limits with names. The oracle has other algorithms, and names whose windows change.
 fn limits() -> impl Strategy<Value = Limits> {
     let names = prop::sample::subsequence(vec![("minute", 10), ("hour", 25), ("day", 50)], 1..4);
-    (names, [0..4u64, 0..4u64, 0..4u64]).prop_map(|(names, requests)| {
-        let limits = names.into_iter().zip(requests).map(|((name, window_ms), requests)| Limit {
-            name: Some(name.to_owned()),
-            ..Limit::new(requests, window_ms)
+    let fields = prop::array::uniform3((0..4u64, prop::bool::weighted(0.15)));
+    (names, fields).prop_map(|(names, fields)| {
+        let limits = names.into_iter().zip(fields).map(|((name, window_ms), (requests, soft))| {
+            Limit { name: Some(name.to_owned()), soft, ..Limit::new(requests, window_ms) }
         });
         Limits::new(limits.collect()).unwrap()
     })
@@ -515,10 +562,10 @@ fn guide() -> impl Strategy<Value = Limits> {
 
 fn check() -> impl Strategy<Value = Check> {
     let limits = prop_oneof![
-            1 => guide().prop_map(CheckLimits::Own),
-    1 => limits().prop_map(CheckLimits::Own),
-            1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
-        ];
+        1 => guide().prop_map(CheckLimits::Own),
+        1 => limits().prop_map(CheckLimits::Own),
+        1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
+    ];
     let number = || prop_oneof![8 => Just(1), 1 => Just(0), 2 => 2..4u64];
     let by_name =
         prop::collection::btree_map(prop::sample::select(vec!["day", "hour"]), number(), 0..2);
@@ -537,16 +584,15 @@ fn check() -> impl Strategy<Value = Check> {
     )
 }
 
-fn import() -> impl Strategy<Value = PlannedOperation> {
+fn import() -> impl Strategy<Value = OperationDraft> {
     let ago_ms = prop_oneof![6 => 1..8u64, 3 => 8..200u64, 1 => Just(0u64)];
     let id = prop::sample::select(vec!['a', 'b', 'c']);
     let text = prop_oneof![12 => Just(0u8), 1 => Just(1)];
     // Log operations append to the first of these shards too.
-    let entry = (1..5u8, ago_ms, id, text, terms()).prop_map(|(shard, ago_ms, id, text, terms)| {
-        PlannedEntry { shard, ago_ms, id, text, terms }
-    });
+    let entry = (1..5u8, ago_ms, id, text, terms())
+        .prop_map(|(shard, ago_ms, id, text, terms)| EntryDraft { shard, ago_ms, id, text, terms });
     (any::<bool>(), prop::collection::vec(entry, 0..6))
-        .prop_map(|(keep_expired, entries)| PlannedOperation::Import { keep_expired, entries })
+        .prop_map(|(keep_expired, entries)| OperationDraft::Import { keep_expired, entries })
 }
 
 fn terms() -> impl Strategy<Value = Terms> {
@@ -554,10 +600,10 @@ fn terms() -> impl Strategy<Value = Terms> {
     [term(), term(), term(), term(), term(), term()]
 }
 
-fn key() -> impl Strategy<Value = PlannedKey> {
+fn key() -> impl Strategy<Value = KeyDraft> {
     let fingerprint = prop_oneof![6 => Just(0u8), 1 => Just(1)];
     let ttl_ms = prop::option::of(prop::sample::select(vec![1, 30, 9000]));
-    (0..6u8, fingerprint, ttl_ms).prop_map(|(key, fingerprint, ttl_ms)| PlannedKey {
+    (0..6u8, fingerprint, ttl_ms).prop_map(|(key, fingerprint, ttl_ms)| KeyDraft {
         key,
         fingerprint,
         ttl_ms,
@@ -581,7 +627,7 @@ fn fixed(limiter: u8) -> Option<Limit> {
     [Limit::new(2, 50), Limit::new(1, 10)].get(usize::from(limiter)).cloned()
 }
 
-/// Turns plans into batches. It remembers what was sent, to send it again.
+/// Turns drafts into batches. It remembers what was sent, to send it again.
 #[derive(Default)]
 pub(super) struct Sender {
     newest_ms: u64,
@@ -614,28 +660,28 @@ impl Sender {
         }
     }
 
-    pub(super) fn batch(&mut self, plan: &Plan, mut sessions: u64) -> Batch {
-        let at_ms = match plan.clock {
+    pub(super) fn batch(&mut self, draft: &BatchDraft, mut sessions: u64) -> Batch {
+        let at_ms = match draft.clock {
             Clock::Forward(ms) => self.newest_ms + ms,
             Clock::Back(ms) => self.newest_ms.saturating_sub(ms),
         };
         self.newest_ms = self.newest_ms.max(at_ms);
         self.batches = self.batches.wrapping_add(1);
-        let groups = plan.groups.iter().map(|group| match group {
-            PlannedGroup::Outside(command) => {
+        let groups = draft.groups.iter().map(|group| match group {
+            GroupDraft::Outside(command) => {
                 sessions += u64::from(matches!(command, Command::OpenSession { .. }));
                 Group::outside_session(vec![command.clone()])
             }
-            PlannedGroup::Misplaced { outside: true } => {
+            GroupDraft::Misplaced { outside: true } => {
                 let (object, identifier) = (limiter_named(0), name(0));
                 let reset =
                     Operation::Reset(Reset { object, identifier, type_: None, limit: None });
                 Group::outside_session(vec![Command::One(reset)])
             }
-            PlannedGroup::Misplaced { outside: false } => {
+            GroupDraft::Misplaced { outside: false } => {
                 self.group(sessions.max(1), &Number::Next, None, vec![Command::Tick])
             }
-            PlannedGroup::Operations { back, number, unacked, commands } => {
+            GroupDraft::Operations { back, number, unacked, commands } => {
                 let session = sessions.checked_sub(*back).unwrap_or(sessions + 1).max(1);
                 let commands = commands.iter().map(|command| self.command(command)).collect();
                 self.group(session, number, *unacked, commands)
@@ -663,13 +709,13 @@ impl Sender {
         Group { session, sequence, acked_below, commands }
     }
 
-    fn command(&mut self, planned: &PlannedCommand) -> Command {
-        match planned {
-            PlannedCommand::One(operation) => Command::One(self.operation(operation)),
-            PlannedCommand::Several { key, operations } => {
-                let operations = operations.iter().map(|planned| self.operation(planned));
+    fn command(&mut self, draft: &CommandDraft) -> Command {
+        match draft {
+            CommandDraft::One(operation) => Command::One(self.operation(operation)),
+            CommandDraft::Several { key, operations } => {
+                let operations = operations.iter().map(|draft| self.operation(draft));
                 let mut operations: Vec<_> = operations.collect();
-                let key = key.as_ref().map(|PlannedKey { key, fingerprint, ttl_ms }| {
+                let key = key.as_ref().map(|KeyDraft { key, fingerprint, ttl_ms }| {
                     let request = (*key, *fingerprint);
                     operations = self.requests.entry(request).or_insert(operations.clone()).clone();
                     let (id, fingerprint, ttl_ms) = ([*key; 16], [*fingerprint; 16], *ttl_ms);
@@ -682,27 +728,37 @@ impl Sender {
         }
     }
 
-    fn operation(&mut self, planned: &PlannedOperation) -> Operation {
-        match planned {
-            PlannedOperation::Same(operation) => operation.clone(),
-            PlannedOperation::Billed(operation) => {
+    fn operation(&mut self, draft: &OperationDraft) -> Operation {
+        match draft {
+            OperationDraft::Same(operation) => operation.clone(),
+            OperationDraft::Billed(operation) => {
                 let (mut operation, now_ms) =
                     (operation.clone(), self.newest_ms.saturating_add_signed(self.offset_ms));
                 match &mut operation {
-                    Operation::Charge(Charge { at_ms: Some(ms), .. }) => {
-                        *ms = now_ms.saturating_sub(*ms)
+                    Operation::Charge(Charge { at_ms: Some(ms), .. })
+                    | Operation::Refund(Refund {
+                        scope: RefundScope::Billed { at_ms: Some(ms), .. },
+                        ..
+                    }) => *ms = now_ms.saturating_sub(*ms),
+                    Operation::SetTerms(set) => {
+                        let TermsChange { overrides, block, pending_plan, .. } = &mut set.change;
+                        let expiries = overrides.values_mut().map(|one| &mut one.expires_time);
+                        let expiries =
+                            expiries.chain(block.as_mut().map(|one| &mut one.expires_time));
+                        expiries.flatten().for_each(|ms| *ms += now_ms);
+                        if let Some(NewPendingPlan { time: Some(time), .. }) = pending_plan {
+                            *time = TimeMs::new(now_ms + time.get()).unwrap();
+                        }
                     }
-                    Operation::SetException(SetException { until_ms: Some(ms), .. }) => {
-                        *ms += now_ms
-                    }
-                    Operation::ChangeGrant(ChangeGrant { new: Some(new), .. }) => {
-                        new.expires_ms = new.expires_ms.map(|ms| now_ms + ms)
-                    }
+                    Operation::ChangeGrant(ChangeGrant {
+                        action: GrantAction::Create(new),
+                        ..
+                    }) => new.expires_ms = new.expires_ms.map(|ms| now_ms + ms),
                     _ => {}
                 }
                 operation
             }
-            PlannedOperation::Log { shard, terms } => {
+            OperationDraft::Log { shard, terms } => {
                 self.logged += 1;
                 let members = Bytes::from(format!(r#""number":{}"#, self.logged));
                 Operation::Log(NewEntry {
@@ -711,19 +767,20 @@ impl Sender {
                     fields: members,
                 })
             }
-            PlannedOperation::CreateToken { new, ttl_ms } => {
+            OperationDraft::CreateToken { new, ttl_ms } => {
                 let mut new = new.clone();
                 new.token.expires_ms = ttl_ms.map(|ttl_ms| self.newest_ms + ttl_ms);
                 Operation::CreateToken(new)
             }
-            PlannedOperation::Settle { back, object, settlement } => {
+            OperationDraft::Settle { back, object, settlement } => {
                 let id = self.reserved.iter().rev().nth(*back).copied().unwrap_or_default();
                 let (object, settlement) = (*object, settlement.clone());
-                Operation::Settle(Settle { namespace: namespace().id(), object, id, settlement })
+                let namespace = namespace().id();
+                Operation::Settle(Settle { namespace, object, id, settlement, author: None })
             }
-            PlannedOperation::Import { keep_expired, entries } => {
-                let entries = entries.iter().map(|planned| {
-                    let PlannedEntry { shard, ago_ms, id, text, terms } = planned;
+            OperationDraft::Import { keep_expired, entries } => {
+                let entries = entries.iter().map(|draft| {
+                    let EntryDraft { shard, ago_ms, id, text, terms } = draft;
                     ImportedEntry {
                         object: namespace().object(&format!("shard-{shard}")),
                         day: 100 + u32::from(*shard),
