@@ -25,8 +25,10 @@ public class More {
     admin.putPolicy("llm", new PutPolicyRequest().limits(tokens), null, null, null, null);
     var stored = admin.policy("llm", null).getLimits().get(0);
     print("policy", stored.getName(), stored.getRequests(), stored.getAlgorithm());
-    admin.putException("llm", "dave", new PutExceptionRequest().limits(tokens.requests(7L)), null, null, null, null);
-    print("exception", admin.exceptions("llm", null, null, null).getExceptions().get(0).getLimits().get(0).getRequests());
+    admin.putPlan("llm", "small", new PutPlanRequest().putLimitsItem("tokens", new LimitChange().requests(7L)), null, null);
+    var terms = limits.changeTerms(new ChangeTermsRequest().type("llm").identifier("dave").plan("small"), null, null);
+    print("terms", terms.getPlan(), terms.getLimits().get(0).getRequests());
+    print("listed", admin.listTerms("llm", null, null, null).getIdentifiers().get(0).getIdentifier());
 
     var free = limits.check(check("llm", 0), null, null);
     print("cost 0", free.getAllowed(), free.getRemaining());
@@ -34,9 +36,9 @@ public class More {
     print("reserved", reserved.getState(), reserved.getRemaining());
     print("committed", limits.commit(UUID.fromString(reserved.getReservation()), null, new CommitRequest().cost(3)).getState());
 
-    var together = limits.checkBatch(new CheckBatch().checks(List.of(check("llm", 1), check("api", null))).atomic(true), null, null);
+    var together = limits.checkBatch(new CheckBatch().checks(List.of(check("llm", 1), check("upload", null))).atomic(true), null, null);
     print("atomic", together.getAllowed(), together.getResults().size());
-    for (var result : limits.checkBatch(new CheckBatch().checks(List.of(check("api", 2), check("unknown", null))), null, null).getResults()) {
+    for (var result : limits.checkBatch(new CheckBatch().checks(List.of(check("upload", 2), check("unknown", null))), null, null).getResults()) {
       print("item", result.getStatus(), result.getCode());
     }
     try {

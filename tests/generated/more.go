@@ -40,9 +40,15 @@ func main() {
 	must(admin.PutPolicy(ctx, "llm").PutPolicyRequest(tk.PutPolicyRequest{Limits: tokens}).Execute())
 	stored := must(admin.Policy(ctx, "llm").Execute()).Limits[0]
 	fmt.Println("policy", stored.GetName(), stored.Requests, stored.GetAlgorithm())
-	tokens.Requests = 7
-	must(admin.PutException(ctx, "llm", "dave").PutExceptionRequest(tk.PutExceptionRequest{Limits: tokens}).Execute())
-	fmt.Println("exception", must(admin.Exceptions(ctx, "llm").Execute()).Exceptions[0].Limits[0].Requests)
+	var seven tk.LimitChange
+	seven.SetRequests(7)
+	plan := tk.PutPlanRequest{Limits: map[string]tk.LimitChange{"tokens": seven}}
+	must(admin.PutPlan(ctx, "llm", "small").PutPlanRequest(plan).Execute())
+	change := tk.ChangeTermsRequest{Type: "llm", Identifier: "dave"}
+	change.SetPlan("small")
+	terms := must(limits.ChangeTerms(ctx).ChangeTermsRequest(change).Execute())
+	fmt.Println("terms", terms.GetPlan(), terms.Limits[0].Requests)
+	fmt.Println("listed", must(admin.ListTerms(ctx, "llm").Execute()).Identifiers[0].Identifier)
 
 	free := must(limits.Check(ctx).Check(check("llm", 0)).Execute())
 	fmt.Println("cost 0", free.Allowed, free.Remaining)
@@ -52,10 +58,10 @@ func main() {
 	commit := limits.Commit(ctx, reserved.GetReservation()).CommitRequest(tk.CommitRequest{Cost: 3})
 	fmt.Println("committed", must(commit.Execute()).State)
 
-	atomic := tk.CheckBatch{Checks: []tk.Check{check("llm", 1), check("api", nil)}, Atomic: tk.PtrBool(true)}
+	atomic := tk.CheckBatch{Checks: []tk.Check{check("llm", 1), check("upload", nil)}, Atomic: tk.PtrBool(true)}
 	together := must(limits.CheckBatch(ctx).CheckBatch(atomic).Execute())
 	fmt.Println("atomic", together.GetAllowed(), len(together.Results))
-	each := tk.CheckBatch{Checks: []tk.Check{check("api", 2), check("unknown", nil)}}
+	each := tk.CheckBatch{Checks: []tk.Check{check("upload", 2), check("unknown", nil)}}
 	for _, result := range must(limits.CheckBatch(ctx).CheckBatch(each).Execute()).Results {
 		fmt.Println("item", result.Status, cmp.Or(result.GetCode(), "-"))
 	}

@@ -109,7 +109,7 @@ def test_a_generated_client_works(
     (tmp_path / "openapi.json").write_text(json.dumps(node.ask("GET", "/openapi.json")))
     generate(language, tmp_path)
     main, more = build(tmp_path)
-    node.ask("PUT", "/admin/policies/api", {"limits": {"requests": 200, "windowMs": 60_000}})
+    node.ask("PUT", "/admin/policies/upload", {"limits": {"requests": 200, "windowMs": 60_000}})
     token = node.ask("POST", "/admin/tokens", {"name": "app", "scopes": ["check", "log"]})["token"]
 
     began_ms = time.time() * 1000
@@ -125,7 +125,8 @@ def test_a_generated_client_works(
     output = run(*more, cwd=tmp_path, TALLYKEEP_ENDPOINT=node.url, TALLYKEEP_TOKEN=node.operator)
     assert output.splitlines() == [
         "policy tokens 5000000000 token-bucket",
-        "exception 7",
+        "terms small 7",
+        "listed dave",
         "cost 0 true 5000000000",
         "reserved open 1000000000",
         "committed committed",

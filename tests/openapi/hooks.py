@@ -33,6 +33,9 @@ BEYOND_SCHEMAS = {
     "token_exists",
     "tokens_full",
     "protected_object",
+    # Nor which plans there are, and who has them.
+    "unknown_plan",
+    "plan_in_use",
     # Nor what time it is.
     "clock_differs",
     # Which holds are in force.
@@ -77,9 +80,12 @@ BEYOND_SCHEMAS_TEXTS = (
     "not allowed with identifier",
     "or `checks`",
     "expected a time in the future",
-    "expected one of limits, unlimited and blocked",
-    "required with blocked",
-    "not allowed with until",
+    "the policy has no limit",
+    "both set and removed",
+    "at most 35 days ago",
+    "only allowed in an override",
+    "not allowed with an allowance of 0",
+    "time: requires a type",
     "not allowed with a config",
     "expected a whole second",
     "expected a date such as",
@@ -114,9 +120,9 @@ def _values(value: Any) -> Iterator[Any]:
 def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     """Whether a refusal is for a reason that JSON Schema cannot give."""
     code, detail = problem.get("code"), str(problem.get("detail", ""))
-    if code == "not_found" and case.path.startswith("/admin/policies"):
+    if code == "not_found" and case.path.startswith(("/admin/policies", "/terms")):
         # Of which types there is a policy is not said in a schema.
-        may_lack = case.method == "GET" or "{identifier}" in case.path
+        may_lack = case.method == "GET" or case.path.endswith(("/terms", "{plan}"))
         return may_lack and "no policy is stored" in detail
     if code == "not_found" and case.path.startswith(("/admin/objects", "/admin/limiters")):
         # Which objects there are is not said in a schema.

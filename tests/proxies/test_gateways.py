@@ -34,15 +34,23 @@ class Domain:
     channel: grpc.Channel
     file: Path
 
-    def policy(self, *arguments: str, code: int = 0) -> str:
-        """Runs `tallykeep policy`. In arguments and output, `D/` stands for the domain."""
+    def run(self, *arguments: str, code: int = 0) -> str:
+        """Runs `tallykeep`. In arguments and output, `D/` stands for the domain."""
         words = [one.replace("D/", f"{self.name}/") for one in arguments]
-        command = [BINARY, "policy", *words, "--endpoint", self.cluster.endpoints[0]]
+        command = [BINARY, *words, "--endpoint", self.cluster.endpoints[0]]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == code, done.stderr
         # After a linearizable read, the other node has the change.
         assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
         return (done.stdout + done.stderr).replace(f"{self.name}/", "D/")
+
+    def policy(self, *arguments: str, code: int = 0) -> str:
+        """Runs `tallykeep policy`."""
+        return self.run("policy", *arguments, code=code)
+
+    def terms(self, *arguments: str, code: int = 0) -> str:
+        """Runs `tallykeep terms`."""
+        return self.run("terms", *arguments, code=code)
 
     def load(self, nodes: str, *flags: str, code: int = 0) -> list[str]:
         """Imports a file with these descriptors."""
@@ -164,7 +172,7 @@ def test_a_denial_says_when_the_whole_request_is_allowed(domain: Domain) -> None
     assert 3000 < wait(short, bucket) <= 3600
     # These two are counted, and two more have to fit.
     assert 3 * 3600 < wait(costing(2, ("bucket", "a"))) <= 4 * 3600
-    domain.policy("except", "D/short", "b", "--blocked", "--expires-in", "2h")
+    domain.terms("block", "D/short", "b", "--expires-in", "2h")
     assert 6000 < wait(descriptor(("short", "b"))) <= 7210
     domain.policy("put", "D/second", "1/1500ms")
     second = descriptor(("second", "a"))
@@ -205,7 +213,7 @@ def test_patterns_and_values_without_a_limit_decide_as_in_the_file(domain: Domai
     ]
     assert domain.admitted(descriptor(("path", "/api/1/pay"))) == 6
     assert "unlimited" in domain.policy("list")
-    assert "no limit" in domain.policy("explain", "D/path=%2Fapi%2F*", "/api/1")
+    assert "unlimited" in domain.terms("show", "D/path=%2Fapi%2F*", "/api/1")
 
 
 def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain: Domain) -> None:
@@ -215,12 +223,12 @@ def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain:
 
     domain.load(f"""{{key: ip, {TWO}}}, {{key: ip, value: free}}, {{key: user, {TWO}}},
       {{key: ip, value: blocked, rate_limit: {{unit: hour}}}}, {{key: team, {TWO}}}""")
-    domain.policy("except", "D/ip", "paying", "9/1h")
+    domain.terms("override", "D/ip", "paying", "1h=9")
     assert admitted() == [6, 0, 2, 2]
     new = f"""{{key: ip, {TWO}}}, {{key: user, rate_limit: {{unit: hour, requests_per_unit: 3}}}},
       {{key: team, rate_limit: {{unit: week, requests_per_unit: 3, name: t}}}}"""
     difference = [
-        "= D/ip  2/1h  (exceptions kept: 1)",
+        "= D/ip  2/1h  (terms kept: 1)",
         "~ D/user  2/1h -> 3/1h",
         "~ D/team  2/1h -> t=3/7days  (counts from zero)",
         "- D/ip=blocked  0/1h",
@@ -239,6 +247,23 @@ def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain:
     assert domain.admitted(descriptor(("model", "a"))) == 2
 
 
+def test_a_limit_in_shadow_mode_denies_nothing_and_lifts_no_other(domain: Domain) -> None:
+    domain.load(f"{{key: ip, shadow_mode: true, {TWO}}}, {{key: user, {TWO}}}")
+    trial = descriptor(("ip", "a"))
+    assert domain.admitted(trial) == 6
+    assert domain.admitted(trial, descriptor(("user", "a"))) == 2
+    domain.terms("block", "D/ip", "a")
+    assert domain.admitted(trial) == 0
+
+
+def test_an_import_keeps_plans(domain: Domain) -> None:
+    domain.load(f"{{key: user, {TWO}}}")
+    domain.run("plans", "put", "D/user", "pro", "1h=4")
+    domain.terms("plan", "D/user", "a", "pro")
+    domain.load("{key: user, rate_limit: {unit: hour, requests_per_unit: 1}}")
+    assert [domain.admitted(descriptor(("user", user))) for user in "ab"] == [4, 1]
+
+
 def test_no_request_slips_through_between_two_imports(domain: Domain) -> None:
     files = [f"{{key: ip, value: '{value}', rate_limit: {{unit: hour}}}}" for value in ("a", "*")]
     domain.load(files[1])
@@ -249,21 +274,21 @@ def test_no_request_slips_through_between_two_imports(domain: Domain) -> None:
         imports.result()
 
 
-def test_an_exception_applies_or_is_rejected(domain: Domain) -> None:
+def test_terms_apply_or_are_rejected(domain: Domain) -> None:
     domain.load(f"""{{key: path, {TWO}, descriptors: [{{key: user, {TWO}}}]}},
       {{key: path, value: /open}}""")
-    domain.policy("except", "D/path", "/health", "--unlimited")
+    domain.terms("override", "D/path", "/health", "1h=soft")
     assert domain.admitted(descriptor(("path", "/health"))) == 6
-    domain.policy("except", "D/path/user", "%2Fhealth/a", "--unlimited")
+    domain.terms("override", "D/path/user", "%2Fhealth/a", "1h=soft")
     assert domain.admitted(descriptor(("path", "/health"), ("user", "a"))) == 6
-    assert "2 values" in domain.policy("except", "D/path/user", "/health/a", "1/1h", code=4)
-    assert "D/path=%2Fopen" in domain.policy("except", "D/path", "/open", "1/1h", code=4)
-    domain.policy("except", "D/path=%2Fopen", "all", "1/1h")
-    assert domain.admitted(descriptor(("path", "/open"))) == 1
+    assert "2 values" in domain.terms("override", "D/path/user", "/health/a", "1h=1", code=4)
+    assert "D/path=%2Fopen" in domain.terms("override", "D/path", "/open", "1h=1", code=4)
+    domain.terms("block", "D/path=%2Fopen", "all")
+    assert domain.admitted(descriptor(("path", "/open"))) == 0
     assert "%2F" in domain.policy("put", "D/path=/login", "1/1h", code=4)
     # This may be an application's own type.
     domain.policy("put", "D/v1/login", "1/1h")
-    assert "no descriptor" in domain.policy("except", "D/v1/login", "a", "--unlimited")
+    assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
 
 # For the last route of the example: a budget of tokens for each value of a header.

@@ -84,6 +84,7 @@ def assert_statements_equal_what_was_served(year):
             credits = statement["credits"]
             assert statement["incomplete"] == month.includes(year.loss.time), statement
             assert (credits["opening"], credits["granted"]) == (balance, bought), statement
+            assert credits["returned"] == credits["expired"] == credits["revoked"] == 0, statement
             balance += bought - credits["used"]
             assert credits["closing"] == balance, statement
             if statement["incomplete"]:

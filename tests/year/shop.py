@@ -10,7 +10,7 @@ client = Client()
 
 
 def serve(path, user, customer, cost):
-    decision = client.check(customer, "plan", cost={"tokens": cost})
+    decision = client.check(customer, "shop", cost={"tokens": cost})
     try:
         client.log("shop", "request", user_id=user, details={"path": path})
         is_acknowledged = True
@@ -24,7 +24,7 @@ def serve(path, user, customer, cost):
 
 
 def sell(customer, payment, amount):
-    client.grant(customer, "plan", limit="tokens", id=payment, amount=amount)
+    client.grant(customer, "shop", limit="tokens", id=payment, amount=amount)
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -60,7 +60,7 @@ def test_the_commands_for_inspection_and_backups(year):
     examples = {"97c9927a…": limiter["id"], "2026-01-15": JANUARY.first_day}
     assert "api:user-123" in operator.follow("inspect.md", "objects bindings", examples)
     operator.follow(
-        "inspect.md#why-is-a-client-denied", "policy explain", {"TYPE IDENTIFIER": "plan acme"}
+        "inspect.md#why-is-a-client-denied", "terms show", {"TYPE IDENTIFIER": "shop acme"}
     )
 
     # The operator's machine is node 1, and node 2 leads and serves the requests.

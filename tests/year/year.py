@@ -56,7 +56,7 @@ class Year:
         self.witness = Witness(outside)
         self.operator = operator = Operator(world, self.witness)
         operator.install()
-        operator.run(f"tallykeep policy put plan tokens={ALLOWANCE}/month,metered")
+        operator.run(f"tallykeep policy put shop tokens={ALLOWANCE}/month,metered")
         ca = operator.run("cat /etc/tallykeep/ca.crt")
         self.auditor = Auditor(outside, operator.create_token("auditor", ["verify"]), ca)
         expiry = f"--expires-in {token_lifetime.days}days"
