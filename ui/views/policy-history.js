@@ -53,7 +53,7 @@ export function termsHistory(identifier, signal) {
     author: ({ details }) => details.author,
     caption: "History of terms",
     none: "The usage log contains no changes to this customer's terms.",
-    columns: [{ title: "Type", cell: ({ entry }) => safeText(entry.type) }],
+    columns: [{ title: "Type", kind: "brief", cell: ({ entry }) => safeText(entry.type) }],
   });
 }
 
