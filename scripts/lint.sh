@@ -16,7 +16,7 @@ run() {
   if have "$1"; then "$@" || code=1; else not_checked "$1 $2: install $1, or micromamba"; fi
 }
 
-shell=(.ci/* scripts/* tools/*.sh tests/*.sh tests/*/*.sh cluster/debian/post*)
+shell=(.ci/* scripts/* tools/*.sh tests/*.sh tests/*/*.sh examples/*/*.sh cluster/debian/post*)
 if [ "${1:-}" = --fix ]; then
   run cargo fmt --all
   run ruff check --fix-only --quiet

@@ -1,0 +1,326 @@
+"""``examples/model_api`` under uvicorn on an installed cluster, and the guide that explains it.
+
+Every expected amount is computed by hand from the plans in ``setup.sh``.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import textwrap
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx2
+import pytest
+
+from conftest import Stop
+from support.cluster import BINARY, ROOT
+from support.installed import InstalledCluster
+from support.ports import free_ports
+from support.wait import wait_for
+
+EXAMPLE = ROOT / "examples/model_api"
+SECRET = b"the provider's secret"
+ANSWER_TOKENS = 10
+# The length of the second period. Two calls must fit into it.
+PERIOD_S = 6
+
+
+class Customer:
+    """A customer of the example, and the payment provider's events about them."""
+
+    def __init__(self, api: httpx2.Client) -> None:
+        created = api.post("/customers", json={"email": "a@example.com"}).raise_for_status().json()
+        self.id: str = created["id"]
+        self._api = api
+        self._headers = {"Authorization": f"Bearer {created['key']}"}
+
+    def get(self, path: str) -> Any:
+        return self._api.get(path, headers=self._headers).raise_for_status().json()
+
+    def balance(self) -> tuple[int, int]:
+        """Returns the allowance plus the credits, and the credits alone."""
+        account = self.get("/account")
+        return account["remaining"], account["credits"]
+
+    def notices(self) -> list[int]:
+        return [notice["remaining"] for notice in self.get("/notices")]
+
+    @contextmanager
+    def stream(self, prompt: str, max_tokens: int) -> Iterator[httpx2.Response]:
+        body = {"prompt": prompt, "max_tokens": max_tokens}
+        with self._api.stream("POST", "/completions", json=body, headers=self._headers) as response:
+            yield response
+
+    def call(self, tokens: int) -> httpx2.Response:
+        """Makes a call that reserves and uses exactly ``tokens``."""
+        with self.stream("word " * (tokens - ANSWER_TOKENS), ANSWER_TOKENS) as response:
+            response.read()
+        return response
+
+    def spend(self, tokens: int) -> str:
+        """Makes a call that must be allowed, and returns its job's id."""
+        return self.call(tokens).raise_for_status().headers["Job-Id"]
+
+    def send(self, type: str, secret: bytes = SECRET, **fields: object) -> int:
+        """Sends an event to the webhook, and returns the status."""
+        body = json.dumps({"type": type, "customer": self.id, **fields}).encode()
+        headers = {"Signature": hmac.digest(secret, body, "sha256").hex()}
+        return self._api.post("/webhook", content=body, headers=headers).status_code
+
+    def deliver(self, type: str, **fields: Any) -> None:
+        """Sends an event as a provider may: twice at once, and then again."""
+        with ThreadPoolExecutor() as pool:
+            statuses = list(pool.map(lambda _: self.send(type, **fields), range(2)))
+        assert [*statuses, self.send(type, **fields)] == [204, 204, 204]
+
+
+@pytest.fixture
+def api(cluster: InstalledCluster, tmp_path: Path) -> Iterator[httpx2.Client]:
+    """Runs the operator's script, and starts the application with the token that it creates."""
+    (tmp_path / "tallykeep").symlink_to(BINARY)
+    own = {name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")}
+    operator = {
+        "PATH": f"{tmp_path}:{own['PATH']}",
+        "TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints),
+        "TALLYKEEP_CA": str(cluster.ca),
+        "TALLYKEEP_TOKEN_FILE": str(cluster.folder / "operator.token"),
+    }
+    subprocess.run([EXAMPLE / "setup.sh", tmp_path / "url"], env=own | operator, check=True)
+    settings = {
+        "TALLYKEEP_URL": (tmp_path / "url").read_text(),
+        "DATABASE": str(tmp_path / "model-api.db"),
+        "WEBHOOK_SECRET": SECRET.decode(),
+        "PAUSE_FILE": str(tmp_path / "pause"),
+        "PYTHONPATH": str(Path(__file__).parent),
+    }
+    (port,) = free_ports(1)
+    command = [sys.executable, "-m", "uvicorn", "--no-access-log", "--app-dir", str(EXAMPLE.parent)]
+    command += ["support.paused_model:app", "--port", str(port), "--timeout-keep-alive", "600"]
+    with (
+        (tmp_path / "log").open("w") as log,
+        subprocess.Popen(command, env=own | settings, stderr=log) as server,
+        httpx2.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as api,
+    ):
+        try:
+            wait_for("the application listens", lambda: server.poll() or api.get("/openapi.json"))
+            assert server.poll() is None
+            yield api
+            server.terminate()
+            assert server.wait(30) == -signal.SIGTERM
+        finally:
+            server.kill()
+            print((tmp_path / "log").read_text())
+
+
+def select(period: dict[str, Any]) -> dict[str, Any]:
+    """Returns the amounts of a statement."""
+    names = ("allowance", "admitted", "refunded", "corrections", "total", "overage", "credits")
+    return {name: period[name] for name in names if name in period}
+
+
+def test_the_life_of_a_subscription_with_a_killed_leader(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, tmp_path: Path
+) -> None:
+    tokens = json.loads(cluster.run("tokens", "list", "--json"))["tokens"]
+    (scopes,) = [token["scopes"] for token in tokens if token["name"] == "model-api"]
+    assert sorted(scopes) == ["billing", "check"]
+
+    # Sign-up. The free plan includes 1,000 tokens.
+    acme, other = Customer(api), Customer(api)
+    assert (acme.get("/account")["plan"], acme.balance()) == ("free", (1000, 0))
+    assert api.get("/account", headers={"Authorization": "Bearer guess"}).status_code == 401
+
+    # A replayed payment adds its credits once, and a forged one adds none.
+    acme.deliver("payment", payment="first", tokens=5000)
+    assert acme.send("payment", b"guess", payment="forged", tokens=5000) == 401
+    assert acme.balance() == (6000, 5000)
+
+    # Five streams hold 5 * (90 + 1,010) = 5,500, which leaves 500. The leader dies meanwhile.
+    pause = tmp_path / "pause"
+    pause.touch()
+    with ExitStack() as stack:
+        streams = [stack.enter_context(acme.stream("word " * 90, 1010)) for _ in range(5)]
+        assert acme.call(501).status_code == 402
+        stop(cluster.leader(), signal.SIGKILL)
+        pause.unlink()
+        assert [len(stream.read().split()) for stream in streams] == [ANSWER_TOKENS] * 5
+    # They have used 5 * (90 + 10) = 500 of the allowance, and no credits.
+    assert acme.balance() == (5500, 5000)
+
+    # A customer who disconnects pays for the prompt and the one token so far: 99 + 1 = 100.
+    pause.touch()
+    with acme.stream("word " * 99, 1000) as stream:
+        assert next(stream.iter_text()) == "This "
+    wait_for("the abandoned call is billed", lambda: acme.balance() == (5400, 5000))
+    pause.unlink()
+    # A call that the model fails is free.
+    with acme.stream("fail", 1000) as stream, suppress(httpx2.RemoteProtocolError):
+        stream.read()
+    assert acme.balance() == (5400, 5000)
+
+    # 5,250 = the last 400 of the allowance + 4,850 credits. The remaining 150 are a low balance.
+    acme.spend(5250)
+    assert acme.balance() == (150, 150)
+    assert wait_for("a notice is queued", acme.notices) == [150]
+    assert acme.call(151).status_code == 402
+
+    # After a top-up, 1,000 = the last 150 of the first payment + 850 of the second.
+    acme.deliver("payment", payment="second", tokens=3000)
+    bad_job = acme.spend(1000)
+    assert acme.balance() == (2150, 2150)
+
+    # An upgrade keeps the usage and the credits: 10,000 - 1,000 + 2,150 = 11,150.
+    acme.deliver("subscription", version=1, plan="pro")
+    assert acme.balance() == (11_150, 2150)
+    acme.spend(2000)
+    assert acme.balance() == (9150, 2150)
+
+    # A refund returns the 1,000 credits that paid for the job, once, and only to its owner.
+    assert other.send("refund", job=bad_job) == 404
+    acme.deliver("refund", job=bad_job)
+    assert acme.balance() == (10_150, 3150)
+
+    # A chargeback removes 3,000 - 850 = 2,150, and replaying the payment does not restore them.
+    acme.deliver("chargeback", payment="second")
+    assert f"{acme.id} has used 850 tokens of second" in (tmp_path / "log").read_text()
+    acme.deliver("payment", payment="second", tokens=3000)
+    assert acme.balance() == (8000, 1000)
+    # The provider must resend a chargeback that has overtaken its payment.
+    assert acme.send("chargeback", payment="third") == 409
+
+    # Pay as you go: 9,000 = the last 7,000 of the allowance + 1,000 credits + 1,000 of overage.
+    assert acme.call(9000).status_code == 402
+    acme.deliver("subscription", version=2, plan="pay-as-you-go")
+    acme.spend(9000)
+    assert acme.balance() == (0, 0)
+
+    # A cancellation waits for the period's end, and a stale event does not withdraw it.
+    acme.deliver("subscription", version=3, plan="pay-as-you-go", cancel_at_period_end=True)
+    acme.deliver("subscription", version=1, plan="pro")
+    account, (period,) = acme.get("/account"), acme.get("/statements")["periods"]
+    assert account["plan"] == "pay-as-you-go"
+    assert account["pending_plan"] == {
+        "plan": "free",
+        "time": period["endTime"],
+        "atPeriodEnd": True,
+    }
+
+    # The test cannot wait for a month, so the operator moves the billing date. That ends the first
+    # period, and begins a short one. Until that ends by itself, the customer keeps the plan.
+    end_ms = (int(time.time()) + PERIOD_S + 1) * 1000
+    cluster.run("terms", "billing-period", "models", acme.id, "--anchor", end_ms, "--yes")
+    acme.spend(10_300)
+    late_job = acme.spend(400)
+    wait_for("the plan has ended", lambda: acme.get("/account")["plan"] == "free")
+    assert time.time() * 1000 > end_ms - 1000
+    assert (acme.get("/account")["pending_plan"], acme.balance()) == (None, (1000, 0))
+    assert acme.call(1001).status_code == 402
+    acme.spend(300)
+
+    def list_statuses() -> list[str]:
+        return [period["status"] for period in acme.get("/statements")["periods"]]
+
+    wait_for("the statement is written", lambda: list_statuses() == ["open", "closed", "closed"])
+    third, second, first = acme.get("/statements")["periods"]
+    assert select(first) == {
+        "allowance": 10_000,
+        # 5 * 100 + 100 + 5,250 + 1,000 + 2,000 + 9,000
+        "admitted": 17_850,
+        "refunded": 1000,
+        "corrections": 0,
+        # 10,000 of the allowance + (6,850 - 1,000) credits + 1,000 of overage
+        "total": 16_850,
+        "overage": 1000,
+        "credits": {
+            "opening": 0,
+            # 5,000 + 3,000
+            "granted": 8000,
+            "returned": 1000,
+            # 4,850 + 1,000 + 1,000
+            "used": 6850,
+            "expired": 0,
+            "revoked": 2150,
+            # 8,000 + 1,000 - 6,850 - 2,150
+            "closing": 0,
+        },
+    }
+    assert select(second) == {
+        "allowance": 10_000,
+        # 10,300 + 400
+        "admitted": 10_700,
+        "refunded": 0,
+        "corrections": 0,
+        "total": 10_700,
+        # 10,700 - 10,000
+        "overage": 700,
+    }
+    assert (second["startTime"], second["endTime"]) == (first["endTime"], end_ms)
+    assert select(third) == {
+        "allowance": 1000,
+        "admitted": 300,
+        "refunded": 0,
+        "corrections": 0,
+        "total": 300,
+        "overage": 0,
+    }
+
+    # A late refund corrects only the job's own period: 10,700 - 400, and 700 - 400 of overage.
+    acme.deliver("refund", job=late_job)
+    corrected = {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
+    expected = [select(third), select(second) | corrected, select(first)]
+    assert [select(period) for period in acme.get("/statements")["periods"]] == expected
+
+    # The balance fell to 150, to 0 after the top-up, and to 0 in the second period.
+    wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
+    assert acme.notices() == [150, 0, 0]
+    # Each event is in the history once, and each change names its token.
+    events = acme.get("/history")["events"]
+    authors = [event["details"].get("author") for event in events]
+    (operator,) = [name for name in authors if name and name.startswith("operator-")]
+    assert Counter(zip([event["action"] for event in events], authors, strict=True)) == {
+        # The sign-up, the upgrade, pay as you go, and the cancellation.
+        ("terms", "model-api"): 4,
+        ("terms", operator): 1,
+        ("grant", "model-api"): 2,
+        ("revocation", "model-api"): 1,
+        ("refund", "model-api"): 2,
+        ("correction", "model-api"): 1,
+        ("low_balance", None): 3,
+        ("statement", None): 2,
+    }
+
+    for path in ("/history", "/statements"):
+        with pytest.raises(httpx2.HTTPStatusError, match="400 Bad Request"):
+            acme.get(f"{path}?cursor=guess")
+
+    # None of this has affected the other customer, or is visible to them.
+    assert (other.balance(), other.notices()) == ((1000, 0), [])
+    assert other.get("/statements")["periods"] == []
+    assert [event["action"] for event in other.get("/history")["events"]] == ["terms"]
+
+
+def test_the_guide_quotes_the_example() -> None:
+    guide = (ROOT / "docs/guide/usage.md").read_text()
+    excerpts = re.findall(r"```python\n# (\S+)\n(.*?)```", guide, re.DOTALL)
+    assert len(excerpts) == guide.count("```python") > 0
+    for name, excerpt in excerpts:
+        source = (EXAMPLE / name).read_text()
+        indented = (textwrap.indent(excerpt, "    " * depth) for depth in range(4))
+        assert any(f"\n{one}" in source for one in indented), f"{name} lacks:\n{excerpt}"
+
+    commands = re.findall(r"tallykeep .*", (EXAMPLE / "setup.sh").read_text())
+    assert len(commands) == 5
+    for command in commands:
+        assert command.replace('"$1"', "model-api.url") in guide

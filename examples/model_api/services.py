@@ -1,0 +1,40 @@
+"""The connections to the cluster and to the database.
+
+The cluster stores plans, usage and credits, so the database contains no balance.
+"""
+
+import os
+import sqlite3
+
+from tallykeep import AsyncClient
+
+# The type of the policy that setup.sh stores.
+TYPE = "models"
+
+# The client connects to TALLYKEEP_URL. Its timeout outlasts an election. During a longer outage it
+# denies all calls, because it cannot know a customer's credits.
+cluster = AsyncClient(timeout_s=15, fallback="deny", log_binding="tallykeep.usage")
+
+database = sqlite3.connect(os.environ["DATABASE"], isolation_level=None)
+database.row_factory = sqlite3.Row
+database.executescript("""
+    CREATE TABLE IF NOT EXISTS customers (
+        id TEXT PRIMARY KEY,
+        email TEXT NOT NULL,
+        key_hash BLOB NOT NULL UNIQUE,
+        subscription_version INTEGER NOT NULL DEFAULT 0
+    );
+    CREATE TABLE IF NOT EXISTS jobs (
+        id TEXT PRIMARY KEY,
+        customer TEXT NOT NULL,
+        time_ms INTEGER NOT NULL,
+        tokens INTEGER NOT NULL,
+        is_refunded INTEGER NOT NULL DEFAULT FALSE
+    );
+    CREATE TABLE IF NOT EXISTS notices (
+        id TEXT PRIMARY KEY,
+        customer TEXT NOT NULL,
+        time_ms INTEGER NOT NULL,
+        remaining INTEGER NOT NULL
+    );
+""")
