@@ -1,10 +1,10 @@
-//! The whole history of one metered limit of one identifier, from which every count, balance and statement is
-//! recomputed. The rules are those of `counting.md`.
+//! The periods and credits of one metered limit of one identifier: rules 15 to 23 of `counting.md`.
 
 use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::usage::Payment;
 
 use super::book::Book;
 use super::terms::{find_date, find_period};
@@ -12,119 +12,51 @@ use super::terms::{find_date, find_period};
 /// The numbers of a statement that are not 0, by the name of their field or their day.
 pub(super) type Figures = BTreeMap<String, i64>;
 
-#[derive(Clone, Copy, Debug)]
-enum Event {
-    /// `counted` is the part of the cost that credits did not cover, or 0 for an unlimited identifier.
-    Admitted {
-        at_ms: u64,
-        cost: u64,
-        counted: u64,
-        overage: u64,
-    },
-    Refunded {
-        at_ms: u64,
-        amount: u64,
-    },
-    Reset,
-    Granted {
-        amount: u64,
-    },
-    /// `how` is `used`, `expired` or `revoked`.
-    Spent {
-        grant: usize,
-        amount: u64,
-        how: &'static str,
-    },
-}
-
 #[derive(Clone, Debug)]
 pub(super) struct Period {
     pub(super) during: Range<u64>,
     limit: Limit,
-    pub(super) allowance: Option<u64>,
-    events: Vec<Event>,
-    /// Whether Envoy's peeks are denied (rule 22).
+    pub(super) allowance: u64,
+    paid: Payment,
+    /// Each amount, with the time at which it counts and its field in the statement.
+    lines: Vec<(u64, &'static str, u64)>,
+    is_reserved: bool,
+    /// Whether Envoy's peeks are denied (rule 23).
     is_exhausted: bool,
     has_ended: bool,
-    /// If anything was billed or released after its end, the number of events before that.
-    timely_events: Option<usize>,
     /// Whether all its usage was reported after its end.
     pub(super) is_late: bool,
 }
 
-impl Period {
-    /// Returns the total, the count, the overage and the usage that credits did not cover (rules 14 and 19).
-    fn replay(events: &[Event]) -> [u64; 4] {
-        events.iter().fold([0; 4], |sums @ [total, count, over, uncovered], event| match *event {
-            Event::Admitted { cost, counted, overage, .. } => {
-                [total + cost, count + counted, over + overage, uncovered + counted]
-            }
-            Event::Refunded { amount, .. } => {
-                let freed = amount - amount.saturating_sub(over).min(total - uncovered);
-                [
-                    total - amount,
-                    count.saturating_sub(freed),
-                    over.saturating_sub(amount),
-                    uncovered - freed,
-                ]
-            }
-            Event::Reset => [total, 0, over, uncovered],
-            Event::Granted { .. } | Event::Spent { .. } => sums,
-        })
-    }
-
-    /// Returns the stated overage (rule 23). Only bounds are known if a reservation or late usage outlasts the period,
-    /// because either may come before or after the statement.
-    pub(super) fn bound_overage(&self) -> RangeInclusive<i64> {
-        let [.., most, _] = Self::replay(&self.events);
-        let [.., timely, uncovered] =
-            Self::replay(&self.events[..self.timely_events.unwrap_or(self.events.len())]);
-        let least =
-            most - timely + timely.min(uncovered.saturating_sub(self.allowance.unwrap_or(0)));
-        least.cast_signed()..=if self.timely_events.is_some() { most } else { least }.cast_signed()
-    }
-}
-
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Grant {
     pub(super) id: u8,
+    pub(super) original: u64,
     pub(super) amount: u64,
+    pub(super) balance: u64,
     expires_ms: u64,
-    /// `expired` or `revoked`.
-    ended: Option<&'static str>,
-}
-
-/// What a request has drawn, until it is billed.
-#[derive(Clone, Debug, Default)]
-struct Hold {
-    at_ms: u64,
-    allowance: u64,
-    credits: Vec<(usize, u64)>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Account {
-    pub(super) limit: Limit,
-    /// `None` for an unlimited identifier.
-    allowance: Option<u64>,
+    limit: Limit,
     now_ms: u64,
     periods: Vec<Period>,
+    /// Oldest first.
     pub(super) grants: Vec<Grant>,
+    returned: u64,
     /// By the number of the reservation.
-    holds: BTreeMap<usize, Hold>,
+    holds: BTreeMap<usize, u64>,
+    /// What remained after the last operation; `None` if there is no open period, credit or hold, and so nothing to watch.
+    watched: Option<u64>,
+    /// The threshold and the remainder of each `low_balance`.
+    pub(super) alerts: Vec<(u64, u64)>,
 }
 
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
-        let (periods, grants, holds) = Default::default();
-        Self {
-            limit: limit.clone(),
-            allowance: Some(limit.requests),
-            now_ms,
-            periods,
-            grants,
-            holds,
-        }
+        let (periods, grants, returned, holds, watched, alerts) = Default::default();
+        Self { limit: limit.clone(), now_ms, periods, grants, returned, holds, watched, alerts }
     }
 
     fn find(&self, at_ms: u64) -> Option<usize> {
@@ -132,8 +64,8 @@ impl Account {
     }
 
     /// Returns the period of a time. A new one does not overlap the others.
-    fn open(&mut self, at_ms: u64) -> usize {
-        self.find(at_ms).unwrap_or_else(|| {
+    fn open(&mut self, at_ms: u64) -> &mut Period {
+        let at = self.find(at_ms).unwrap_or_else(|| {
             let mut during = find_period(&self.limit, at_ms);
             for other in &self.periods {
                 match other.during.end <= at_ms {
@@ -141,264 +73,246 @@ impl Account {
                     false => during.end = during.end.min(other.during.start),
                 }
             }
-            let (limit, allowance) = (self.limit.clone(), self.allowance);
             self.periods.push(Period {
+                has_ended: during.end <= self.now_ms,
                 during,
-                limit,
-                allowance,
-                events: Vec::new(),
+                limit: self.limit.clone(),
+                allowance: self.limit.requests,
+                paid: Payment::default(),
+                lines: Vec::new(),
+                is_reserved: false,
                 is_exhausted: false,
-                has_ended: false,
-                timely_events: None,
                 is_late: true,
             });
             self.periods.len() - 1
-        })
+        });
+        &mut self.periods[at]
     }
 
     fn current(&mut self) -> Option<&mut Period> {
         self.find(self.now_ms).map(|at| &mut self.periods[at])
     }
 
-    fn record(&mut self, at_ms: u64, event: Event) {
-        let period = self.open(at_ms);
-        let period = &mut self.periods[period];
-        period.is_late &= period.during.end <= self.now_ms;
-        period.events.push(event);
-    }
-
-    /// Adopts the limit that applies now, and ends the open period if the limit has another one (rule 20).
-    pub(super) fn adopt(&mut self, limit: &Limit, allowance: Option<u64>) {
-        let (now_ms, is_same) = (self.now_ms, Book::title(limit) == Book::title(&self.limit));
-        (self.limit, self.allowance) = (limit.clone(), allowance);
-        let Some(period) = self.current() else { return };
-        let end_ms = if is_same { period.during.end } else { find_period(limit, now_ms).end };
-        if end_ms == period.during.end || period.during.start == now_ms {
-            period.is_exhausted &= period.allowance == allowance;
-            (period.during.end, period.allowance) = (end_ms, allowance);
-        } else {
-            (period.during.end, period.has_ended) = (now_ms, true);
+    fn record(&mut self, at_ms: u64, field: &'static str, amount: u64) {
+        if amount > 0 {
+            let period = self.open(at_ms);
+            period.is_late &= period.has_ended;
+            period.lines.push((at_ms, field, amount));
         }
     }
 
-    /// Forgets the periods in which nothing has happened, because they do not determine where others begin.
+    pub(super) fn has_period_of(&self, limit: &Limit) -> bool {
+        Book::title(limit) == Book::title(&self.limit)
+    }
+
+    /// Adopts the limit that applies now. Returns true if that ends the open period (rule 17).
+    pub(super) fn adopt(&mut self, limit: &Limit) -> bool {
+        let (now_ms, is_same) = (self.now_ms, *limit == self.limit || self.has_period_of(limit));
+        self.limit = limit.clone();
+        let has_ended = self.current().is_some_and(|period| {
+            let end_ms = if is_same { period.during.end } else { find_period(limit, now_ms).end };
+            if end_ms == period.during.end || period.during.start == now_ms {
+                period.is_exhausted &= period.allowance == limit.requests;
+                (period.during.end, period.allowance) = (end_ms, limit.requests);
+            } else {
+                (period.during.end, period.has_ended) = (now_ms, true);
+            }
+            period.has_ended
+        });
+        self.watch();
+        has_ended
+    }
+
+    /// Rule 22.
+    fn watch(&mut self) {
+        let remaining = self.remaining();
+        let before = self.watched.replace(remaining).unwrap_or(remaining);
+        let thresholds = self.limit.alert_remaining.iter().rev();
+        let reached = thresholds.filter(|amount| remaining <= **amount && **amount < before);
+        self.alerts.extend(reached.map(|amount| (*amount, remaining)));
+    }
+
+    /// Forgets a period that has nothing but a lifted denial, because it does not determine where others begin.
     fn forget_unused(&mut self) {
-        self.periods.retain_mut(|period| {
-            let is_held = |hold: &Hold| hold.allowance > 0 && period.during.contains(&hold.at_ms);
-            let is_used = period.has_ended
-                || period.is_exhausted
-                || !period.events.is_empty()
-                || self.holds.values().any(is_held);
-            period.has_ended |= period.during.end <= self.now_ms;
-            is_used
+        self.periods.retain(|one| {
+            one.has_ended || one.is_reserved || one.is_exhausted || !one.lines.is_empty()
         });
     }
 
-    /// Lets time pass under this limit and allowance.
-    pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit, allowance: Option<u64>) {
-        for grant in self.order_grants() {
-            let expires_ms = self.grants[grant].expires_ms;
-            if expires_ms <= now_ms {
-                self.end_grant(grant, "expired", expires_ms - 1);
+    pub(super) fn finish_operation(&mut self) {
+        self.watch();
+        self.forget_unused();
+        if self.current().is_none() && self.balance() == 0 && self.held() == 0 {
+            self.watched = None;
+        }
+    }
+
+    /// Lets time pass under this limit. Returns true if credits have expired or a period has ended.
+    pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit) -> bool {
+        let mut has_changed = false;
+        for at in self.order_grants() {
+            let Grant { balance, expires_ms, .. } = self.grants[at];
+            if balance > 0 && expires_ms <= now_ms {
+                (self.grants[at].balance, has_changed) = (0, true);
+                self.record(expires_ms - 1, "expired", balance);
             }
         }
-        // A change of the allowance may have lifted a denial, which was all that had happened in a period.
-        self.forget_unused();
-        for period in
-            self.periods.iter_mut().filter(|one| !one.has_ended && one.during.end <= now_ms)
-        {
-            period.has_ended = true;
-            if Book::title(limit) == Book::title(&self.limit) {
-                period.allowance = allowance;
+        for at in 0..self.periods.len() {
+            if !self.periods[at].has_ended && self.periods[at].during.end <= now_ms {
+                (self.periods[at].has_ended, has_changed) = (true, true);
+                if self.has_period_of(limit) {
+                    self.periods[at].allowance = limit.requests;
+                }
             }
         }
         self.now_ms = now_ms;
+        has_changed
     }
 
+    /// Returns the positions of the grants by their expiry, and then by their age.
     fn order_grants(&self) -> Vec<usize> {
         let mut grants = Vec::from_iter(0..self.grants.len());
-        grants.sort_by_key(|grant| self.grants[*grant].expires_ms);
+        grants.sort_by_key(|at| self.grants[*at].expires_ms);
         grants
     }
 
-    fn free_credits(&self, of: usize) -> u64 {
-        let spent =
-            self.periods.iter().flat_map(|period| &period.events).filter_map(
-                |event| match *event {
-                    Event::Spent { grant, amount, .. } => Some((grant, amount)),
-                    _ => None,
-                },
-            );
-        let held = self.holds.values().flat_map(|hold| hold.credits.iter().copied());
-        let gone = spent.chain(held).filter(|(grant, _)| *grant == of).map(|(_, amount)| amount);
-        self.grants[of].amount - gone.sum::<u64>()
-    }
-
-    fn free_allowance(&self, period: usize) -> u64 {
-        let held = self
-            .holds
-            .values()
-            .filter(|hold| self.find(hold.at_ms) == Some(period))
-            .map(|hold| hold.allowance);
-        let [_, count, ..] = Period::replay(&self.periods[period].events);
-        self.periods[period]
-            .allowance
-            .map_or(u64::MAX, |allowance| allowance.saturating_sub(count + held.sum::<u64>()))
-    }
-
     pub(super) fn balance(&self) -> u64 {
-        (0..self.grants.len()).map(|grant| self.free_credits(grant)).sum()
+        self.returned + self.grants.iter().map(|grant| grant.balance).sum::<u64>()
     }
 
-    pub(super) fn remaining(&self) -> u64 {
-        let allowance =
-            self.find(self.now_ms).map_or(self.limit.requests, |at| self.free_allowance(at));
-        allowance.saturating_add(self.balance())
+    fn held(&self) -> u64 {
+        self.holds.values().sum()
     }
 
-    /// Draws as much of `cost` as possible, in the order of rules 23 and 24, and returns what is not covered.
-    fn draw(&mut self, hold: &mut Hold, cost: u64) -> u64 {
-        let period = self.open(hold.at_ms);
-        hold.allowance = cost.min(hold.allowance.saturating_add(self.free_allowance(period)));
-        let mut left = cost - hold.allowance;
-        hold.credits
-            .extend(self.order_grants().into_iter().map(|grant| (grant, self.free_credits(grant))));
-        for (_, amount) in &mut hold.credits {
-            *amount = left.min(*amount);
-            left -= *amount;
-        }
-        if self.periods[period].allowance.is_none() {
-            hold.allowance = 0;
-        }
-        left
+    /// Returns the unused allowance plus the credits.
+    fn remaining(&self) -> u64 {
+        let used = self.find(self.now_ms).map_or(0, |at| self.periods[at].paid.allowance);
+        self.limit.requests.saturating_sub(used) + self.balance()
+    }
+
+    /// Returns the highest cost that would be admitted.
+    pub(super) fn available(&self) -> u64 {
+        self.remaining().saturating_sub(self.held())
     }
 
     pub(super) fn reserve(&mut self, number: usize, cost: u64) {
-        let mut hold = Hold { at_ms: self.now_ms, ..Hold::default() };
-        self.draw(&mut hold, cost);
-        self.holds.insert(number, hold);
-        self.forget_unused();
+        self.open(self.now_ms).is_reserved = true;
+        self.holds.insert(number, cost);
     }
 
-    /// Bills usage at `at_ms`, and returns the rest of what its reservation holds.
-    pub(super) fn bill(&mut self, at_ms: u64, cost: u64, reservation: Option<usize>) {
-        let held = reservation.and_then(|number| self.holds.get(&number).cloned());
-        let mut hold = held.unwrap_or(Hold { at_ms, ..Hold::default() });
-        let overage = self.draw(&mut hold, cost);
-        let period = self.open(at_ms);
-        let period = &mut self.periods[period];
-        if period.during.end <= self.now_ms {
-            period.timely_events.get_or_insert(period.events.len());
-        }
-        self.holds.retain(|number, _| Some(*number) != reservation);
-        if cost > 0 {
-            self.record(
-                at_ms,
-                Event::Admitted { at_ms, cost, counted: hold.allowance + overage, overage },
-            );
-        }
-        for (grant, amount) in hold.credits {
-            self.spend(grant, amount, "used", self.now_ms);
-        }
-        for grant in 0..self.grants.len() {
-            if let Some(how) = self.grants[grant].ended {
-                self.end_grant(grant, how, self.now_ms);
+    pub(super) fn release(&mut self, number: usize) {
+        self.holds.remove(&number);
+    }
+
+    /// Bills usage at `at_ms`, one unit at a time (rule 15).
+    pub(super) fn bill(&mut self, at_ms: u64, cost: u64) {
+        for _ in 0..cost {
+            let period = self.open(at_ms);
+            if period.paid.allowance < period.allowance {
+                period.paid.allowance += 1;
+            } else if self.use_credit() {
+                self.open(at_ms).paid.credits += 1;
+            } else {
+                self.open(at_ms).paid.overage += 1;
             }
         }
+        self.record(at_ms, "admitted", cost);
+    }
+
+    pub(super) fn bill_late(&mut self, at_ms: u64, cost: u64) {
         self.forget_unused();
+        self.bill(at_ms, cost);
     }
 
-    fn spend(&mut self, grant: usize, amount: u64, how: &'static str, at_ms: u64) {
-        if amount > 0 {
-            self.record(at_ms, Event::Spent { grant, amount, how });
+    /// Uses one credit, if there is any.
+    fn use_credit(&mut self) -> bool {
+        match self.order_grants().into_iter().find(|at| self.grants[*at].balance > 0) {
+            Some(at) if self.grants[at].expires_ms < u64::MAX || self.returned == 0 => {
+                self.grants[at].balance -= 1;
+            }
+            _ if self.returned > 0 => self.returned -= 1,
+            _ => return false,
         }
+        self.record(self.now_ms, "used", 1);
+        true
     }
 
-    pub(super) fn end_grant(&mut self, grant: usize, how: &'static str, at_ms: u64) {
-        let how = *self.grants[grant].ended.get_or_insert(how);
-        self.spend(grant, self.free_credits(grant), how, at_ms);
+    /// Refunds usage at `at_ms`, and returns what had paid for it (rule 19).
+    pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
+        let mut back = Payment::default();
+        let Some(at) = self.find(at_ms) else { return back };
+        let paid = &mut self.periods[at].paid;
+        for _ in 0..amount {
+            let (from, to) = match *paid {
+                Payment { overage: 1.., .. } => (&mut paid.overage, &mut back.overage),
+                Payment { credits: 1.., .. } => (&mut paid.credits, &mut back.credits),
+                Payment { allowance: 1.., .. } => (&mut paid.allowance, &mut back.allowance),
+                _ => break,
+            };
+            (*from, *to) = (*from - 1, *to + 1);
+        }
+        self.returned += back.credits;
+        self.record(at_ms, "refunded", back.total());
+        self.record(self.now_ms, "returned", back.credits);
+        if let Some(period) = self.current() {
+            period.is_exhausted &= back.total() == 0;
+        }
+        back
     }
 
     pub(super) fn grant(&mut self, id: u8, amount: u64, expires_ms: Option<u64>) {
-        self.grants.push(Grant {
-            id,
-            amount,
-            expires_ms: expires_ms.unwrap_or(u64::MAX),
-            ended: None,
-        });
-        self.record(self.now_ms, Event::Granted { amount });
-        self.current().unwrap().is_exhausted = false;
+        let expires_ms = expires_ms.unwrap_or(u64::MAX);
+        self.grants.push(Grant { id, original: amount, amount, balance: amount, expires_ms });
+        self.record(self.now_ms, "granted", amount);
+        self.open(self.now_ms).is_exhausted = false;
     }
 
-    pub(super) fn refund(&mut self, amount: u64) {
-        let at_ms = self.now_ms;
-        if let Some(period) =
-            self.current().filter(|period| amount.min(Period::replay(&period.events)[0]) > 0)
-        {
-            period.events.push(Event::Refunded {
-                at_ms,
-                amount: amount.min(Period::replay(&period.events)[0]),
-            });
-            period.is_exhausted = false;
+    /// Lowers the amount of a grant, and returns the credits that this removes (rule 20).
+    pub(super) fn revoke(&mut self, at: usize, amount: u64) -> u64 {
+        let grant = &mut self.grants[at];
+        let removed = grant.balance.min(grant.amount - amount);
+        (grant.amount, grant.balance) = (amount, grant.balance - removed);
+        self.record(self.now_ms, "revoked", removed);
+        removed
+    }
+
+    /// Notes that a request from Envoy with this cost was denied (rule 23).
+    pub(super) fn deny(&mut self, cost: u64) {
+        if !self.limit.soft && (1..cost).contains(&self.remaining()) {
+            self.open(self.now_ms).is_exhausted = true;
         }
-    }
-
-    pub(super) fn reset(&mut self) {
-        if let Some(period) = self.current() {
-            period.events.extend((!period.events.is_empty()).then_some(Event::Reset));
-            period.is_exhausted = false;
-        }
-        self.forget_unused();
-    }
-
-    pub(super) fn exhaust(&mut self) {
-        let period = self.open(self.now_ms);
-        self.periods[period].is_exhausted = true;
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
         self.find(self.now_ms).is_some_and(|at| self.periods[at].is_exhausted)
     }
 
-    /// Returns the statements, with their corrections added (rules 18 and 25).
+    /// Returns the statements, with their corrections added (rules 16 and 21).
     pub(super) fn write_statements(&self) -> Vec<(&Period, Figures)> {
-        let mut periods = Vec::from_iter(&self.periods);
-        periods.sort_by_key(|period| (period.during.start, period.during.end));
+        let mut periods = Vec::from_iter(self.periods.iter().filter(|one| !one.lines.is_empty()));
+        periods.sort_by_key(|period| period.during.start);
         let (mut statements, mut balance) = (Vec::new(), 0);
         for period in periods {
-            let (mut figures, opening) = (Figures::new(), balance);
-            let mut add = |name: &str, amount: u64, sign: i64| {
-                *figures.entry(name.to_owned()).or_default() += sign * amount.cast_signed();
+            let mut figures = Figures::new();
+            let mut add = |name: &str, amount: i64| {
+                *figures.entry(name.to_owned()).or_default() += amount;
             };
-            let day = |at_ms| find_date(&period.limit, at_ms).to_string();
-            for event in &period.events {
-                match *event {
-                    Event::Admitted { at_ms, cost, .. } => {
-                        add("admitted", cost, 1);
-                        add(&day(at_ms), cost, 1);
-                    }
-                    Event::Refunded { at_ms, amount } => {
-                        add("refunded", amount, 1);
-                        add(&day(at_ms), amount, -1);
-                    }
-                    Event::Granted { amount } => {
-                        add("granted", amount, 1);
-                        balance += amount;
-                    }
-                    Event::Spent { amount, how, .. } => {
-                        add(how, amount, 1);
-                        balance -= amount;
-                    }
-                    Event::Reset => {}
+            add("opening", balance);
+            for &(at_ms, field, amount) in &period.lines {
+                add(field, amount.cast_signed());
+                let is_added = matches!(field, "admitted" | "granted" | "returned");
+                let change = if is_added { amount.cast_signed() } else { -amount.cast_signed() };
+                if matches!(field, "admitted" | "refunded") {
+                    add("total", change);
+                    add(&find_date(&period.limit, at_ms).to_string(), change);
+                } else {
+                    balance += change;
                 }
             }
-            if figures.values().any(|amount| *amount != 0) {
-                let [total, ..] = Period::replay(&period.events);
-                let sums = [("total", total), ("opening", opening), ("closing", balance)];
-                figures.extend(sums.map(|(name, sum)| (name.to_owned(), sum.cast_signed())));
-                figures.retain(|_, amount| *amount != 0);
-                statements.push((period, figures));
-            }
+            add("closing", balance);
+            add("overage", period.paid.overage.cast_signed());
+            figures.retain(|_, amount| *amount != 0);
+            statements.push((period, figures));
         }
         statements
     }

@@ -1,51 +1,64 @@
-//! The oracle for plans with metered limits. It predicts every decision of one customer and, after all periods have
+//! The oracle for policies with metered limits. It predicts every decision of one customer and, after all periods have
 //! ended, the usage log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use serde_json::Value;
 
 use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
+use tallykeep_primitives::limit::{Limit, OnExpiry};
+use tallykeep_primitives::usage::{Action, Statement};
 
 use super::account::{Account, Figures};
 use super::book::Book;
-use super::steps::{HOUR_MS, Request, start_ms};
-use super::terms::{Changes, Terms, find_cost};
-use super::{Server, TYPE, Verdict, check_of, decisions, locate, namespace};
-use crate::audit::EntryRecord;
-use crate::limits::policy::Exception;
+use super::steps::{Request, start_ms};
+use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
+use super::{check_of, decisions, judge_summary};
+use crate::tests::server::{HOUR_MS, Server, TYPE, Verdict, locate, parse_limits, run_cases};
 use crate::*;
 
-/// How long after its expiry a reservation becomes final: the five minutes of rule 15, and ten seconds for late ticks.
+/// How long after its expiry a reservation becomes final: the five minutes of rule 12, and ten seconds for late ticks.
 const GRACE_MS: u64 = 310_000;
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
-
-    #[test]
-    fn statements_are_the_sum_of_what_was_allowed(start_ms in start_ms(), (plan, steps) in scenario()) {
-        let mut oracle = Oracle::new(start_ms, parse_limits(&plan));
-        for step in steps {
-            oracle.step(step)?;
-        }
-        oracle.judge_usage_log()?;
-    }
+#[test]
+fn statements_are_the_sum_of_what_was_allowed() {
+    run_cases(10_000, (start_ms(), scenario()), |(start_ms, (policy, steps))| {
+        follow(start_ms, &policy, steps)
+    });
 }
 
 #[test]
-fn a_period_with_only_a_lifted_denial_does_not_place_late_usage() -> Verdict {
-    let plan = parse_limits("a=0/month,metered b=3/5h,metered u=12/1h");
-    let mut oracle = Oracle::new(1_804_939_200_000, plan);
-    oracle.step(Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"))?;
-    oracle.step(Step::Except { exception: "unlimited".to_owned(), lasts_ms: Some(HOUR_MS) })?;
-    oracle.step(Step::Wait { ms: 6 * HOUR_MS })?;
-    oracle.step(Step::Request(Kind::Late { ago_ms: 6 * HOUR_MS }, "b=2"))?;
-    oracle.judge_usage_log()
+fn a_period_with_only_a_lifted_denial_does_not_place_late_usage() {
+    let steps = vec![
+        Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"),
+        Step::Terms(Change::Override { change: "b=6".to_owned(), lasts_ms: Some(HOUR_MS) }),
+        Step::Wait { ms: 6 * HOUR_MS },
+        Step::Request(Kind::Late { ago_ms: 6 * HOUR_MS }, "b=2"),
+    ];
+    follow(1_804_939_200_000, "a=0/month,metered b=3/5h,metered u=12/1h", steps).unwrap();
+}
+
+#[test]
+fn a_pending_plan_does_not_wait_for_a_week_that_outlasts_the_month() {
+    let steps = vec![
+        Step::Terms(Change::Plan(Some("pro"))),
+        Step::Terms(Change::Pend { plan: None, after_ms: None }),
+        Step::Wait { ms: 24 * HOUR_MS },
+        Step::Request(Kind::Check, "a=8"),
+    ];
+    // Wednesday, 2027-03-31T12:00Z.
+    follow(1_806_494_400_000, "a=3/month,metered b=3/week,metered u=12/1h", steps).unwrap();
+}
+
+/// Verifies the steps and the usage log, and returns the number of operations.
+fn follow(start_ms: u64, policy: &str, steps: Vec<Step>) -> Verdict<u64> {
+    let mut oracle = Oracle::new(start_ms, policy)?;
+    steps.into_iter().try_for_each(|step| oracle.step(step))?;
+    oracle.judge_usage_log()?;
+    Ok(oracle.server.operations)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -63,16 +76,17 @@ enum Step {
     Wait { ms: u64 },
     Request(Kind, &'static str),
     Settle { back: usize, settlement: Settlement },
-    Refund { amount: &'static str, is_billed: bool },
+    Refund { amount: &'static str, ago_ms: Option<u64>, is_billed: bool },
     Reset { limit: Option<&'static str> },
-    Policy { limits: String, is_shadow: bool },
-    Except { exception: String, lasts_ms: Option<u64> },
-    Anchor { ago_s: Option<u64>, zone: Option<&'static str> },
+    Policy(String),
+    Plan { name: &'static str, changes: Option<String> },
+    Terms(Change),
+    Anchor { ago_s: Option<u64>, zone: Option<&'static str>, confirm: bool },
     Grant { id: u8, limit: &'static str, amount: u64, lasts_ms: Option<u64> },
-    Revoke { id: u8 },
+    Revoke { id: u8, amount: u64 },
 }
 
-/// Returns a plan and steps. The limits `a` and `b` are metered, and `u` is not.
+/// Returns a policy and steps. The limits `a` and `b` are metered, and `u` is not.
 fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
     const PERIODS: [&[&str]; 5] = [
         &["day"],
@@ -83,19 +97,24 @@ fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
     ];
     (select(&PERIODS[..]), select(&["day", "week", "5h"][..])).no_shrink().prop_flat_map(
         |(periods, other)| {
-            let requests = || select(&[0, 3, 6, 20][..]);
-            let a = (requests(), select(periods))
-                .prop_map(|(n, period)| format!("a={n}/{period}"))
-                .boxed();
-            let plan = (a.clone(), requests())
-                .prop_map(move |(a, n)| format!("{a},metered b={n}/{other},metered u=12/1h"));
-            (plan.clone(), vec(step(plan.boxed(), a, periods.len() > 1).no_shrink(), 1..100))
+            // The rules do not say which allowance remains between a policy's change of period and the next request.
+            let changes_periods = periods.len() > 1;
+            let alerts = if changes_periods { "" } else { ",alert-remaining=0,alert-remaining=4" };
+            let terms = || (select(&[0, 3, 6, 20][..]), select(&["", "", "", ",soft"][..]));
+            let policy = (terms(), select(periods), terms()).prop_map(move |((a, a_soft), period, (b, b_soft))| {
+                format!("a={a}/{period},metered{alerts}{a_soft} b={b}/{other},metered{alerts}{b_soft} u=12/1h")
+            });
+            let mut changes = vec!["a=0", "a=3", "a=6,hard", "a=20", "a=soft", "b=6", "b=0,soft", "u=8", "u=6,soft"];
+            changes.extend((!changes_periods).then_some("a=alert-remaining=2"));
+            let limit = select(changes).prop_map(str::to_owned).boxed();
+            let policy = policy.boxed();
+            (policy.clone(), vec(step(policy, limit, changes_periods).no_shrink(), 1..100))
         },
     )
 }
 
 fn step(
-    plan: BoxedStrategy<String>,
+    policy: BoxedStrategy<String>,
     limit: BoxedStrategy<String>,
     changes_periods: bool,
 ) -> impl Strategy<Value = Step> {
@@ -120,29 +139,32 @@ fn step(
             .prop_map(|cost| Settlement::Commit { cost }),
         1 => Just(Settlement::Release),
     ];
-    let exception = prop_oneof![
-        limit,
-        select(&["unlimited", "blocked", "delete", "delete", "u=8/1h"][..]).prop_map(str::to_owned)
-    ];
+    let plan = prop::option::weighted(0.9, vec(limit.clone(), 0..4).prop_map(|all| all.join(" ")));
     let name = || select(&["a", "a", "a", "b", "u"][..]);
-    let anchor = (prop::option::of(0..3_000_000u64), prop::option::of(Just("America/New_York")));
+    let anchor = (
+        prop::option::of(0..3_000_000u64),
+        prop::option::of(Just("America/New_York")),
+        any::<bool>(),
+    );
     prop_oneof![
         18 => span_ms().prop_map(|ms| Step::Wait { ms }),
         45 => (kind, cost()).prop_map(|(kind, cost)| Step::Request(kind, cost)),
         10 => (0..3usize, settlement).prop_map(|(back, settlement)| Step::Settle { back, settlement }),
-        4 => (cost(), prop::bool::weighted(0.7)).prop_map(|(amount, is_billed)| Step::Refund { amount, is_billed }),
-        3 => prop::option::of(name()).prop_map(|limit| Step::Reset { limit }),
-        3 => (plan, prop::bool::weighted(0.15)).prop_map(|(limits, is_shadow)| Step::Policy { limits, is_shadow }),
-        5 => (exception, prop::option::of(span_ms())).prop_map(|(exception, lasts_ms)| Step::Except { exception, lasts_ms }),
-        1 => anchor.prop_map(move |(ago_s, zone)| if changes_periods { Step::Anchor { ago_s, zone } } else { Step::Wait { ms: 1 } }),
+        6 => (cost(), prop::option::weighted(0.4, span_ms()), prop::bool::weighted(0.8))
+            .prop_map(|(amount, ago_ms, is_billed)| {
+                Step::Refund { amount, ago_ms: ago_ms.filter(|_| is_billed), is_billed }
+            }),
+        2 => prop::option::of(name()).prop_map(|limit| Step::Reset { limit }),
+        3 => policy.prop_map(Step::Policy),
+        2 => (select(&PLANS[..]), plan).prop_map(|(name, changes)| Step::Plan { name, changes }),
+        7 => change(limit, span_ms().boxed()).prop_map(Step::Terms),
+        2 => anchor.prop_map(move |(ago_s, zone, confirm)| {
+            if changes_periods { Step::Anchor { ago_s, zone, confirm } } else { Step::Wait { ms: 1 } }
+        }),
         10 => (0..12u8, name(), select(&[2, 9][..]), prop::option::of(span_ms()))
             .prop_map(|(id, limit, amount, lasts_ms)| Step::Grant { id, limit, amount, lasts_ms }),
-        4 => (0..12u8).prop_map(|id| Step::Revoke { id }),
+        5 => (0..12u8, select(&[0, 0, 1, 5][..])).prop_map(|(id, amount)| Step::Revoke { id, amount }),
     ]
-}
-
-fn parse_limits(text: &str) -> Limits {
-    Limits::new(text.split(' ').map(|limit| limit.parse().unwrap()).collect()).unwrap()
 }
 
 struct KnownReservation {
@@ -159,177 +181,209 @@ struct KnownReservation {
 
 struct Oracle {
     server: Server,
-    policy: (Limits, bool),
-    changes: Changes,
+    catalog: Catalog,
     accounts: BTreeMap<String, Account>,
     unmetered: Book,
     reservations: Vec<KnownReservation>,
 }
 
 impl Oracle {
-    fn new(start_ms: u64, plan: Limits) -> Self {
-        let mut server = Server::new(start_ms);
-        server.set_policy(Some(plan.clone()), false);
-        let accounts = plan[..2]
+    fn new(start_ms: u64, policy: &str) -> Verdict<Self> {
+        let (mut server, mut catalog) = (Server::new(start_ms), Catalog::default());
+        let limits = parse_limits(policy);
+        catalog.set_policy(&mut server, Some(limits.clone()));
+        for (name, changes) in PLANS.into_iter().zip(["a=3 b=3", "a=20,soft b=20"]) {
+            catalog.set_plan(&mut server, name, Some(changes))?;
+        }
+        let accounts = limits[..2]
             .iter()
             .map(|one| (one.name.clone().unwrap(), Account::new(one, start_ms)))
             .collect();
-        let (unmetered, (changes, reservations)) = (Book::new(&plan[2]), Default::default());
-        Self { server, policy: (plan, false), changes, accounts, unmetered, reservations }
+        let (unmetered, reservations) = (Book::new(&limits[2]), Vec::new());
+        Ok(Self { server, catalog, accounts, unmetered, reservations })
     }
 
     fn terms(&self) -> Terms {
-        self.changes.apply(&self.policy)
+        self.catalog.terms(0).unwrap()
     }
 
     /// Returns the account of a limit, for an operation that applies the current terms to it.
-    fn account(&mut self, limit: &Limit) -> &mut Account {
-        let allowance = (!self.terms().is_unlimited).then_some(limit.requests);
-        let account = self.accounts.get_mut(limit.name.as_ref().unwrap()).unwrap();
-        account.adopt(limit, allowance);
+    fn account(&mut self, name: &str) -> &mut Account {
+        let limit = self.terms().limits.into_iter().find(|one| one.key() == name).unwrap();
+        let account = self.accounts.get_mut(name).unwrap();
+        account.adopt(&limit);
         account
     }
 
     /// Returns a copy of that account, for a request that may change nothing.
     fn preview(&self, limit: &Limit) -> Account {
-        let mut account = self.accounts[limit.name.as_ref().unwrap()].clone();
-        account.adopt(limit, Some(limit.requests));
+        let mut account = self.accounts[&*limit.key()].clone();
+        account.adopt(limit);
         account
     }
 
-    fn align_periods(&mut self) {
-        for limit in self.terms().limits.iter().filter(|limit| limit.metered) {
-            self.account(limit);
-        }
-    }
-
     fn step(&mut self, step: Step) -> Verdict {
-        if matches!(step, Step::Policy { .. } | Step::Except { .. } | Step::Anchor { .. }) {
+        if matches!(step, Step::Policy(_) | Step::Anchor { .. }) {
             // A reservation from the millisecond in which its period is cut off could belong to either period.
             self.wait_until(self.server.now_ms + 1);
         }
-        let (now_ms, (object, identifier)) = (self.server.now_ms, locate(0));
+        let now_ms = self.server.now_ms;
         match step {
             Step::Wait { ms } => self.wait_until(now_ms + ms),
             Step::Request(kind, cost) => self.request(kind, cost.parse().unwrap())?,
             Step::Settle { back, settlement } => self.settle(back, settlement)?,
-            Step::Refund { amount, is_billed } => {
+            Step::Refund { amount, ago_ms, is_billed } => {
                 let amount = amount.parse::<Cost>().unwrap().zero_unnamed_limits();
-                for limit in self.terms().limits {
-                    match find_cost(&amount, &limit) {
-                        Some(amount) if !limit.metered => self.unmetered.refund(now_ms, amount),
-                        Some(amount) if is_billed => self.account(&limit).refund(amount),
-                        _ => {}
-                    }
-                }
-                let scope = match is_billed {
-                    true => RefundScope::Billed { type_: TYPE.into(), author: None },
-                    false => RefundScope::All(Some(TYPE.into())),
-                };
-                self.server
-                    .execute(None, Operation::Refund(Refund { scope, object, identifier, amount }));
+                self.refund(amount, ago_ms.map(|ms| now_ms - ms), is_billed)?;
             }
             Step::Reset { limit } => {
-                for one in self.terms().limits {
-                    match limit.is_none() || limit == one.name.as_deref() {
-                        true if one.metered => self.account(&one).reset(),
-                        true => self.unmetered = Book::new(&one),
-                        false => {}
-                    }
+                // Rule 11.
+                let is_metered = limit.is_some_and(|name| self.accounts.contains_key(name));
+                if !is_metered {
+                    self.unmetered = Book::new(self.unmetered.limit());
                 }
+                let (object, identifier) = locate(0);
                 let (type_, limit) = (Some(TYPE.into()), limit.map(str::to_owned));
-                self.server
-                    .execute(None, Operation::Reset(Reset { object, identifier, type_, limit }));
+                let reset = Reset { object, identifier, type_, limit };
+                let rejection = find_rejection(&self.server.send(Operation::Reset(reset)));
+                prop_assert_eq!(rejection, is_metered.then_some(Rejection::NotResettable));
             }
-            Step::Policy { limits, is_shadow } => {
-                self.policy = (parse_limits(&limits), is_shadow);
-                self.server.set_policy(Some(parse_limits(&limits)), is_shadow);
+            Step::Policy(limits) => {
+                self.catalog.set_policy(&mut self.server, Some(parse_limits(&limits)));
             }
-            Step::Except { exception, lasts_ms } => {
-                let (exception, lasts_ms) = match &*exception {
-                    "delete" => (None, None),
-                    "blocked" => (Some(Exception::Blocked), lasts_ms.or(Some(1))),
-                    "unlimited" => (Some(Exception::Unlimited), lasts_ms),
-                    limits => (Some(Exception::Limits(parse_limits(limits))), lasts_ms),
-                };
-                let until_ms = lasts_ms.map(|ms| now_ms + ms);
-                self.server.set_exception(0, exception.clone(), until_ms, None);
-                if self.changes.set(exception, until_ms) {
-                    self.align_periods();
-                }
+            Step::Plan { name, changes } => {
+                self.catalog.set_plan(&mut self.server, name, changes.as_deref())?;
             }
-            Step::Anchor { ago_s, zone } => {
+            Step::Terms(change) => self.change_terms(change)?,
+            Step::Anchor { ago_s, zone, confirm } => {
                 let anchor_time = ago_s.map(|ago_s| (now_ms / 1000 - ago_s) * 1000);
-                let period = BillingPeriod {
-                    anchor_time,
-                    time_zone: zone.map(|zone| zone.parse().unwrap()),
-                };
-                self.server.set_exception(0, None, None, Some(period.clone()));
-                if self.changes.billing_period != period {
-                    self.changes.billing_period = period;
-                    self.align_periods();
-                }
+                let time_zone = zone.map(|zone| zone.parse().unwrap());
+                let period = Some(BillingPeriod { anchor_time, time_zone });
+                let period = period.filter(|_| ago_s.is_some() || zone.is_some());
+                self.change_terms(Change::Anchor { period, confirm })?;
             }
             Step::Grant { id, limit, amount, lasts_ms } => {
                 let expires_ms = lasts_ms.map(|ms| now_ms + ms);
-                self.change_grant(id, Some(NewGrant { limit: limit.into(), amount, expires_ms }))?;
+                self.grant(id, NewGrant { limit: limit.into(), amount, expires_ms })?;
             }
-            Step::Revoke { id } => self.change_grant(id, None)?,
+            Step::Revoke { id, amount } => self.revoke(id, amount)?,
         }
+        self.accounts.values_mut().for_each(Account::finish_operation);
         Ok(())
     }
 
-    fn change_grant(&mut self, id: u8, new: Option<NewGrant>) -> Verdict {
-        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(0).1);
-        let change = ChangeGrant {
-            namespace,
-            type_,
-            identifier,
-            id: id.to_string(),
-            author: None,
-            new: new.clone(),
+    fn change_terms(&mut self, change: Change) -> Verdict {
+        let ends_period = |terms: &Terms| {
+            self.accounts.values().zip(&terms.limits).any(|(one, limit)| one.clone().adopt(limit))
         };
-        let outcome = self.server.execute(None, Operation::ChangeGrant(change));
-        let is_replay =
-            if let Outcome::Grant { is_replay, .. } = outcome { Some(is_replay) } else { None };
-        let known = self.accounts.iter_mut().find_map(|(name, account)| {
-            Some((name, account.grants.iter().position(|grant| grant.id == id)?, account))
-        });
-        match (new, known) {
-            (Some(new), Some((name, grant, account))) => {
-                let is_same = *name == new.limit && account.grants[grant].amount == new.amount;
-                prop_assert_eq!(is_replay, is_same.then_some(true));
-            }
-            (Some(new), None) => {
-                let is_grantable =
-                    |one: &Limit| one.period.is_some() && one.name.as_ref() == Some(&new.limit);
-                let limit = self.terms().limits.into_iter().find(is_grantable);
-                prop_assert_eq!(is_replay, limit.is_some().then_some(false));
-                if let Some(limit) = limit {
-                    self.account(&limit).grant(id, new.amount, new.expires_ms);
-                }
-            }
-            (None, Some((_, grant, account))) => {
-                prop_assert!(is_replay.is_some(), "{outcome:?}");
-                account.end_grant(grant, "revoked", self.server.now_ms);
-            }
-            (None, None) => prop_assert_eq!(is_replay, None),
+        if self.catalog.change(&mut self.server, 0, change, ends_period)? {
+            self.account("a");
+            self.account("b");
         }
         Ok(())
     }
 
-    /// Lets time pass, and stops whenever a reservation or an exception ends.
+    /// Rules 18 and 19.
+    fn refund(&mut self, amount: Cost, at_ms: Option<u64>, is_billed: bool) -> Verdict {
+        let (now_ms, mut returned) = (self.server.now_ms, BTreeMap::new());
+        for limit in self.terms().limits {
+            match (find_cost(&amount, &limit), limit.metered) {
+                (Some(amount), false) if at_ms.is_none() => self.unmetered.refund(now_ms, amount),
+                (Some(amount), true) if is_billed => {
+                    let payment =
+                        self.account(&limit.key()).refund(at_ms.unwrap_or(now_ms), amount);
+                    returned.insert(limit.key().into_owned(), payment);
+                }
+                _ => {}
+            }
+        }
+        let scope = match is_billed {
+            true => RefundScope::Billed { type_: TYPE.into(), at_ms, author: None },
+            false => RefundScope::All(Some(TYPE.into())),
+        };
+        let (object, identifier) = locate(0);
+        let outcome =
+            self.server.send(Operation::Refund(Refund { scope, object, identifier, amount }));
+        let is_right =
+            matches!(&outcome, Outcome::Refunded { metered, .. } if *metered == returned);
+        prop_assert!(is_right, "{outcome:?}, and not {returned:?}");
+        Ok(())
+    }
+
+    /// Returns the name of a grant's limit, and the grant's position in that account.
+    fn find_grant(&self, id: u8) -> Option<(String, usize)> {
+        self.accounts.iter().find_map(|(name, account)| {
+            Some((name.clone(), account.grants.iter().position(|grant| grant.id == id)?))
+        })
+    }
+
+    fn grant(&mut self, id: u8, new: NewGrant) -> Verdict {
+        let is_grantable = |one: &Limit| one.period.is_some() && one.key() == new.limit;
+        let expected = match self.find_grant(id) {
+            Some((name, at)) => {
+                let original = self.accounts[&name].grants[at].original;
+                let is_same = name == new.limit && original == new.amount;
+                if is_same { Ok(true) } else { Err(Rejection::GrantExists) }
+            }
+            None if self.terms().limits.iter().any(is_grantable) => {
+                self.account(&new.limit).grant(id, new.amount, new.expires_ms);
+                Ok(false)
+            }
+            None => Err(Rejection::NotGrantable),
+        };
+        let reported = match self.server.change_grant(id, GrantAction::Create(new), None) {
+            Outcome::Grant { is_replay, .. } => Ok(is_replay),
+            outcome => Err(find_rejection(&outcome).unwrap()),
+        };
+        prop_assert_eq!(reported, expected);
+        Ok(())
+    }
+
+    /// Rule 20.
+    fn revoke(&mut self, id: u8, amount: u64) -> Verdict {
+        let outcome = self.server.change_grant(id, GrantAction::Revoke { amount }, None);
+        let Some((name, at)) = self.find_grant(id) else {
+            prop_assert_eq!(outcome, Outcome::Rejected(Rejection::UnknownGrant));
+            return Ok(());
+        };
+        let before = self.accounts[&name].grants[at];
+        let Outcome::Grant { grant, is_replay } = outcome else {
+            prop_assert!(amount > before.original, "{outcome:?}");
+            return Ok(());
+        };
+        prop_assert!(amount <= before.original, "a revocation raises {before:?}");
+        prop_assert_eq!(is_replay, amount >= before.amount);
+        if !is_replay {
+            if before.balance > 0 {
+                self.account(&name);
+            }
+            let removed = self.accounts.get_mut(&name).unwrap().revoke(at, amount);
+            prop_assert_eq!(grant.removed, removed);
+        }
+        let after = self.accounts[&name].grants[at];
+        prop_assert_eq!((grant.amount, grant.balance), (after.amount, after.balance));
+        Ok(())
+    }
+
+    /// Lets time pass, and stops whenever a reservation ends or a term changes.
     fn wait_until(&mut self, until_ms: u64) {
         while self.server.now_ms < until_ms {
             let due = self.reservations.iter().filter_map(|made| made.due_ms);
-            let now_ms =
-                due.chain(self.changes.timed.iter().map(|timed| timed.1)).fold(until_ms, u64::min);
+            let now_ms = due.chain(self.catalog.next_change_ms(0)).fold(until_ms, u64::min);
             self.server.wait_until(now_ms);
-            let terms = self.terms();
-            for (account, limit) in self.accounts.values_mut().zip(&terms.limits) {
-                account.wait_until(now_ms, limit, (!terms.is_unlimited).then_some(limit.requests));
+            let (before, mut has_changed) = (self.terms(), false);
+            for (account, limit) in self.accounts.values_mut().zip(&before.limits) {
+                has_changed |= account.wait_until(now_ms, limit);
             }
-            self.changes.timed.take_if(|timed| timed.1 <= now_ms);
+            self.catalog.wait_until(now_ms);
+            let after = self.terms();
+            for (account, limit) in self.accounts.values_mut().zip(&after.limits) {
+                // Only a request moves the end of a period (rule 17).
+                if has_changed && account.has_period_of(limit) {
+                    account.adopt(limit);
+                }
+                account.finish_operation();
+            }
             for number in 0..self.reservations.len() {
                 let made = &mut self.reservations[number];
                 if made.due_ms != Some(now_ms) {
@@ -342,20 +396,21 @@ impl Oracle {
                     (OnExpiry::Charge, true) => self.bill(number, None, true),
                     _ => {}
                 }
+                self.accounts.values_mut().for_each(Account::finish_operation);
             }
         }
     }
 
     fn request(&mut self, kind: Kind, cost: Cost) -> Verdict {
         let (now_ms, number, terms) = (self.server.now_ms, self.reservations.len(), self.terms());
-        let mut costs = terms.consult(&cost);
+        let consulted = terms.consult(&cost);
         let is_peek = matches!(kind, Kind::Check | Kind::Envoy(_)) && cost == Cost::new(0);
-        let check = check_of(&Request { identifier: 0, config: None, cost });
+        let check = check_of(&Request { identifier: 0, config: None, cost: cost.clone() });
         let operation = match kind {
             Kind::Check => Operation::Check(check),
-            Kind::Charge => Operation::Charge(Charge { check, at_ms: None }),
+            Kind::Charge => Operation::Charge(Charge { check, at_ms: None, author: None }),
             Kind::Late { ago_ms } => {
-                Operation::Charge(Charge { check, at_ms: Some(now_ms - ago_ms) })
+                Operation::Charge(Charge { check, at_ms: Some(now_ms - ago_ms), author: None })
             }
             Kind::Envoy(mode) => Operation::Hit(GatewayChecks { checks: vec![check], mode }),
             Kind::Reserve { ttl_ms, on_expiry } => {
@@ -363,51 +418,61 @@ impl Oracle {
                 Operation::CheckAll(CheckAll { checks: vec![check], reserve })
             }
         };
-        let outcome = self.server.execute(None, operation);
+        let outcome = self.server.send(operation);
+        let is_charge = matches!(kind, Kind::Charge | Kind::Late { .. });
         let [decision] = decisions(&outcome) else {
             return Err(TestCaseError::fail(format!("{outcome:?}")));
         };
 
-        let mut full = costs.clone();
-        full.retain(|(limit, cost)| {
+        let is_full = |(limit, cost): &&(Limit, u64)| {
             let is_exhausted = matches!((kind, cost), (Kind::Envoy(_), 0))
                 && limit.metered
                 && self.preview(limit).is_exhausted();
-            !terms.is_unlimited && (is_exhausted || self.remaining(limit) < (*cost).max(1))
-        });
-        let is_charge = matches!(kind, Kind::Charge | Kind::Late { .. });
-        let fits = is_charge || (full.is_empty() && !terms.is_blocked);
-        let is_admitted = fits || terms.is_shadow;
+            !is_charge && (is_exhausted || self.remaining(limit) < (*cost).max(1))
+        };
+        let full = Vec::from_iter(consulted.iter().filter(is_full).map(|(limit, _)| limit));
+        let is_blocked = terms.blocked_until_ms.is_some() && !is_charge;
+        let is_admitted = !is_blocked && full.iter().all(|limit| limit.soft);
+        let would_deny = is_admitted && full.iter().any(|limit| !limit.metered);
         prop_assert_eq!(decision.limit_decision.allowed, is_admitted, "{:?}", decision);
-        prop_assert_eq!(decision.would_deny, is_admitted && !fits);
-
+        // Rule 23: unmetered limits count a cost that Envoy states, even if they deny it.
         let is_stated = matches!(kind, Kind::Envoy(GatewayMode::StatedCost | GatewayMode::Report));
+        let is_overridden = is_stated && (!is_admitted || would_deny);
         let is_billed = is_admitted || kind == Kind::Envoy(GatewayMode::Report);
-        for (limit, cost) in costs.iter().filter(|(limit, _)| limit.metered && is_stated && !fits) {
-            let account = self.account(limit);
-            if !is_billed && !terms.is_unlimited && (1..*cost).contains(&account.remaining()) {
-                account.exhaust();
-            }
+
+        // Rule 22: even a denied request logs the alert of a lower allowance.
+        let metered = || consulted.iter().map(|(limit, _)| limit).filter(|limit| limit.metered);
+        let has_alert = |one: &Limit| self.preview(one).alerts != self.accounts[&*one.key()].alerts;
+        if !is_admitted && !is_peek && metered().any(has_alert) {
+            metered().for_each(|limit| _ = self.account(&limit.key()));
         }
-        let consulted = costs.clone();
-        let counts_unmetered =
-            (fits || is_stated) && !terms.is_unlimited && !matches!(kind, Kind::Late { .. });
-        costs.retain(
-            |(limit, _)| if limit.metered { is_billed && !is_peek } else { counts_unmetered },
-        );
+
+        let mut costs = consulted.clone();
+        if let Kind::Reserve { .. } = kind {
+            // Rule 13: a limit that is not checked is still reserved.
+            let named = terms.limits.iter().filter(|one| find_cost(&cost, one) == Some(0));
+            let unchecked = named.filter(|one| !consulted.iter().any(|(other, _)| other == *one));
+            costs.extend(unchecked.map(|one| (one.clone(), 0)));
+        }
+        costs.retain(|(limit, _)| match limit.metered {
+            true => is_overridden || (is_admitted && !is_peek),
+            false => {
+                is_stated || (is_admitted && !would_deny && !matches!(kind, Kind::Late { .. }))
+            }
+        });
         for (limit, cost) in &costs {
+            let (name, cost) = (limit.key(), *cost);
             match (kind, limit.metered) {
-                (Kind::Reserve { .. }, true) => {
-                    self.account(limit).reserve(number, if fits { *cost } else { 0 })
-                }
+                (Kind::Reserve { .. }, true) => self.account(&name).reserve(number, cost),
                 (Kind::Late { ago_ms }, true) => {
-                    self.account(limit).bill(now_ms - ago_ms, *cost, None)
+                    self.account(&name).bill_late(now_ms - ago_ms, cost)
                 }
-                (_, true) => self.account(limit).bill(now_ms, *cost, None),
+                (_, true) if is_billed => self.account(&name).bill(now_ms, cost),
+                (_, true) => self.account(&name).deny(cost),
                 (Kind::Reserve { .. }, false) => {
-                    self.unmetered.add(now_ms, (*cost).into(), Some(number))
+                    self.unmetered.add(now_ms, cost.into(), Some(number))
                 }
-                (_, false) => self.unmetered.add(now_ms, (*cost).into(), None),
+                (_, false) => self.unmetered.add(now_ms, cost.into(), None),
             }
         }
         if let (
@@ -427,19 +492,21 @@ impl Oracle {
                 held,
             });
         }
-        // The rules do not say what these responses report as remaining.
-        let is_unspecified =
-            matches!((kind, fits), (Kind::Late { .. }, _) | (Kind::Envoy(_), false));
-        if terms.is_blocked || terms.is_unlimited || decision.would_deny || is_unspecified {
+
+        // The rules do not say what these responses report besides the decision.
+        if matches!((kind, is_admitted), (Kind::Late { .. }, _) | (Kind::Envoy(_), false)) {
             return Ok(());
         }
-        for (limit, _) in &consulted {
+        judge_summary(decision)?;
+        prop_assert_eq!(decision.would_deny, would_deny);
+        for (limit, _) in consulted.iter().filter(|_| !is_blocked && !is_overridden) {
             let named = decision.limits.iter().find(|(name, _)| *name == limit.name);
             let reported = named.map_or(decision.limit_decision, |(_, one)| *one);
-            let balance = limit.period.map(|_| self.preview(limit).balance());
+            let remaining = self.remaining(limit);
+            let balance = limit.period.map(|_| self.preview(limit).balance().min(remaining));
             prop_assert_eq!(
-                (reported.remaining, reported.balance),
-                (self.remaining(limit), balance),
+                (reported.remaining, reported.balance, reported.is_soft),
+                (remaining, balance, limit.soft),
                 "{}",
                 limit
             );
@@ -449,7 +516,7 @@ impl Oracle {
 
     fn remaining(&self, limit: &Limit) -> u64 {
         match limit.metered {
-            true => self.preview(limit).remaining(),
+            true => self.preview(limit).available(),
             false => limit
                 .requests
                 .saturating_sub(self.unmetered.count(self.server.now_ms).most.cast_unsigned()),
@@ -464,36 +531,42 @@ impl Oracle {
         } else {
             Some(Cost::new(0))
         };
-        let settle = Settle { namespace: namespace().id(), object: None, id: made.id, settlement };
-        let outcome = self.server.execute(None, Operation::Settle(settle));
-        if made.due_ms.take().is_some() {
-            prop_assert!(matches!(outcome, Outcome::Settled(_)), "{outcome:?}");
+        let outcome = self.server.settle(made.id, settlement, None);
+        if made.due_ms.is_none() {
+            return Ok(());
+        }
+        // Every reservation includes the unmetered limit.
+        let is_reserved =
+            |name: &String| name == "u" || made.costs.iter().any(|(one, _)| one.key() == **name);
+        let metered = made.costs.iter().filter(|(limit, _)| limit.metered);
+        let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
+        // Rule 13.
+        let rejection = cost.as_ref().and_then(|cost| match cost.by_name.is_empty() {
+            true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
+            false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
+        });
+        prop_assert_eq!(find_rejection(&outcome), rejection);
+        if rejection.is_none() {
+            made.due_ms = None;
             self.bill(number, cost.as_ref(), false);
         }
         Ok(())
     }
 
-    /// Applies the actual cost of a reservation (rule 16).
+    /// Applies the actual cost of a reservation (rules 13 and 14).
     fn bill(&mut self, number: usize, cost: Option<&Cost>, is_unsettled: bool) {
         let now_ms = self.server.now_ms;
-        for limit in self.terms().limits {
-            let KnownReservation { made_ms, held, ref costs, .. } = self.reservations[number];
-            let reserved =
-                costs.iter().find(|(one, _)| one.name == limit.name).map(|(_, cost)| *cost);
-            let applies =
-                |cost: &&Cost| reserved.is_some() || (limit.metered && !cost.by_name.is_empty());
-            match cost.filter(applies).and_then(|cost| find_cost(cost, &limit)).or(reserved) {
-                Some(cost) if limit.metered => {
-                    self.account(&limit).bill(made_ms, cost, Some(number))
-                }
-                // Without a commit, the unmetered count stays as it is.
-                Some(_) if is_unsettled => {}
-                Some(cost) => {
-                    self.reservations[number].held -=
-                        self.unmetered.settle(now_ms, number, cost).most.cast_unsigned();
-                    self.unmetered.add(now_ms, cost.saturating_sub(held).into(), None);
-                }
-                None => {}
+        let KnownReservation { made_ms, held, ref costs, .. } = self.reservations[number];
+        for (limit, reserved) in costs.clone() {
+            let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(reserved);
+            if limit.metered {
+                let account = self.account(&limit.key());
+                account.release(number);
+                account.bill(made_ms, cost);
+            } else if !is_unsettled {
+                self.reservations[number].held -=
+                    self.unmetered.settle(now_ms, number, cost).most.cast_unsigned();
+                self.unmetered.add(now_ms, cost.saturating_sub(held).into(), None);
             }
         }
     }
@@ -506,42 +579,30 @@ impl Oracle {
             .flat_map(Account::write_statements)
             .map(|(period, _)| period.during.end);
         self.wait_until(ends.fold(self.server.now_ms, u64::max) + HOUR_MS);
-        let mut logged = BTreeMap::<_, (Option<u64>, Figures)>::new();
-        for row in self.server.rows.entries().values() {
-            let entry: Value =
-                serde_json::from_slice(EntryRecord::decode(row).unwrap().body).unwrap();
-            let (details, is_statement) = (&entry["details"], entry["action"] == "statement");
-            if !is_statement && entry["action"] != "correction" {
-                continue;
+        let mut logged = BTreeMap::<_, (u64, Figures)>::new();
+        let mut alerts = BTreeMap::<_, Vec<_>>::new();
+        for action in self.server.follow_usage_log() {
+            let is_correction = matches!(action, Action::Correction(_));
+            match action {
+                Action::Statement(statement) | Action::Correction(statement) => {
+                    let key = (statement.limit.clone(), statement.start_time, statement.end_time);
+                    prop_assert_eq!(is_correction, logged.contains_key(&key), "{:?}", statement);
+                    let (_, sums) =
+                        logged.entry(key).or_insert((statement.allowance, Figures::new()));
+                    add_figures(sums, statement);
+                }
+                Action::LowBalance { limit, threshold, remaining } => {
+                    alerts.entry(limit).or_default().push((threshold, remaining));
+                }
+                _ => {}
             }
-            let [start_ms, end_ms] =
-                ["startTime", "endTime"].map(|name| details[name].as_u64().unwrap());
-            let key = (details["limit"].as_str().unwrap().to_owned(), start_ms, end_ms);
-            prop_assert_eq!(is_statement, !logged.contains_key(&key), "{}", entry);
-            let (_, figures) =
-                logged.entry(key).or_insert((details["allowance"].as_u64(), Figures::new()));
-            let sums =
-                ["admitted", "refunded", "total", "overage"].map(|name| (name, &details[name]));
-            let parts = ["days", "credits"]
-                .into_iter()
-                .filter_map(|name| details[name].as_object())
-                .flatten();
-            for (name, amount) in parts.map(|(name, amount)| (name.as_str(), amount)).chain(sums) {
-                *figures.entry(name.to_owned()).or_default() += amount.as_i64().unwrap_or(0);
-            }
-            figures.retain(|_, amount| *amount != 0);
         }
         for (name, account) in &self.accounts {
+            let alerts = alerts.remove(name).unwrap_or_default();
+            prop_assert_eq!(&alerts, &account.alerts, "the low balances of {}", name);
             for (period, mut figures) in account.write_statements() {
                 let key = (name.clone(), period.during.start, period.during.end);
-                let mut found = logged.remove(&key);
-                let overage =
-                    found.as_mut().and_then(|(_, all)| all.remove("overage")).unwrap_or(0);
-                let bounds = period.bound_overage();
-                prop_assert!(
-                    bounds.contains(&overage),
-                    "{key:?}: overage {overage}, and not {bounds:?}"
-                );
+                let found = logged.remove(&key);
                 if period.is_late
                     && found.as_ref().is_some_and(|(_, all)| !all.contains_key("opening"))
                 {
@@ -559,4 +620,18 @@ impl Oracle {
         prop_assert!(logged.is_empty(), "unexpected statements: {logged:?}");
         Ok(())
     }
+}
+
+fn add_figures(figures: &mut Figures, statement: Statement) {
+    let Statement { admitted, refunded, total, overage, days, credits, .. } = statement;
+    let (admitted, refunded) = (admitted.cast_signed(), refunded.cast_signed());
+    let sums =
+        [("admitted", admitted), ("refunded", refunded), ("total", total), ("overage", overage)];
+    let credits = serde_json::to_value(credits.unwrap_or_default()).unwrap();
+    let credits: Figures = serde_json::from_value(credits).unwrap();
+    let sums = sums.into_iter().map(|(name, amount)| (name.to_owned(), amount));
+    for (name, amount) in sums.chain(days).chain(credits) {
+        *figures.entry(name).or_default() += amount;
+    }
+    figures.retain(|_, amount| *amount != 0);
 }

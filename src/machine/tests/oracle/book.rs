@@ -45,9 +45,11 @@ pub(super) struct Book {
 }
 
 impl Book {
-    /// What a count belongs to: everything but how many requests are admitted.
+    /// What a count belongs to: everything that a plan cannot change (rules 1 and 8).
     pub(super) fn title(limit: &Limit) -> String {
-        Limit { requests: 0, burst: None, ..limit.clone() }.to_string()
+        let (requests, burst, soft, alert_percents, alert_remaining) = Default::default();
+        Limit { requests, burst, soft, alert_percents, alert_remaining, ..limit.clone() }
+            .to_string()
     }
 
     pub(super) fn new(limit: &Limit) -> Self {
@@ -74,7 +76,7 @@ impl Book {
         self.rates.least < self.rates.most
     }
 
-    /// Applies rule 13 to a request. `changed_ms` is the latest change of its terms, or `None` for a `config`.
+    /// Applies rule 10 to a request. `changed_ms` is the latest change of its terms, or `None` for a `config`.
     pub(super) fn consult(&mut self, now_ms: u64, limit: &Limit, changed_ms: Option<u64>) {
         let last_ms =
             self.lines.iter().rfind(|line| line.requests.most >= 0).map_or(0, |line| line.at_ms);

@@ -2,6 +2,7 @@
 //! requests and outcomes.
 //!
 //! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
+//! - A soft limit reports what it would deny, and affects neither the decision nor its top-level fields.
 //! - So units are conserved, and peeks and denials change nothing: the oracle records neither ([`book`]).
 //! - A denied request is admitted at its retry time, which is tested on a copy of the machine.
 //! - A retried reservation is never reported as active after it has ended.
@@ -18,37 +19,27 @@ mod terms;
 mod vectors;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use tallykeep_primitives::calendar::BillingPeriod;
+use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::limit::{Algorithm, Limit, OnExpiry};
 
 use self::book::{Between, Book};
 use self::steps::{Request, Scenario, Step, scenario};
-use self::terms::{Changes, Terms, find_cost};
-use super::memory::Memory;
+use self::terms::{Catalog, Change, Terms, find_cost};
+use super::server::{Server, TYPE, Verdict, locate, parse_limits, run_cases};
 use crate::format::RESERVATION_KEPT_MS;
-use crate::limits::policy::Exception;
 use crate::*;
 
-const TYPE: &str = "type";
-
-type Verdict = Result<(), TestCaseError>;
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
-
-    #[test]
-    fn limits_keep_their_promises(scenario in scenario()) {
-        let Scenario { start_ms, steps } = scenario;
+#[test]
+fn limits_keep_their_promises() {
+    run_cases(15_000, scenario(), |Scenario { start_ms, steps }| {
         let mut oracle = Oracle::new(start_ms);
-        for step in steps {
-            oracle.step(step)?;
-        }
-    }
+        steps.into_iter().try_for_each(|step| oracle.step(step))?;
+        Ok(oracle.server.operations)
+    });
 }
 
 fn follow(steps: Vec<Step>) {
@@ -57,7 +48,7 @@ fn follow(steps: Vec<Step>) {
 }
 
 fn policy(limit: &str) -> Step {
-    Step::Policy { limits: Some(limit.parse::<Limit>().unwrap().into()), is_shadow: false }
+    Step::Policy(Some(parse_limits(limit)))
 }
 
 fn costing(cost: u64) -> Request {
@@ -95,90 +86,16 @@ fn a_commit_under_an_old_limit_leaves_the_new_count() {
 
 #[test]
 fn a_throttle_leaves_the_month() {
-    let exception = Some(Exception::Limits(Limit::new(5, 1000).into()));
+    let change = Change::Override { change: "1s=5".to_owned(), lasts_ms: Some(3000) };
     follow(vec![
-        policy("1000/month"),
+        policy("1000/month 1000/1s"),
         Step::Check(costing(1000)),
         Step::Wait { ms: 1200 },
-        Step::Except { identifier: 0, exception, lasts_ms: Some(3000) },
+        Step::Terms { identifier: 0, change },
         Step::Check(costing(1)),
         Step::Wait { ms: 4000 },
         Step::Check(costing(900)),
     ]);
-}
-
-/// The machine, as a client sees it.
-#[derive(Clone)]
-struct Server {
-    machine: Machine,
-    rows: Memory,
-    now_ms: u64,
-    session: u64,
-    sequence: u64,
-}
-
-impl Server {
-    fn new(start_ms: u64) -> Self {
-        let rows = Memory::default();
-        let machine = Machine::load(&rows).unwrap();
-        let mut server = Self { machine, rows, now_ms: 0, session: 0, sequence: 0 };
-        server.wait_until(start_ms);
-        server
-    }
-
-    fn set_policy(&mut self, limits: Option<Limits>, is_shadow: bool) {
-        let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
-        let set =
-            SetPolicy { namespace: namespace().id(), type_: TYPE.into(), policy, revision: None };
-        self.execute(None, Operation::SetPolicy(set));
-    }
-
-    fn set_exception(
-        &mut self,
-        identifier: u8,
-        exception: Option<Exception>,
-        until_ms: Option<u64>,
-        billing_period: Option<BillingPeriod>,
-    ) -> Outcome {
-        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(identifier).1);
-        let set = SetException {
-            namespace,
-            type_,
-            identifier,
-            exception,
-            billing_period,
-            until_ms,
-            revision: None,
-        };
-        self.execute(None, Operation::SetException(set))
-    }
-
-    fn apply(&mut self, group: Group) -> Outcome {
-        let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
-        let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
-        self.rows.apply(&effects);
-        let GroupOutcome::Done(mut outcomes) = outcomes.remove(0) else { panic!("no outcome") };
-        outcomes.pop().unwrap()
-    }
-
-    /// Lets time pass. The leader ticks, and the node has a session again.
-    fn wait_until(&mut self, at_ms: u64) {
-        self.now_ms = at_ms;
-        let commands = vec![Command::Tick, Command::OpenSession { node: 1 }];
-        let opened = self.apply(Group::outside_session(commands));
-        let Outcome::SessionOpened { session } = opened else { panic!("{opened:?}") };
-        (self.session, self.sequence) = (session, 0);
-    }
-
-    fn execute(&mut self, key: Option<IdempotencyKey>, operation: Operation) -> Outcome {
-        self.sequence += 1;
-        let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
-        let Self { session, sequence, .. } = *self;
-        match self.apply(Group { session, sequence, acked_below: sequence, commands }) {
-            Outcome::Several(mut results) => results.remove(0).outcome,
-            rejected => rejected,
-        }
-    }
 }
 
 /// A reservation, as seen by its client.
@@ -195,21 +112,9 @@ struct KnownReservation {
 
 struct Oracle {
     server: Server,
-    /// The limits, and whether they are a shadow.
-    policy: Option<(Limits, bool)>,
-    exceptions: [Changes; 2],
-    /// For each identifier: the latest change of the policy or its exceptions.
-    changed_ms: [u64; 2],
+    catalog: Catalog,
     books: [BTreeMap<String, Book>; 2],
     reservations: Vec<KnownReservation>,
-}
-
-fn namespace() -> Namespace {
-    Namespace::new("oracle")
-}
-
-fn locate(identifier: u8) -> (ObjectRef, String) {
-    (namespace().object(&format!("{TYPE}:{identifier}")), identifier.to_string())
 }
 
 fn check_of(Request { identifier, config, cost }: &Request) -> Check {
@@ -230,17 +135,27 @@ fn is_concurrent(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::Concurrency
 }
 
+/// Verifies that only the enforced limits set the top-level fields (rule 4).
+fn judge_summary(decision: &Decision) -> Verdict {
+    let Decision { limit_decision: top, limits, would_deny, .. } = decision;
+    let (soft, enforced): (Vec<LimitDecision>, _) =
+        limits.iter().map(|(_, one)| *one).partition(|one| one.is_soft);
+    prop_assert_eq!(*would_deny, top.allowed && soft.iter().any(|one| !one.allowed));
+    prop_assert!(!top.is_soft);
+    if !limits.is_empty() {
+        prop_assert_eq!(top.allowed, enforced.iter().all(|one| one.allowed));
+        let least = enforced.iter().map(|one| one.remaining).min().unwrap_or(REQUESTS_MAX);
+        prop_assert!(!top.allowed || top.remaining == least, "{decision:?}");
+        let balances = enforced.iter().map(|one| one.balance);
+        prop_assert!(balances.chain([None]).any(|one| one == top.balance), "{decision:?}");
+    }
+    Ok(())
+}
+
 impl Oracle {
     fn new(start_ms: u64) -> Self {
-        let (exceptions, changed_ms, books, reservations) = Default::default();
-        Self {
-            server: Server::new(start_ms),
-            policy: None,
-            exceptions,
-            changed_ms,
-            books,
-            reservations,
-        }
+        let (catalog, books, reservations) = Default::default();
+        Self { server: Server::new(start_ms), catalog, books, reservations }
     }
 
     fn step(&mut self, step: Step) -> Verdict {
@@ -249,7 +164,7 @@ impl Oracle {
             Step::Wait { ms } => self.wait_until(now_ms + ms),
             Step::Check(request) => self.count(Operation::Check(check_of(&request)), &[request])?,
             Step::Charge(request) => self.count(
-                Operation::Charge(Charge { check: check_of(&request), at_ms: None }),
+                Operation::Charge(Charge { check: check_of(&request), at_ms: None, author: None }),
                 &[request],
             )?,
             Step::All { requests, reserve } => {
@@ -268,37 +183,29 @@ impl Oracle {
                     book.refund(now_ms, find_cost(&amount, book.limit()).unwrap_or(0));
                 }
                 let (object, identifier) = locate(identifier);
-                self.server.execute(
-                    None,
-                    Operation::Refund(Refund {
-                        scope: RefundScope::All(None),
-                        object,
-                        identifier,
-                        amount,
-                    }),
-                );
+                self.server.send(Operation::Refund(Refund {
+                    scope: RefundScope::All(None),
+                    object,
+                    identifier,
+                    amount,
+                }));
             }
             Step::Reset { identifier } => {
                 self.books[usize::from(identifier)].clear();
                 let (object, identifier) = locate(identifier);
-                self.server.execute(
-                    None,
-                    Operation::Reset(Reset { object, identifier, type_: None, limit: None }),
-                );
+                self.server.send(Operation::Reset(Reset {
+                    object,
+                    identifier,
+                    type_: None,
+                    limit: None,
+                }));
             }
-            Step::Policy { limits, is_shadow } => {
-                let policy = limits.clone().map(|limits| (limits, is_shadow));
-                if self.policy != policy {
-                    (self.policy, self.changed_ms) = (policy, [now_ms; 2]);
-                }
-                if limits.is_none() {
-                    self.exceptions = Default::default();
-                }
-
-                self.server.set_policy(limits, is_shadow);
+            Step::Policy(limits) => self.catalog.set_policy(&mut self.server, limits),
+            Step::Plan { name, changes } => {
+                self.catalog.set_plan(&mut self.server, name, changes.as_deref())?;
             }
-            Step::Except { identifier, exception, lasts_ms } => {
-                self.except(identifier, exception, lasts_ms.map(|ms| now_ms + ms));
+            Step::Terms { identifier, change } => {
+                self.catalog.change(&mut self.server, identifier, change, |_| false)?;
             }
         }
         self.note_rates();
@@ -307,9 +214,8 @@ impl Oracle {
 
     /// Tells each book the rate that its policy has now.
     fn note_rates(&mut self) {
-        let Some(policy) = &self.policy else { return };
-        for (books, changes) in self.books.iter_mut().zip(&self.exceptions) {
-            for limit in changes.apply(policy).limits {
+        for (identifier, books) in (0..).zip(&mut self.books) {
+            for limit in self.catalog.terms(identifier).into_iter().flat_map(|terms| terms.limits) {
                 books.entry(Book::title(&limit)).and_modify(|book| book.note_rate(&limit));
             }
         }
@@ -317,11 +223,7 @@ impl Oracle {
 
     fn wait_until(&mut self, now_ms: u64) {
         self.server.wait_until(now_ms);
-        for (changes, changed_ms) in self.exceptions.iter_mut().zip(&mut self.changed_ms) {
-            if let Some((_, until_ms)) = changes.timed.take_if(|timed| timed.1 <= now_ms) {
-                *changed_ms = until_ms;
-            }
-        }
+        self.catalog.wait_until(now_ms);
         self.note_rates();
         let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
         due.retain(|(_, made)| made.state == ReservationState::Active && made.expires_ms <= now_ms);
@@ -342,26 +244,10 @@ impl Oracle {
         }
     }
 
-    fn except(&mut self, identifier: u8, exception: Option<Exception>, until_ms: Option<u64>) {
-        let (now_ms, at) = (self.server.now_ms, usize::from(identifier));
-        let until_ms = until_ms.or((exception == Some(Exception::Blocked)).then_some(now_ms + 1));
-        if self.policy.is_some() && self.exceptions[at].set(exception.clone(), until_ms) {
-            self.changed_ms[at] = now_ms;
-            if self.exceptions[at] == Changes::default() {
-                // The time of a deletion is only kept if it changes a rate.
-                self.note_rates();
-                self.books[at].values_mut().for_each(Book::loosen);
-            }
-        }
-        self.server.set_exception(identifier, exception, until_ms, None);
-    }
-
     fn terms(&self, request: &Request) -> Option<Terms> {
         match &request.config {
-            Some(limits) => Some(Terms { limits: limits.to_vec(), ..Terms::default() }),
-            None => {
-                Some(self.exceptions[usize::from(request.identifier)].apply(self.policy.as_ref()?))
-            }
+            Some(limits) => Some(Terms { limits: limits.to_vec(), blocked_until_ms: None }),
+            None => self.catalog.terms(request.identifier),
         }
     }
 
@@ -379,7 +265,7 @@ impl Oracle {
         let reserve = if let Operation::CheckAll(all) = &operation { all.reserve } else { None };
         let id = (number as u128).to_be_bytes();
         let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
-        let outcome = self.server.execute(reserve.map(|_| key), operation.clone());
+        let outcome = self.server.send_with_key(reserve.map(|_| key), operation.clone());
         if let Outcome::Rejected(rejection) | Outcome::CheckRejected { rejection, .. } = outcome {
             let is_due =
                 |request| self.is_invalid(request, rejection, is_charge, reserve.is_some());
@@ -397,26 +283,19 @@ impl Oracle {
         for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
-            let terms @ Terms { is_shadow, .. } = self.terms(request).expect("a policy");
-            let has_capacity = decision.limit_decision.allowed && !decision.would_deny;
-            prop_assert!(decision.limit_decision.allowed || !is_shadow, "a shadow policy refuses");
-            prop_assert!(is_shadow || !decision.would_deny);
-            let is_blocked = terms.is_blocked && !is_charge;
-            if is_blocked || terms.is_unlimited {
-                prop_assert_eq!(has_capacity, !is_blocked);
+            let terms = self.terms(request).expect("a policy");
+            judge_summary(decision)?;
+            if terms.blocked_until_ms.is_some() && !is_charge {
+                prop_assert!(!decision.limit_decision.allowed, "admitted while blocked");
                 continue;
             }
-            let changed_ms = request
-                .config
-                .is_none()
-                .then_some(self.changed_ms[usize::from(request.identifier)]);
-            let (mut may_fit, mut must_fit) = (true, true);
+            let changed_ms = self.catalog.changed_ms[usize::from(request.identifier)];
+            let changed_ms = request.config.is_none().then_some(changed_ms);
             for (at, (limit, cost)) in terms.consult(&request.cost).iter().enumerate() {
                 let book = self.book(request.identifier, limit);
                 book.consult(now_ms, limit, changed_ms);
                 if is_again && !is_admitted {
                     // The outcome reflects costs that were rolled back, so only the retry time is verified.
-                    must_fit = false;
                     continue;
                 }
                 let (cost, most) = (*cost, limit.capacity().cast_signed());
@@ -424,10 +303,13 @@ impl Oracle {
                 let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = book.count(now_ms);
-                may_fit &= is_charge || count.least + needed.cast_signed() <= most;
-                must_fit &= is_charge || count.most + needed.cast_signed() <= most;
+                let fits = |count: i64| is_charge || count + needed.cast_signed() <= most;
                 let limit_decision =
                     decision.limits.get(at).map_or(decision.limit_decision, |(_, one)| *one);
+                let LimitDecision { allowed, is_soft, .. } = limit_decision;
+                prop_assert_eq!(is_soft, limit.soft, "{}", limit);
+                prop_assert!(!allowed || fits(count.least), "admitted beyond {limit}");
+                prop_assert!(allowed || !fits(count.most), "denied while {limit} has room");
                 if limit.algorithm == Algorithm::FixedWindow {
                     prop_assert_eq!(
                         limit_decision.reset_ms,
@@ -436,7 +318,7 @@ impl Oracle {
                         limit
                     );
                 }
-                if is_admitted && has_capacity && (reserve.is_some() || !is_concurrent(limit)) {
+                if is_admitted && allowed && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
                     holds.push((request.identifier, limit.clone(), cost, Between::default()));
                 }
@@ -448,9 +330,6 @@ impl Oracle {
                     "{limit}: {reported} remain, and not {left:?}"
                 );
             }
-            let is_look = !is_admitted && decision.limit_decision.allowed;
-            prop_assert!(may_fit || !has_capacity || is_look, "admitted beyond {terms:?}");
-            prop_assert!(!must_fit || has_capacity, "refused while {terms:?} has room");
         }
         if let (Outcome::CheckedAll { reservation: Some(new), .. }, Some(reserve)) =
             (&outcome, reserve)
@@ -469,7 +348,7 @@ impl Oracle {
             self.reservations.push(made);
         } else if !is_admitted {
             let deciding = LimitDecision::strictest(decisions, |decision| &decision.limit_decision);
-            self.judge_retry(&operation, requests, deciding.limit_decision.retry_ms)?;
+            self.judge_retry(&operation, requests, deciding.unwrap().limit_decision.retry_ms)?;
         }
         Ok(())
     }
@@ -484,13 +363,15 @@ impl Oracle {
         let Some(terms) = self.terms(request) else { return why == Rejection::NoPolicy };
         match why {
             Rejection::UnknownLimit => !terms.knows_names(&request.cost),
-            Rejection::OnlyReserved => !has_end && terms.limits.iter().any(is_concurrent),
+            Rejection::OnlyReserved => {
+                !has_end && terms.limits.iter().any(|one| is_concurrent(one) && !one.soft)
+            }
             Rejection::CostExceedsLimit => {
                 !is_charge
                     && terms
                         .consult(&request.cost)
                         .iter()
-                        .any(|(one, cost)| *cost > one.capacity().max(1))
+                        .any(|(one, cost)| !one.soft && *cost > one.capacity().max(1))
             }
             _ => false,
         }
@@ -505,7 +386,7 @@ impl Oracle {
                 let sum = sums.entry((request.identifier, Book::title(&limit))).or_default();
                 let before = *sum;
                 *sum += cost;
-                before > 0 && before + cost.max(1) > limit.capacity()
+                !limit.soft && before > 0 && before + cost.max(1) > limit.capacity()
             })
         })
     }
@@ -516,21 +397,22 @@ impl Oracle {
         let is_admitted = |at_ms| {
             let mut server = self.server.clone();
             server.wait_until(at_ms);
-            let outcome = server.execute(None, operation.clone());
+            let outcome = server.send(operation.clone());
             decisions(&outcome).iter().map(|one| one.limit_decision.allowed).min()
         };
-        let exceptions = requests.iter().flat_map(|one| {
-            let Changes { permanent, timed, .. } = &self.exceptions[usize::from(one.identifier)];
-            permanent.iter().chain(timed.iter().map(|timed| &timed.0))
+        let mut all = requests.iter().flat_map(|one| match one.config {
+            Some(_) => Vec::from_iter(self.terms(one)),
+            None => self.catalog.foresee(one.identifier),
         });
-        let others = requests.iter().filter_map(|one| one.config.as_ref());
-        let others = others.chain(self.policy.iter().map(|(limits, _)| limits));
-        let mut all = exceptions.flat_map(Exception::limits).chain(others.flat_map(|all| &all[..]));
-        if all.any(|one| is_concurrent(one) || one.requests == 0) {
+        let is_unpredictable = |one: &Limit| !one.soft && (is_concurrent(one) || one.requests == 0);
+        if all.any(|terms| {
+            terms.blocked_until_ms == Some(u64::MAX) || terms.limits.iter().any(is_unpredictable)
+        }) {
             return Ok(());
         }
         // `Retry-After` has whole seconds. If no other limit can apply meanwhile, the retry time is exact to the ms.
-        let is_plain = matches!(requests, [one] if self.exceptions[usize::from(one.identifier)].timed.is_none());
+        let is_plain =
+            matches!(requests, [one] if self.catalog.next_change_ms(one.identifier).is_none());
         let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
         let retry_ms = now_ms + (retry_ms - now_ms).max(1).next_multiple_of(unit_ms);
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
@@ -560,9 +442,7 @@ impl Oracle {
         if made.holds.iter().any(is_unsure) || made.expires_ms + RESERVATION_KEPT_MS <= now_ms {
             return Ok(());
         }
-        let (namespace, id) = (namespace().id(), made.id);
-        let settle = Settle { namespace, object: None, id, settlement: settlement.clone() };
-        let outcome = self.server.execute(None, Operation::Settle(settle));
+        let outcome = self.server.settle(made.id, settlement.clone(), None);
         let is_extension = matches!(settlement, Settlement::Extend { .. });
         if is_extension {
             let is_extended = matches!(outcome, Outcome::Settled(_));
@@ -600,7 +480,7 @@ impl Oracle {
             return Ok(());
         }
         let (key, operation) = made.request.clone();
-        let reported = match self.server.execute(Some(key), operation) {
+        let reported = match self.server.send_with_key(Some(key), operation) {
             Outcome::CheckedAll { reservation, .. } => reservation,
             _ => None,
         };

@@ -7,10 +7,9 @@ use proptest::sample::select;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
+use super::terms::{Change, PLANS, change};
 use crate::Settlement;
-use crate::limits::policy::Exception;
-
-pub(super) const HOUR_MS: u64 = 3_600_000;
+use crate::tests::server::HOUR_MS;
 
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {
@@ -55,15 +54,15 @@ pub(super) enum Step {
     Reset {
         identifier: u8,
     },
-    Policy {
-        limits: Option<Limits>,
-        is_shadow: bool,
+    Policy(Option<Limits>),
+    /// `None` deletes the plan.
+    Plan {
+        name: &'static str,
+        changes: Option<String>,
     },
-    /// `None` deletes the exception that applies.
-    Except {
+    Terms {
         identifier: u8,
-        exception: Option<Exception>,
-        lasts_ms: Option<u64>,
+        change: Change,
     },
 }
 
@@ -104,8 +103,13 @@ pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
     (select(&WINDOWS[..]), requests, start_ms()).no_shrink().prop_flat_map(
         |(windows, all, start_ms)| {
             let steps = vec(step(windows, all).no_shrink(), 1..=2 * STEPS);
-            (limits(windows.0, all), steps).prop_map(move |(limits, mut steps)| {
-                steps.insert(0, Step::Policy { limits: Some(limits), is_shadow: false });
+            let plans = vec(limit_change(windows.0, all), PLANS.len()).no_shrink();
+            (limits(windows.0, all), plans, steps).prop_map(move |(limits, plans, steps)| {
+                let plans = PLANS.into_iter().zip(plans);
+                let plans =
+                    plans.map(|(name, changes)| Step::Plan { name, changes: Some(changes) });
+                let steps =
+                    [Step::Policy(Some(limits))].into_iter().chain(plans).chain(steps).collect();
                 Scenario { start_ms, steps }
             })
         },
@@ -113,13 +117,31 @@ pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
 }
 
 fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<Limits> {
-    let limit = (select(&["", "", "a=", "b="][..]), select(requests), select(windows))
-        .prop_map(|(name, requests, window)| format!("{name}{requests}{window}"));
+    let (name, soft) = (select(&["", "", "a=", "b="][..]), prop::bool::weighted(0.15));
+    let limit = (name, select(requests), select(windows), soft).prop_map(
+        |(name, requests, window, soft)| {
+            format!("{name}{requests}{window}{}", if soft { ",soft" } else { "" })
+        },
+    );
     let limits = vec(limit, 1..3).prop_map(|texts| {
         let limits: Vec<Limit> = texts.iter().map(|text| text.parse().unwrap()).collect();
         Limits::new(limits.clone()).unwrap_or_else(|_| limits[0].clone().into())
     });
     limits.boxed()
+}
+
+/// Returns what a plan or an override changes in one limit, which the policy may lack.
+fn limit_change(windows: &[&str], requests: &'static [u64]) -> BoxedStrategy<String> {
+    let unnamed = windows.iter().map(|window| format!("1{window}").parse::<Limit>().unwrap());
+    let keys =
+        unnamed.map(|limit| limit.key().into_owned()).chain(["a", "a", "b"].map(str::to_owned));
+    let amount = (select(requests), select(&["", "", ",soft", ",hard", ",burst=4"][..]))
+        .prop_map(|(requests, more)| format!("{requests}{more}"));
+    let change =
+        prop_oneof![4 => amount, 1 => select(&["soft", "hard"][..]).prop_map(str::to_owned)];
+    (select(Vec::from_iter(keys)), change)
+        .prop_map(|(key, change)| format!("{key}={change}"))
+        .boxed()
 }
 
 fn cost() -> impl Strategy<Value = Cost> {
@@ -152,13 +174,11 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
         3 => Just(Settlement::Release),
         1 => span_ms().prop_map(|ms| Settlement::Extend { ttl_ms: ms + 1 }),
     ];
-    let exception = prop_oneof![
-        4 => limits(windows, all).prop_map(|limits| Some(Exception::Limits(limits))),
-        1 => Just(Some(Exception::Unlimited)),
-        2 => Just(Some(Exception::Blocked)),
-        3 => Just(None),
-    ];
-    let lasts_ms = prop::option::weighted(0.7, span_ms().prop_map(|ms| ms + 1));
+    let change = change(limit_change(windows, all), span_ms().prop_map(|ms| ms + 1).boxed());
+    let plan = prop::option::weighted(
+        0.9,
+        vec(limit_change(windows, all), 0..4).prop_map(|all| all.join(" ")),
+    );
     let policy = prop::option::weighted(0.95, limits(windows, all));
     prop_oneof![
         20 => span_ms().prop_map(|ms| Step::Wait { ms }),
@@ -169,10 +189,9 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
         2 => (0..4usize).prop_map(|back| Step::Repeat { back }),
         3 => (identifier(), cost()).prop_map(|(identifier, amount)| Step::Refund { identifier, amount: amount.zero_unnamed_limits() }),
         1 => identifier().prop_map(|identifier| Step::Reset { identifier }),
-        4 => (policy, prop::bool::weighted(0.1)).prop_map(|(limits, is_shadow)| Step::Policy { limits, is_shadow }),
-        5 => (identifier(), exception, lasts_ms).prop_map(|(identifier, exception, lasts_ms)| {
-            Step::Except { identifier, exception, lasts_ms }
-        }),
+        3 => policy.prop_map(Step::Policy),
+        2 => (select(&PLANS[..]), plan).prop_map(|(name, changes)| Step::Plan { name, changes }),
+        8 => (identifier(), change).prop_map(|(identifier, change)| Step::Terms { identifier, change }),
     ]
     .boxed()
 }

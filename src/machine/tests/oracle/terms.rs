@@ -1,4 +1,4 @@
-//! Which limits apply to an identifier, and what a request costs in them: rules 1 to 8 of `counting.md`.
+//! Which limits apply to an identifier, and what a request costs in them: rules 1 to 6 of `counting.md`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,102 +7,307 @@ use std::ops::Range;
 use jiff::civil::{Date, DateTime, date};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
+use proptest::prelude::*;
+use proptest::sample::select;
 
-use tallykeep_primitives::calendar::BillingPeriod;
-use tallykeep_primitives::calendar::Period;
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::calendar::{BillingPeriod, Period};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
+use tallykeep_primitives::terms::{Block, LimitChanges, NewPendingPlan, Term, TermsChange};
 
-use crate::limits::policy::Exception;
+use crate::tests::server::{Server, Verdict, keep_terms, parse_changes};
+use crate::{Outcome, Rejection};
 
-/// The exceptions of one identifier.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Changes {
-    pub(super) permanent: Option<Exception>,
-    pub(super) billing_period: BillingPeriod,
-    /// The timed exception and its end.
-    pub(super) timed: Option<(Exception, u64)>,
+pub(super) const PLANS: [&str; 2] = ["free", "pro"];
+
+/// A change of one term. Changes of limits are texts, so that a failing case is readable.
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    Plan(Option<&'static str>),
+    /// Without `after_ms`, the plan waits for the end of the period.
+    Pend {
+        plan: Option<&'static str>,
+        after_ms: Option<u64>,
+    },
+    Cancel,
+    Override {
+        change: String,
+        lasts_ms: Option<u64>,
+    },
+    /// Removes the override of the limit that `change` names.
+    Restore {
+        change: String,
+    },
+    Block {
+        lasts_ms: Option<u64>,
+    },
+    Unblock,
+    Anchor {
+        period: Option<BillingPeriod>,
+        confirm: bool,
+    },
 }
 
-/// A policy, as changed for one identifier.
+/// Returns changes of all terms but the billing period.
+pub(super) fn change(
+    limit: BoxedStrategy<String>,
+    span_ms: BoxedStrategy<u64>,
+) -> BoxedStrategy<Change> {
+    let plan = || prop::option::weighted(0.8, select(&PLANS[..]));
+    let end = |share| prop::option::weighted(share, span_ms.clone());
+    prop_oneof![
+        4 => plan().prop_map(Change::Plan),
+        4 => (plan(), end(0.6)).prop_map(|(plan, after_ms)| Change::Pend { plan, after_ms }),
+        1 => Just(Change::Cancel),
+        6 => (limit.clone(), end(0.6)).prop_map(|(change, lasts_ms)| Change::Override { change, lasts_ms }),
+        2 => limit.prop_map(|change| Change::Restore { change }),
+        2 => end(0.9).prop_map(|lasts_ms| Change::Block { lasts_ms }),
+        2 => Just(Change::Unblock),
+    ]
+    .boxed()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Pending {
+    plan: Option<&'static str>,
+    at_ms: u64,
+    is_at_period_end: bool,
+}
+
+/// The terms of one identifier (rule 2).
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Customer {
+    plan: Option<&'static str>,
+    pending: Option<Pending>,
+    overrides: LimitChanges,
+    /// `u64::MAX` for a block that never expires.
+    blocked_until_ms: Option<u64>,
+    billing_period: Option<BillingPeriod>,
+}
+
+/// The policy, its plans, and the terms of two identifiers.
 #[derive(Clone, Debug, Default)]
+pub(super) struct Catalog {
+    policy: Option<Limits>,
+    plans: BTreeMap<&'static str, LimitChanges>,
+    customers: [Customer; 2],
+    /// For each identifier: the latest change of the policy, its plan or its terms.
+    pub(super) changed_ms: [u64; 2],
+}
+
+/// The limits of a request.
+#[derive(Clone, Debug)]
 pub(super) struct Terms {
     pub(super) limits: Vec<Limit>,
-    pub(super) is_shadow: bool,
-    pub(super) is_blocked: bool,
-    pub(super) is_unlimited: bool,
+    pub(super) blocked_until_ms: Option<u64>,
 }
 
-impl Changes {
-    /// Stores or deletes an exception (rule 2), and returns whether that changed anything.
-    pub(super) fn set(&mut self, exception: Option<Exception>, until_ms: Option<u64>) -> bool {
-        let before = self.clone();
-        match (exception, until_ms) {
-            (Some(new), Some(until_ms)) => self.timed = Some((new, until_ms)),
-            (Some(new), None) => self.permanent = Some(new),
-            (None, _) if self.timed.is_some() => self.timed = None,
-            (None, _) if self.permanent.is_some() => self.permanent = None,
-            (None, _) => *self = Self::default(),
+pub(super) fn find_rejection(outcome: &Outcome) -> Option<Rejection> {
+    if let Outcome::Rejected(rejection) = outcome { Some(*rejection) } else { None }
+}
+
+impl Catalog {
+    pub(super) fn set_policy(&mut self, server: &mut Server, limits: Option<Limits>) {
+        server.set_policy(limits.clone());
+        if limits.is_none() {
+            *self = Self::default();
+        } else if self.policy != limits {
+            (self.policy, self.changed_ms) = (limits, [server.now_ms; 2]);
         }
-        *self != before
     }
 
-    pub(super) fn apply(&self, (limits, is_shadow): &(Limits, bool)) -> Terms {
-        let mut terms = Terms {
-            limits: limits.iter().map(|limit| self.anchor(limit)).collect(),
-            is_shadow: *is_shadow,
-            ..Terms::default()
+    pub(super) fn set_plan(
+        &mut self,
+        server: &mut Server,
+        name: &'static str,
+        changes: Option<&str>,
+    ) -> Verdict {
+        let changes = changes.map(parse_changes);
+        let is_named = |one: &Customer| {
+            one.plan == Some(name) || one.pending.is_some_and(|next| next.plan == Some(name))
         };
-        let timed = self.timed.iter().map(|(exception, _)| (exception, false));
-        for (exception, is_permanent) in self.permanent.iter().map(|one| (one, true)).chain(timed) {
-            match exception {
-                Exception::Blocked => terms.is_blocked = true,
-                Exception::Unlimited => terms.is_unlimited = true,
-                Exception::Limits(limits) => {
-                    terms.is_unlimited = false;
-                    for limit in limits.iter() {
-                        terms.change(self.anchor(limit), is_permanent);
-                    }
-                }
+        let is_in_use = changes.is_none() && self.customers.iter().any(is_named);
+        let rejection = match self.policy {
+            None => Some(Rejection::NoPolicy),
+            Some(_) => is_in_use.then_some(Rejection::PlanInUse),
+        };
+        prop_assert_eq!(find_rejection(&server.set_plan(name, changes.clone())), rejection);
+        if rejection.is_some() || self.plans.get(name) == changes.as_ref() {
+            return Ok(());
+        }
+        self.plans.remove(name);
+        self.plans.extend(changes.map(|changes| (name, changes)));
+        for (customer, changed_ms) in self.customers.iter().zip(&mut self.changed_ms) {
+            if customer.plan == Some(name) {
+                *changed_ms = server.now_ms;
             }
         }
-        terms
+        Ok(())
     }
 
-    /// Applies the billing period to a limit (rule 4).
-    fn anchor(&self, limit: &Limit) -> Limit {
-        let mut limit = limit.clone();
-        if limit.period.is_some() {
-            limit.anchor_time = self.billing_period.anchor_time.or(limit.anchor_time);
-            limit.time_zone = self.billing_period.time_zone.clone().or(limit.time_zone);
+    /// Changes a term, and returns whether it had another value. `ends_period` says whether the new limits would end an
+    /// open metered period.
+    pub(super) fn change(
+        &mut self,
+        server: &mut Server,
+        identifier: u8,
+        change: Change,
+        ends_period: impl Fn(&Terms) -> bool,
+    ) -> Verdict<bool> {
+        let (now_ms, at) = (server.now_ms, usize::from(identifier));
+        let mut new = self.clone();
+        let request = new.customers[at].change(identifier, change.clone(), now_ms);
+        let has_moved = new.customers[at].billing_period != self.customers[at].billing_period;
+        let (terms, confirm) = (new.terms(identifier), request.confirm);
+        let end_ms = terms.as_ref().and_then(|terms| terms.find_period_end_ms(now_ms));
+        let is_waiting = matches!(change, Change::Pend { after_ms: None, .. });
+        let rejection = match (terms, change) {
+            (None, _) => Some(Rejection::NoPolicy),
+            (_, Change::Plan(Some(plan)) | Change::Pend { plan: Some(plan), .. })
+                if !self.plans.contains_key(plan) =>
+            {
+                Some(Rejection::UnknownPlan)
+            }
+            // Rule 9.
+            (Some(terms), _) if has_moved && !confirm && ends_period(&terms) => {
+                Some(Rejection::WouldEndPeriod)
+            }
+            _ => (is_waiting && end_ms.is_none()).then_some(Rejection::NoPeriod),
+        };
+        prop_assert_eq!(find_rejection(&server.set_terms(request, None)), rejection);
+        if let Some(pending) = &mut new.customers[at].pending
+            && pending.is_at_period_end
+            && (is_waiting || has_moved)
+        {
+            pending.at_ms = end_ms.unwrap_or(pending.at_ms);
         }
-        limit
+        let is_changed = rejection.is_none() && new.customers != self.customers;
+        if is_changed {
+            (self.customers, self.changed_ms[at]) = (new.customers, now_ms);
+        }
+        Ok(is_changed)
+    }
+
+    /// Returns when the next term of an identifier expires or takes effect.
+    pub(super) fn next_change_ms(&self, identifier: u8) -> Option<u64> {
+        let customer = &self.customers[usize::from(identifier)];
+        let ends = customer.overrides.values().filter_map(|change| change.expires_time);
+        let ends = ends.chain(customer.blocked_until_ms).filter(|end_ms| *end_ms < u64::MAX);
+        ends.chain(customer.pending.map(|pending| pending.at_ms)).min()
+    }
+
+    pub(super) fn wait_until(&mut self, now_ms: u64) {
+        for identifier in 0..2 {
+            while let Some(due_ms) = self.next_change_ms(identifier).filter(|ms| *ms <= now_ms) {
+                let customer = &mut self.customers[usize::from(identifier)];
+                customer.overrides.retain(|_, change| change.expires_time != Some(due_ms));
+                customer.blocked_until_ms.take_if(|until_ms| *until_ms == due_ms);
+                if let Some(pending) = customer.pending.take_if(|pending| pending.at_ms == due_ms) {
+                    customer.plan = pending.plan;
+                }
+                self.changed_ms[usize::from(identifier)] = due_ms;
+            }
+        }
+    }
+
+    /// Returns the policy as changed for an identifier (rules 1 and 3), or `None` if there is no policy.
+    pub(super) fn terms(&self, identifier: u8) -> Option<Terms> {
+        let customer = &self.customers[usize::from(identifier)];
+        let plan = customer.plan.and_then(|name| self.plans.get(name));
+        let mut limits = self.policy.as_ref()?.to_vec();
+        for limit in &mut limits {
+            let key = limit.key().into_owned();
+            for change in
+                plan.into_iter().chain([&customer.overrides]).flat_map(|all| all.get(&key))
+            {
+                limit.requests = change.requests.unwrap_or(limit.requests);
+                limit.soft = change.soft.unwrap_or(limit.soft);
+                if limit.algorithm == Algorithm::TokenBucket {
+                    limit.burst = change.burst.or(limit.burst);
+                }
+                if let Some(amounts) = &change.alert_remaining {
+                    limit.alert_remaining = amounts.clone();
+                }
+            }
+            if let (Some(period), Some(_)) = (&customer.billing_period, limit.period) {
+                limit.anchor_time = period.anchor_time.or(limit.anchor_time);
+                limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
+            }
+        }
+        Some(Terms { limits, blocked_until_ms: customer.blocked_until_ms })
+    }
+
+    /// Returns the terms of an identifier now, and after each change that is due later.
+    pub(super) fn foresee(&self, identifier: u8) -> Vec<Terms> {
+        let (mut later, mut all) = (self.clone(), Vec::from_iter(self.terms(identifier)));
+        while let Some(at_ms) = later.next_change_ms(identifier) {
+            later.wait_until(at_ms);
+            all.extend(later.terms(identifier));
+        }
+        all
+    }
+}
+
+impl Customer {
+    /// Changes one term, and returns the request that does the same.
+    fn change(&mut self, identifier: u8, change: Change, now_ms: u64) -> TermsChange {
+        let mut request = keep_terms(identifier);
+        let to_time = |span_ms: Option<u64>| span_ms.map(|ms| now_ms + ms);
+        let to_name = |plan: Option<&str>| plan.map(|name| name.parse().unwrap());
+        match change {
+            Change::Plan(plan) => {
+                request.remove.extend(plan.is_none().then_some(Term::Plan));
+                (self.plan, request.plan) = (plan, to_name(plan));
+            }
+            Change::Pend { plan, after_ms } => {
+                let (at_ms, is_at_period_end) = (to_time(after_ms), after_ms.is_none());
+                let time = at_ms.map(|at_ms| TimeMs::new(at_ms).unwrap());
+                request.pending_plan = Some(NewPendingPlan { plan: to_name(plan), time });
+                self.pending = Some(Pending { plan, at_ms: at_ms.unwrap_or(0), is_at_period_end });
+            }
+            Change::Cancel => (self.pending, request.remove) = (None, vec![Term::PendingPlan]),
+            Change::Override { change, lasts_ms } => {
+                request.overrides = parse_changes(&change);
+                request.overrides.values_mut().for_each(|one| one.expires_time = to_time(lasts_ms));
+                self.overrides.extend(request.overrides.clone());
+            }
+            Change::Restore { change } => {
+                for key in parse_changes(&change).keys() {
+                    self.overrides.remove(key);
+                    request.remove_overrides.push(key.parse().unwrap());
+                }
+            }
+            Change::Block { lasts_ms } => {
+                request.block = Some(Block { expires_time: to_time(lasts_ms) });
+                self.blocked_until_ms = to_time(lasts_ms).or(Some(u64::MAX));
+            }
+            Change::Unblock => (self.blocked_until_ms, request.remove) = (None, vec![Term::Block]),
+            Change::Anchor { period, confirm } => {
+                request.remove.extend(period.is_none().then_some(Term::BillingPeriod));
+                (request.billing_period, request.confirm) = (period.clone(), confirm);
+                let old = self.billing_period.take().unwrap_or_default();
+                self.billing_period = period.map(|new| BillingPeriod {
+                    anchor_time: new.anchor_time.or(old.anchor_time),
+                    time_zone: new.time_zone.or(old.time_zone),
+                });
+            }
+        }
+        request
     }
 }
 
 impl Terms {
-    /// Applies one limit of an exception (rules 3 and 5).
-    fn change(&mut self, mut new: Limit, is_permanent: bool) {
-        let window = |limit: &Limit| (limit.algorithm, limit.window_ms, limit.period);
-        let keeps_zone = |old: &Limit| new.time_zone.is_none() || new.time_zone == old.time_zone;
-        let is_replaced = |old: &&mut Limit| {
-            old.name == new.name
-                && (new.name.is_some() || (window(old) == window(&new) && keeps_zone(old)))
-        };
-        let Some(old) = self.limits.iter_mut().find(is_replaced) else {
-            return self.limits.push(new);
-        };
-        new.metered |= old.metered;
-        if new.period == old.period {
-            new.time_zone = new.time_zone.or(old.time_zone.clone());
-        }
-        let keeps_window = window(old) == window(&new) && old.time_zone == new.time_zone;
-        if !old.metered || keeps_window || (is_permanent && old.period.and(new.period).is_some()) {
-            *old = new;
-        }
+    /// Returns the end of the longest metered period, or else of the longest calendar period (rule 2).
+    fn find_period_end_ms(&self, now_ms: u64) -> Option<u64> {
+        let limits = self.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
+        let periods = limits.map(|limit| (limit.metered, find_period(limit, now_ms)));
+        let ranks =
+            periods.map(|(is_metered, Range { start, end })| (is_metered, end - start, end));
+        ranks.max().map(|(.., end_ms)| end_ms)
     }
 
-    /// Returns the limits that a request consults, each with its cost (rules 7 and 8).
+    /// Returns the limits that a request consults, each with its cost (rules 5 and 6).
     pub(super) fn consult(&self, cost: &Cost) -> Vec<(Limit, u64)> {
         let is_billed = self.limits.iter().any(|one| one.metered && find_cost(cost, one) > Some(0));
         let consulted = self.limits.iter().filter_map(|limit| match find_cost(cost, limit) {

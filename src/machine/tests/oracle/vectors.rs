@@ -6,7 +6,8 @@ mod file;
 
 use serde_json::{Value, from_value, json};
 
-use super::{Server, decisions, namespace};
+use super::decisions;
+use crate::tests::server::{Server, namespace};
 use crate::{Check, CheckLimits, Operation};
 
 const START_MS: u64 = 1_800_000_000_123;
@@ -26,8 +27,7 @@ fn the_fallback_of_the_clients_decides_as_the_machine_does() {
                 cost: from_value(step["cost"].clone()).unwrap(),
                 limits: CheckLimits::Own(from_value(limits).unwrap()),
             };
-            let limit_decision =
-                decisions(&server.execute(None, Operation::Check(check)))[0].limit_decision;
+            let limit_decision = decisions(&server.send(Operation::Check(check)))[0].limit_decision;
             let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);
             let got = json!([
                 limit_decision.allowed,

@@ -1,0 +1,174 @@
+//! The machine as a client sees it, and a runner that tests it with a given number of random operations.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
+
+use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::terms::{LimitChange, LimitChanges, TermsChange};
+use tallykeep_primitives::usage::{Action, UsageEntry};
+
+use super::memory::Memory;
+use crate::audit::{EntryRecord, ledger};
+use crate::*;
+
+pub(super) const TYPE: &str = "type";
+pub(super) const HOUR_MS: u64 = 3_600_000;
+
+pub(super) type Verdict<T = ()> = Result<T, TestCaseError>;
+
+/// Runs random cases until the machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies. `test`
+/// returns the [`Server::operations`] of its case.
+pub(super) fn run_cases<S: Strategy>(
+    operations: u64,
+    cases: S,
+    test: impl Fn(S::Value) -> Verdict<u64>,
+) {
+    #[expect(clippy::disallowed_methods, reason = "it only sets the length of a test")]
+    let wanted =
+        std::env::var("ORACLE_OPERATIONS").map_or(operations, |text| text.parse().unwrap());
+    let mut runner =
+        TestRunner::new(ProptestConfig { max_shrink_iters: 2000, ..Default::default() });
+    let (executed, mut passed) = (Cell::new(0), 0);
+    while executed.get() < wanted {
+        let case = cases.new_tree(&mut runner).unwrap();
+        let count = |case| test(case).map(|operations| executed.set(executed.get() + operations));
+        runner.run_one(case, count).unwrap_or_else(|error| panic!("{error}"));
+        passed += 1;
+    }
+    println!("{} operations in {passed} cases", executed.get());
+}
+
+pub(super) fn namespace() -> Namespace {
+    Namespace::new("oracle")
+}
+
+/// Returns the limiter and the name of an identifier.
+pub(super) fn locate(identifier: u8) -> (ObjectRef, String) {
+    (namespace().object(&format!("{TYPE}:{identifier}")), identifier.to_string())
+}
+
+/// Parses limits that are separated by spaces.
+pub(super) fn parse_limits(text: &str) -> Limits {
+    Limits::new(text.split(' ').map(|limit| limit.parse().unwrap()).collect()).unwrap()
+}
+
+/// Parses changes of limits that are separated by spaces.
+pub(super) fn parse_changes(text: &str) -> LimitChanges {
+    text.split_whitespace().map(|change| LimitChange::parse(change).unwrap()).collect()
+}
+
+/// Returns a request that changes no term of an identifier.
+pub(super) fn keep_terms(identifier: u8) -> TermsChange {
+    TermsChange::new(TYPE.parse().unwrap(), locate(identifier).1.parse().unwrap())
+}
+
+#[derive(Clone)]
+pub(super) struct Server {
+    machine: Machine,
+    pub(super) rows: Memory,
+    pub(super) now_ms: u64,
+    /// The number of operations that clients have sent. Ticks are not included.
+    pub(super) operations: u64,
+    session: u64,
+    sequence: u64,
+    /// The keys of the entries that [`Self::follow_usage_log`] has returned.
+    followed: BTreeSet<Vec<u8>>,
+}
+
+impl Server {
+    pub(super) fn new(start_ms: u64) -> Self {
+        let rows = Memory::default();
+        let machine = Machine::load(&rows).unwrap();
+        let (now_ms, operations, session, sequence, followed) = Default::default();
+        let mut server = Self { machine, rows, now_ms, operations, session, sequence, followed };
+        server.wait_until(start_ms);
+        server
+    }
+
+    pub(super) fn set_policy(&mut self, limits: Option<Limits>) -> Outcome {
+        let (namespace, type_) = (namespace().id(), TYPE.into());
+        self.send(Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision: None }))
+    }
+
+    pub(super) fn set_plan(&mut self, name: &str, limits: Option<LimitChanges>) -> Outcome {
+        let (namespace, type_, name) = (namespace().id(), TYPE.into(), name.into());
+        self.send(Operation::SetPlan(SetPlan { namespace, type_, name, limits }))
+    }
+
+    pub(super) fn set_terms(&mut self, change: TermsChange, author: Option<String>) -> Outcome {
+        let set = SetTerms { namespace: namespace().id(), change, author };
+        self.send(Operation::SetTerms(set.into()))
+    }
+
+    /// Creates or revokes a grant of the first identifier.
+    pub(super) fn change_grant(
+        &mut self,
+        id: u8,
+        action: GrantAction,
+        author: Option<String>,
+    ) -> Outcome {
+        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(0).1);
+        let id = id.to_string();
+        let change = ChangeGrant { namespace, type_, identifier, id, author, action };
+        self.send(Operation::ChangeGrant(change))
+    }
+
+    pub(super) fn settle(
+        &mut self,
+        id: [u8; 16],
+        settlement: Settlement,
+        author: Option<String>,
+    ) -> Outcome {
+        let namespace = namespace().id();
+        self.send(Operation::Settle(Settle { namespace, object: None, id, settlement, author }))
+    }
+
+    /// Returns what the usage logs have recorded since the last call.
+    pub(super) fn follow_usage_log(&mut self) -> Vec<Action> {
+        let mut entries = self.rows.entries();
+        let ledger = keys::entry(ledger::NUMBER, 0)..keys::entry(ledger::NUMBER + 1, 0);
+        entries.retain(|key, _| !ledger.contains(key) && self.followed.insert(key.clone()));
+        let parse = |row: &Vec<u8>| UsageEntry::parse(EntryRecord::decode(row).unwrap().body);
+        entries.values().map(|row| parse(row).unwrap().action).collect()
+    }
+
+    fn apply(&mut self, group: Group) -> Outcome {
+        let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
+        self.rows.apply(&effects);
+        let GroupOutcome::Done(mut outcomes) = outcomes.remove(0) else { panic!("no outcome") };
+        outcomes.pop().unwrap()
+    }
+
+    /// Lets time pass. The leader ticks, and the node has a session again.
+    pub(super) fn wait_until(&mut self, at_ms: u64) {
+        self.now_ms = at_ms;
+        let commands = vec![Command::Tick, Command::OpenSession { node: 1 }];
+        let opened = self.apply(Group::outside_session(commands));
+        let Outcome::SessionOpened { session } = opened else { panic!("{opened:?}") };
+        (self.session, self.sequence) = (session, 0);
+    }
+
+    pub(super) fn send(&mut self, operation: Operation) -> Outcome {
+        self.send_with_key(None, operation)
+    }
+
+    pub(super) fn send_with_key(
+        &mut self,
+        key: Option<IdempotencyKey>,
+        operation: Operation,
+    ) -> Outcome {
+        self.operations += 1;
+        self.sequence += 1;
+        let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
+        let Self { session, sequence, .. } = *self;
+        match self.apply(Group { session, sequence, acked_below: sequence, commands }) {
+            Outcome::Several(mut results) => results.remove(0).outcome,
+            rejected => rejected,
+        }
+    }
+}
