@@ -304,6 +304,8 @@ test("the statement includes what the fallback served while all nodes were down"
     admitted.push(await use(cost));
   }
   assert.deepEqual(admitted, [true, true, false, false, true, true, false]);
+  await assert.rejects(resetRateLimit(env, "a", "plan"));
+  assert.equal(await use({ small: 1 }), false);
   await checkRateLimit(env, "a", "plan", CONFIG);
   await reserve({ large: 9 });
   // This client has never seen the policy.

@@ -179,7 +179,7 @@ def test_the_fallback_applies_the_plans_of_a_cluster_and_bills_soft_limits(
 def serve(reply: Reply, asked: Asked) -> None:
     """Admits everything. Only the type `pro` is metered."""
     policies = [
-        {"type": "pro", "limits": [metered("a", 100), metered("b", 10), RATE], "metered": True},
+        {"type": "pro", "limits": [metered("a", 100), metered("b", 10), RATE]},
         {"type": "free", "limits": [RATE]},
     ]
     (items,) = json.loads(asked.body).values()
@@ -205,6 +205,9 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
     node.answer = FAULTS["overloaded"]
     costs = [{"b": 11}, {"b": 10}, {"b": 0}, 1, {"a": 1}, {"a": 2}, {"a": 4, "b": 0}]
     assert [client.check("x", "pro", cost=one).allowed for one in costs] == [0, 1, 0, 0, 1, 1, 1]
+    with pytest.raises(OutageError):
+        client.reset("x", "pro")
+    assert not client.check("x", "pro", cost={"b": 1}).allowed
     client.check("x", "free")
     client.check("x", "pro", requests=1, window_ms=1)
     client.reserve("released", "pro")[1].release()

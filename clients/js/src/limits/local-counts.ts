@@ -19,6 +19,7 @@ interface Counter {
   /** The hash of the limit's name, algorithm and window. */
   readonly limitId: number;
   readonly name: string | undefined;
+  readonly metered: boolean | undefined;
   /** Number of requests used. A token bucket stores requests times `windowMs`, so that refills are integers. */
   used: number;
   /** When a token bucket was last refilled. */
@@ -121,10 +122,11 @@ export class LocalCounts {
     return count !== undefined;
   }
 
-  /** Deletes an identifier's own counters, or only those of the limits with this name. */
+  /** Deletes an identifier's own unmetered counters, or only those of the limits with this name. */
   reset(check: Check, name?: string): void {
     const hash = this.#hashIdentifier(check);
-    for (const count of this.#own.get(hash)) if (name === undefined || count.name === name) count.endMs = 0;
+    const unmetered = this.#own.get(hash).filter(({ metered }) => !metered);
+    for (const count of unmetered) if (name === undefined || count.name === name) count.endMs = 0;
     this.#own.prune(hash, 0);
   }
 
@@ -142,7 +144,8 @@ export class LocalCounts {
       const slot = hash % SHARED_COUNTS;
       const shared = this.#shared.find(slot, limitId);
       // The identifier may have used the shared counter, so its own counter starts as a copy of it.
-      const start = { limitId, name: limit.name, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
+      const { name, metered } = limit;
+      const start = { limitId, name, metered, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
       count = this.#own.add(hash, start) ?? shared ?? this.#shared.add(slot, start);
     }
     const claim = { check, limit, windowMs, cost, claimedMs: nowMs, count };

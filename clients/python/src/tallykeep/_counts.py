@@ -157,10 +157,10 @@ class Counts:
             self._put(rule.key, counted.slot, rule.refund(count, -more, counted.at_ms, now_ms))
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
-        """Deletes the identifier's own counters, or only those of the limit ``name``."""
+        """Deletes the identifier's own unmetered counters, or only those of the limit ``name``."""
         slot = self._hash(identifier)
         for key, table in self._tables.items():
-            if key[0] == type and name in (None, key[1]) and table.pop(slot, None):
+            if key[0] == type and name in (None, key[1]) and not key[2] and table.pop(slot, None):
                 self._own -= 1
 
     def _hash(self, identifier: str) -> int:

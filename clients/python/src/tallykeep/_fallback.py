@@ -157,7 +157,7 @@ class Fallback:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
-        """Deletes the counters of an identifier, or only those of the limit ``name``."""
+        """Deletes the unmetered counters of an identifier, or only those of the limit ``name``."""
         with self._lock:
             self._counts.reset(type, identifier, name)
 

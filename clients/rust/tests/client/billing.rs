@@ -95,10 +95,8 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
     }
     assert!(check([("b", 1)].into()).await.allowed);
     assert!(check([("a", 0), ("b", 1)].into()).await.allowed);
-    for (name, allowed) in [("b", false), ("a", true)] {
-        local.reset_limit("c", "api", name).await.unwrap_err();
-        assert_eq!(check(0.into()).await.allowed, allowed);
-    }
+    local.reset("c", "api").await.unwrap_err();
+    assert!(!check(0.into()).await.allowed);
     assert!(allow.check_with_cost("c", "api", None, 1_000).await.unwrap().allowed);
 
     cluster.call("start 1").await;

@@ -139,6 +139,11 @@ async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
     assert!(client.reset("a", "t").await.unwrap_err().is_outage());
     assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 2);
     assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 0);
+    let named = Limit { name: Some("x".to_owned()), ..TWO };
+    for (name, passed) in [("y", 2), ("y", 0), ("x", 2)] {
+        assert!(client.reset_limit("b", "t", name).await.unwrap_err().is_outage());
+        assert_eq!(passing(&client, "b", "t", Some(named.clone())).await, passed);
+    }
     assert!(client.charge("a", "t", TWO, 1).await.unwrap_err().is_outage());
     assert!(client.refund("a", "t", 1).await.unwrap_err().is_outage());
     assert!(client.log(&NewEntry::new("t", "a")).await.unwrap_err().is_outage());
