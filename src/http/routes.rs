@@ -137,7 +137,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/terms", READ_BILLING_OR_ADMIN, terms::show).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("terms", "Show an identifier's terms, and the limits that result from them",
                 |it| it.response_body::<api::TermsResponse>().error_statuses(&[404])),
-        post("/terms", BILLING_OR_ADMIN, terms::change).object_class(RateLimiter).handler_checks_prefixes()
+        post("/terms", BILLING_OR_ADMIN, terms::change).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("changeTerms", "Set or remove an identifier's plan, overrides, block or billing period",
                 |it| it.strict_request_body::<TermsChange>().response_body::<api::TermsResponse>().error_statuses(&[404, 409])),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)

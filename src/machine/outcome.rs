@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::limit::{Limit, Limits};
 use tallykeep_primitives::terms::LimitChanges;
 use tallykeep_primitives::usage::{Grant, Payment};
 
@@ -219,7 +219,7 @@ pub struct Decision {
 }
 
 /// The decision of one limit on a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitDecision {
     /// Whether the limit allows the request. For a soft unmetered limit: whether it would, if it were enforced.
     pub allowed: bool,
@@ -238,6 +238,11 @@ pub struct LimitDecision {
 }
 
 impl LimitDecision {
+    /// Returns the fields that depend only on an unmetered limit. Its algorithm fills in the others.
+    pub(crate) fn for_limit(limit: &Limit) -> Self {
+        Self { limit: limit.capacity(), is_soft: limit.soft, ..Self::default() }
+    }
+
     /// Returns the item with the most restrictive decision: the longest wait if any is denied, otherwise the fewest
     /// requests remaining. Returns `None` if there are no items.
     pub fn strictest<'a, T>(
@@ -394,6 +399,8 @@ pub enum Rejection {
     NoPeriod,
     /// A change of the billing period would end an open period of a metered limit, and was not confirmed.
     WouldEndPeriod,
+    /// A commit's cost is a single number, but its metered limits were reserved with different costs.
+    AmbiguousCost,
 }
 
 /// The result of a group of commands.

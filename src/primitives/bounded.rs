@@ -58,6 +58,24 @@ impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
         }
     }
 
+    /// Deserializes an optional list of integers within the bounds, for `#[serde(deserialize_with)]`.
+    ///
+    /// # Errors
+    /// See [`Self::deserialize_u64`].
+    pub fn deserialize_opt_list<'de, D, T, L>(deserializer: D) -> Result<Option<L>, D::Error>
+    where
+        D: Deserializer<'de>,
+        T: TryFrom<u64, Error: fmt::Display>,
+        L: Deserialize<'de> + IntoIterator<Item = T> + FromIterator<T>,
+    {
+        if !deserializer.is_human_readable() {
+            return Option::deserialize(deserializer);
+        }
+        let convert = |number: Self| T::try_from(number.0).map_err(D::Error::custom);
+        let list = Option::<Vec<Self>>::deserialize(deserializer)?;
+        list.map(|list| list.into_iter().map(convert).collect()).transpose()
+    }
+
     /// Deserializes a `u64` within the bounds, for `#[serde(deserialize_with)]`.
     ///
     /// # Errors

@@ -79,7 +79,8 @@ pub struct Limit {
     pub alert_percents: Vec<u16>,
     /// Low-balance thresholds of a `metered` limit. An entry is written to the usage log whenever an identifier's unused
     /// allowance plus credits falls to one of these amounts.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, deserialize_with = "parse_amounts")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<Requests>", length(max = ALERTS_MAX))]
     pub alert_remaining: BTreeSet<u64>,
     /// Whether the limit never denies. A soft `metered` limit bills overage. Any other soft limit is a trial, which
@@ -89,6 +90,7 @@ pub struct Limit {
 }
 
 pub(crate) type Burst = Integer<1, REQUESTS_MAX>;
+pub(crate) type Percent = Integer<1, { ALERT_PERCENT_MAX as u64 }>;
 
 fn parse_anchor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
     let day = Integer::<1, 31>::deserialize_opt(from)?;
@@ -96,8 +98,12 @@ fn parse_anchor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Err
 }
 
 fn parse_alerts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error> {
-    let percents = Vec::<Integer<1, { ALERT_PERCENT_MAX as u64 }>>::deserialize(from)?;
+    let percents = Vec::<Percent>::deserialize(from)?;
     percents.into_iter().map(|percent| percent.get().try_into().map_err(D::Error::custom)).collect()
+}
+
+fn parse_amounts<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeSet<u64>, D::Error> {
+    Ok(Vec::<Requests>::deserialize(from)?.into_iter().map(Requests::get).collect())
 }
 
 /// Checks that an anchor is a whole second. Clients rely on that when they sum late usage by second.

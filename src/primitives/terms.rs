@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::bounded::{Name, Requests, TimeMs};
-use crate::bounds::{ALERT_PERCENT_MAX, ALERTS_MAX};
+use crate::bounds::ALERTS_MAX;
 use crate::calendar::BillingPeriod;
-use crate::limit::{Algorithm, Burst, Limit};
+use crate::limit::{Algorithm, Burst, Limit, Percent};
 
 /// Changes of a policy's limits, by [`Limit::key`].
 pub type LimitChanges = BTreeMap<String, LimitChange>;
@@ -32,9 +32,11 @@ pub struct LimitChange {
     /// Whether the limit counts without denying.
     pub soft: Option<bool>,
     /// Replaces the `alertPercents` of a metered limit.
-    #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
+    #[serde(deserialize_with = "Percent::deserialize_opt_list")]
+    #[schemars(with = "Option<Vec<Percent>>", length(max = ALERTS_MAX))]
     pub alert_percents: Option<Vec<u16>>,
     /// Replaces the `alertRemaining` of a metered limit.
+    #[serde(deserialize_with = "Requests::deserialize_opt_list")]
     #[schemars(with = "Option<Vec<Requests>>", length(max = ALERTS_MAX))]
     pub alert_remaining: Option<BTreeSet<u64>>,
     /// When an override expires, in ms since the Unix epoch; by default never. Not allowed in a plan.
@@ -50,17 +52,16 @@ impl LimitChange {
         limit.soft = self.soft.unwrap_or(limit.soft);
         if let Some(percents) = &self.alert_percents {
             limit.alert_percents.clone_from(percents);
-        } else if limit.requests == 0 {
-            limit.alert_percents.clear();
         }
         if let Some(amounts) = &self.alert_remaining {
             limit.alert_remaining.clone_from(amounts);
         }
     }
 
-    /// Applies the change. The policy may have been edited since, so fields that no longer fit the limit are ignored.
-    pub fn apply(&self, limit: &mut Limit) {
-        self.set_fields(limit);
+    /// Applies `changes` in order. The policy may have been edited since they were stored, so fields that do not fit the
+    /// resulting limit are dropped.
+    pub fn apply_all<'a>(changes: impl Iterator<Item = &'a Self>, limit: &mut Limit) {
+        changes.for_each(|change| change.set_fields(limit));
         limit.burst.take_if(|_| limit.algorithm != Algorithm::TokenBucket);
         if !limit.metered || limit.requests == 0 {
             limit.alert_percents.clear();
@@ -79,6 +80,8 @@ impl LimitChange {
             let keys: Vec<_> = limits.iter().map(Limit::key).collect();
             return Err(format!("the policy has no limit {key:.64}; it has {keys:?}"));
         };
+        // A change may set an allowance of 0 without removing the percentages that it inherits.
+        limit.alert_percents.clear();
         self.set_fields(&mut limit);
         limit.validate().map_err(|why| format!("{key}: {why}"))
     }
@@ -229,7 +232,7 @@ pub struct TermsChange {
     pub overrides: LimitChanges,
     /// Blocks the identifier. Requires the scope `admin`.
     pub block: Option<Block>,
-    /// When the identifier's calendar periods begin.
+    /// When the identifier's calendar periods begin. An omitted field keeps its value.
     pub billing_period: Option<BillingPeriod>,
     /// The terms to remove. Removing `block` requires the scope `admin`.
     #[serde(default)]
@@ -244,11 +247,13 @@ pub struct TermsChange {
 
 /// A request for a change of plan that takes effect later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
+// In a generated Go client, `NewPendingPlan` is the constructor of `PendingPlan`.
+#[schemars(deny_unknown_fields, rename = "PendingPlanRequest")]
 pub struct NewPendingPlan {
     /// The next plan; by default none, so that the policy's own limits apply.
     pub plan: Option<Name>,
-    /// When it takes effect, in ms since the Unix epoch; by default at the end of the current period.
+    /// When it takes effect, in ms since the Unix epoch; by default at the end of the current period. A time within
+    /// the last 35 days takes effect at once.
     pub time: Option<TimeMs>,
 }
 
@@ -300,7 +305,11 @@ impl TermsChange {
         terms.overrides.extend(self.overrides.clone());
         terms.plan = self.plan.clone().map(String::from).or(terms.plan.take());
         terms.block = self.block.or(terms.block);
-        terms.billing_period = self.billing_period.clone().or(terms.billing_period.take());
+        if let Some(BillingPeriod { anchor_time, time_zone }) = self.billing_period.clone() {
+            let period = terms.billing_period.get_or_insert_default();
+            period.anchor_time = anchor_time.or(period.anchor_time);
+            period.time_zone = time_zone.or(period.time_zone.take());
+        }
         if let Some(NewPendingPlan { plan, time }) = self.pending_plan.clone() {
             let (plan, at_period_end) = (plan.map(String::from), time.is_none());
             let time = time.map_or(u64::MAX, TimeMs::get);

@@ -164,8 +164,7 @@ function periodsTable(name, periods) {
     ...dates,
     { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
     numberColumn("Allowed", "admitted"),
-    ...["Refunded", "Total", "Overage", "Corrections"].map((title) => numberColumn(title)),
-    numberColumn("Allowance", "allowance"),
+    ...["Refunded", "Total", "Overage", "Corrections", "Allowance"].map((title) => numberColumn(title)),
     { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
   ]);
   const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));

@@ -81,6 +81,7 @@ function billingPeriodForm({ billingPeriod }) {
   const anchor = timeInput("anchor", billingPeriod?.anchorTime);
   const zone = textInput("zone", billingPeriod?.timeZone);
   const fields = [
+    h("p", { class: "note" }, "An empty field keeps its value. To clear it, remove the billing period."),
     field("Start of one period, in your local time", anchor),
     field("Time zone, such as Europe/Berlin", zone),
   ];

@@ -114,9 +114,6 @@ pub struct AppliedLimits {
     /// Omitted for an identifier that has the limits of its `plan`, or else of the policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Vec<Limit>>,
-    /// Whether requests are billed, so that a client must report those that it admits by itself.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub metered: bool,
     /// When the identifier's terms change, in ms since the Unix epoch; omitted if no change is scheduled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_time: Option<u64>,

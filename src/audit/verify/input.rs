@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
+use tallykeep_primitives::codec::invalid_data;
 use tallykeep_tlog::archive::{file_name, log_dir_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
@@ -180,8 +181,4 @@ pub(super) fn read_text(file: impl Read) -> io::Result<String> {
         return Err(invalid_data("the file is too long"));
     }
     String::from_utf8(bytes).map_err(|_| invalid_data("the file is not UTF-8"))
-}
-
-fn invalid_data(reason: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

@@ -34,6 +34,9 @@ enum Command {
         /// `alert-remaining=N` or `no-alerts`. A limit without a name is called by its window, as in `1h=20`.
         #[arg(value_name = "CHANGE", value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
+        /// Confirm that a plan that identifiers have no longer changes one of their limits.
+        #[arg(long)]
+        yes: bool,
     },
     /// List the plans of a policy, and how many identifiers have each.
     List {
@@ -62,10 +65,10 @@ struct PlanArgs {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let context = args.common.connect()?;
     let type_ = match args.command {
-        Command::Put { plan: PlanArgs { r#type, name }, changes } => {
+        Command::Put { plan: PlanArgs { r#type, name }, changes, yes } => {
             let body = to_json(&NewPlan { limits: collect_changes(changes)? });
             let put = Request::put(["admin", "policies", &r#type, "plans", &name], body);
-            context.call::<SuccessResponse>(put).await?;
+            context.call::<SuccessResponse>(put.parameter("confirm", yes)).await?;
             r#type
         }
         Command::List { r#type } => r#type,

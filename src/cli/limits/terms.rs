@@ -77,7 +77,7 @@ enum Command {
     },
     /// Set when an identifier's calendar periods begin.
     ///
-    /// This replaces both the previous anchor and the previous time zone.
+    /// An omitted option keeps its previous value.
     #[command(group = ArgGroup::new("period").required(true).multiple(true))]
     BillingPeriod {
         #[command(flatten)]

@@ -187,6 +187,9 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             "this billing period would end the open period of a metered limit, and start a new allowance. Nothing was \
              changed. If this is intended, confirm it: --yes, or \"confirm\":true",
         ),
+        Rejection::AmbiguousCost => Error::invalid_field(
+            "cost: expected a cost for each limit name, because the metered limits were reserved with different costs",
+        ),
         Rejection::NotResettable => Error::invalid_field(
             "limit: a metered limit cannot be reset; refund its usage, or grant credits",
         ),

@@ -250,6 +250,15 @@ parameters! {
         confirm: bool,
     }
 
+    /// The parameters of a change of a plan.
+    struct PlanParameters {
+        /// The binding. By default the one that `/check` uses.
+        binding: Option<String>,
+        /// Proceed even if identifiers have the plan, and it no longer changes one of their limits.
+        #[serde(default)]
+        confirm: bool,
+    }
+
     /// The parameters of the list of terms.
     struct ListTermsParameters {
         /// The binding. By default the one that `/check` uses.

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 
-use tallykeep_machine::{Field, Namespace, ObjectRef, ShardRef};
+use tallykeep_machine::{Field, IdempotencyKey, Namespace, ObjectRef, ShardRef};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::Filter;
 
 use super::api::Api;
-use super::idempotency::Scope;
+use super::idempotency::{KeyHeader, Scope};
+use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
 use crate::base::json::TenantRule;
 use crate::middleware::auth::Restrictions;
@@ -49,6 +50,26 @@ impl FromRequestParts<Arc<Api>> for ObjectScope {
             endpoint: route.path,
             restrictions,
         })
+    }
+}
+
+/// A write with a body, which an `Idempotency-Key` can make safe to repeat.
+pub(crate) struct WriteRequest {
+    pub(crate) scope: ObjectScope,
+    pub(crate) key: Option<IdempotencyKey>,
+    pub(crate) body: Payload,
+}
+
+impl FromRequest<Arc<Api>> for WriteRequest {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, Problem> {
+        let (mut parts, body) = request.into_parts();
+        let scope = ObjectScope::from_request_parts(&mut parts, api).await?;
+        let header = KeyHeader::from_request_parts(&mut parts, api).await?;
+        let body: Payload = Payload::from_request(Request::from_parts(parts, body), api).await?;
+        let key = header.to_key(|| scope.key_scope(), &body);
+        Ok(Self { scope, key, body })
     }
 }
 

@@ -33,17 +33,12 @@ use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::KeyHeader;
-use crate::context::scope::ObjectScope;
+use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::middleware::tail;
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
-pub(crate) async fn check_batch(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let mut is_atomic = false;
     let items: Vec<Result<api::Check>> = body.parse(|body| {
         let items = json::split_items(body, |text| {
@@ -95,13 +90,8 @@ async fn check_each(
 }
 
 /// `POST /charge/batch`: counts several charges.
-pub(crate) async fn charge_batch(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let items = body.parse(|body| {
         let items =
             json::split_items(body, |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0))?;

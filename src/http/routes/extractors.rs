@@ -10,7 +10,7 @@ use crate::base::parameters::Parameters;
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::ApiState;
 use crate::context::idempotency::KeyHeader;
-use crate::context::scope::ObjectScope;
+use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::audit::proof::TargetLog;
 use crate::handlers::limits::envoy::Call;
 use crate::openapi::operation::Operation;
@@ -47,6 +47,7 @@ impl Extractor for Request {}
 impl Extractor for Target {}
 impl Extractor for TargetLog {}
 impl Extractor for Uri {}
+impl Extractor for WriteRequest {}
 
 /// Implements [`Extractor`] for the tuples of up to this many arguments. axum puts a marker type before them.
 macro_rules! tuples {

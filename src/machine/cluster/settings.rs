@@ -337,7 +337,7 @@ pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcom
     // Usually `Command::StartClock` has done this, but not if the wall clocks were implausible.
     billing::detect_restore(tx, Some(seed.incarnation), tx.now_ms())?;
     // A policy that an operator has removed is not restored.
-    if before.is_initializing() && !policy::was_any_policy_set(&tx.rows)? {
+    if before.is_initializing() && policy::revision(&tx.rows)? == 0 {
         for set in &seed.file.policies {
             policy::set(tx, set)?;
         }

@@ -155,15 +155,7 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     stored.collect()
 }
 
-/// Returns true if a policy was ever stored or removed.
-///
-/// # Errors
-/// If the view cannot be read or is corrupt.
-pub fn was_any_policy_set(view: &dyn View) -> io::Result<bool> {
-    Ok(load_totals(view)?.changes > 0)
-}
-
-/// Returns a number that increases whenever a policy is stored or removed.
+/// Returns a number that starts at 0, and increases whenever a policy is stored or removed.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.

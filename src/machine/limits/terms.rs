@@ -16,9 +16,9 @@ use tallykeep_primitives::usage::Action;
 
 use super::billing::LoadedAccount;
 use super::limiter::Rule;
-use super::plan;
 use super::policy::{self, PolicyRecord};
 use super::schedule::Task;
+use super::{calendar, plan};
 use crate::command::SetTerms;
 use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_TERMS_MAX};
 use crate::outcome::{Outcome, Rejection};
@@ -93,9 +93,13 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> io::Result<Outcome> {
         && (has_moved || change.pending_plan.is_some())
     {
         let limits = rule.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
-        let ends = limits.map(|limit| (limit.metered, billed.account.period_end_ms(limit, now_ms)));
-        match ends.max() {
-            Some((_, end_ms)) => pending.time = end_ms,
+        // The longest period need not end last: a week can outlast the month.
+        let longest = limits.max_by_key(|limit| {
+            let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
+            (limit.metered, end_ms - start_ms, end_ms)
+        });
+        match longest {
+            Some(limit) => pending.time = billed.account.period_end_ms(limit, now_ms),
             None if change.pending_plan.is_some() => return reject(Rejection::NoPeriod),
             None => {}
         }

@@ -1029,7 +1029,7 @@ impl Model {
             ((namespace, type_), ModelPolicy { limits, updated_ms, plans, terms })
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.policies, "the policies");
-        assert_eq!(policy::was_any_policy_set(rows).unwrap(), self.had_policies);
+        assert_eq!(policy::revision(rows).unwrap() > 0, self.had_policies);
 
         let found = token::list(rows).unwrap().into_iter().map(|stored| (stored.id, stored.record));
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.tokens, "the tokens");

@@ -71,7 +71,7 @@ async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
     post(&shop, "/reset", json!({})).await.problem(403, "scope_missing");
     assert_eq!(post(api, "/reset", json!({})).await.status, 200);
     let limits = &check(&app, 0).await.json()["limits"];
-    assert_eq!([&limits[0]["remaining"], &limits[1]["remaining"]], [5, 30]);
+    assert_eq!([&limits[0]["remaining"], &limits[1]["remaining"]], [4, 30]);
     assert_eq!(periods(api, 1, "").await[0]["total"], 120);
     assert_eq!(
         post(&shop, "/refund", refund).await.json(),

@@ -154,6 +154,40 @@ async fn an_invalid_plan_or_term_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_takes_nothing_from_a_customer_that_it_does_not_state() {
+    let cluster = TestCluster::start_single().await;
+    let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
+    let metered = "images=9/year,metered tokens=0/year,metered,alert-remaining=0";
+    cluster.command_ok(&format!("policy put api {metered}")).await;
+    cluster.command_ok("plans put api pro tokens=1000").await;
+    let period = json!({"anchorTime": now_ms - DAY_MS});
+    post(api, "/terms", json!({"plan": "pro", "billingPeriod": period})).await;
+    let terms = post(api, "/terms", json!({"billingPeriod": {"timeZone": "Asia/Tokyo"}})).await;
+    assert_eq!(terms.json()["billingPeriod"]["anchorTime"], now_ms - DAY_MS);
+
+    let (path, plan) = (format!("{POLICY}/plans/pro"), r#"{"limits":{"images":{"requests":20}}}"#);
+    let response = api.send(Method::PUT, 1, &path, plan).await;
+    assert!(response.problem(409, "confirmation_required").contains("tokens=1000"));
+
+    let reserved =
+        post(api, "/reserve", json!({"cost": {"tokens": 900, "images": 1}})).await.json();
+    let commit = format!("/reservations/{}/commit", reserved["reservation"].as_str().unwrap());
+    api.post(1, &commit, r#"{"cost":500}"#).await.problem(400, "invalid_field");
+    assert_eq!(api.post(1, &commit, r#"{"cost":{"tokens":500}}"#).await.status, 200);
+
+    // The edit leaves nothing, so only denied requests follow it.
+    cluster.command_ok("plans put api pro images=20 --yes").await;
+    for _ in 0..2 {
+        assert_eq!(check(api, 1).await.status, 429);
+    }
+    let log = usage_log(api).await;
+    assert_eq!(log.iter().filter(|entry| entry["action"] == "low_balance").count(), 1);
+
+    let late = post(api, "/terms", json!({"pendingPlan": {"time": now_ms - 1000}})).await.json();
+    assert_eq!([&late["plan"], &late["pendingPlan"]], [&Value::Null; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_set_and_remove_each_term_by_itself() {
     let cluster = TestCluster::start_single().await;
     let run = async |line: &str| cluster.command_ok(line).await;

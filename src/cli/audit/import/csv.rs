@@ -6,9 +6,10 @@ use csv::{ReaderBuilder, StringRecord, Terminator};
 use serde_json::value::RawValue;
 
 use tallykeep_primitives::altered::{Source, decode_latin1};
+use tallykeep_primitives::codec::invalid_data;
 use tallykeep_primitives::spreadsheet;
 
-use super::rows::{CsvEscape, Entry, Row, RowCallback, invalid_data, parse_timestamp_ms};
+use super::rows::{CsvEscape, Entry, Row, RowCallback, parse_timestamp_ms};
 
 /// The column names, in order. The last column is optional.
 const COLUMNS: [&str; 8] =

@@ -8,7 +8,9 @@ use serde::de::{
 };
 use serde_json::value::RawValue;
 
-use super::rows::{Entry, Row, RowCallback, invalid_data};
+use tallykeep_primitives::codec::invalid_data;
+
+use super::rows::{Entry, Row, RowCallback};
 
 /// Calls the callback `on_row` for every entry of a JSON export. Entries are numbered from 1.
 ///

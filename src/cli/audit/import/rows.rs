@@ -1,12 +1,12 @@
 //! Reads the rows of an export sequentially, in bounded memory.
 
 use std::cell::Cell;
-use std::fmt;
-use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 use chrono::DateTime;
 
 use tallykeep_primitives::altered::Source;
+use tallykeep_primitives::codec::invalid_data;
 
 use super::{csv, json};
 use crate::bounds::IMPORT_ROW_BYTES_MAX;
@@ -172,11 +172,6 @@ impl<R: Read> Read for BoundedReader<'_, R> {
         self.budget.set(left - read);
         Ok(read)
     }
-}
-
-/// Creates the error for a file that is not a valid export.
-pub(super) fn invalid_data(message: impl fmt::Display) -> Error {
-    Error::new(ErrorKind::InvalidData, message.to_string())
 }
 
 #[cfg(test)]

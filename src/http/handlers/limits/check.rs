@@ -26,12 +26,11 @@ use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::Terms;
 use tallykeep_runtime::deadline;
 
-use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
-use crate::context::idempotency::{KeyHeader, mark_replayed};
-use crate::context::scope::ObjectScope;
+use crate::context::idempotency::mark_replayed;
+use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
@@ -51,13 +50,8 @@ const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 
 /// `POST /check`: checks the limiter in the path, or the limiter for the body's `type` and `identifier`. Without a
 /// `config`, the policy of the `type` applies.
-pub(crate) async fn check(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn check(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let check = build_check(&scope, body.parse(parse_check)?)?;
     let subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
@@ -66,13 +60,8 @@ pub(crate) async fn check(
 }
 
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
-pub(crate) async fn charge(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let charge = build_charge(&scope, body.parse_strict()?)?;
     let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
     let type_ = policy_type(&charge.check);
@@ -81,13 +70,8 @@ pub(crate) async fn charge(
 }
 
 /// `POST /refund`: refunds requests that a check or a charge has counted.
-pub(crate) async fn refund(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let api::Refund { identifier, r#type, amount, time } = body.parse_strict()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     // The response to a refund reveals the policy's limit names.
@@ -112,13 +96,8 @@ pub(crate) async fn refund(
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
-pub(crate) async fn reset(
-    State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
-    body: Payload,
-) -> HttpResult {
-    let key = header.to_key(|| scope.key_scope(), &body);
+pub(crate) async fn reset(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let is_guide = |reset: &api::Reset| {
         reset.config.is_some() || (reset.r#type.is_none() && reset.limit.is_none())
     };
@@ -285,7 +264,6 @@ fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api:
             true => Some(vec![Limit::new(0, 1000)]),
             false => has_limits.then(|| rule.limits.to_vec()),
         },
-        metered: rule.is_metered(),
         expires_time: rule.terms.next_change_ms(),
     }
 }

@@ -18,14 +18,14 @@ use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
 use tallykeep_machine::{Operation, Outcome, SetPlan, SetPolicy, View};
 use tallykeep_primitives::descriptor;
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::{
-    BindingParameters, ListTermsParameters, StoreParameters, check_name,
+    BindingParameters, ListTermsParameters, PlanParameters, StoreParameters, check_name,
 };
 use crate::base::percent::percent_decode;
 use crate::base::response::json_response;
@@ -165,7 +165,7 @@ async fn set_policy(
 pub(crate) async fn put_plan(
     State(api): ApiState,
     uri: Uri,
-    query: BindingParameters,
+    query: PlanParameters,
     body: Payload,
 ) -> HttpResult {
     let plan: NewPlan = body.parse_strict()?;
@@ -181,6 +181,7 @@ pub(crate) async fn delete_plan(
     query: BindingParameters,
 ) -> HttpResult {
     let mut what = json!({});
+    let query = PlanParameters { binding: query.binding, confirm: false };
     let existed = set_plan(&api, &uri, query, None, &mut what).await?;
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
@@ -189,13 +190,26 @@ pub(crate) async fn delete_plan(
 async fn set_plan(
     api: &Api,
     uri: &Uri,
-    query: BindingParameters,
+    query: PlanParameters,
     limits: Option<LimitChanges>,
     details: &mut Value,
 ) -> Result<bool> {
     let target = PolicyTarget::parse(api, uri, query.binding.as_deref())?;
     let name = parse_segment(uri, 2, "plan")?;
-    let policy = target.read(api, |_, policy| Ok(policy)).await?;
+    let read = |view: &dyn View, policy: PolicyRecord| {
+        Ok((plan::find(view, policy.number, &name)?, policy))
+    };
+    let (old, policy) = target.read(api, read).await?;
+    if let (Some(old), Some(new), false) =
+        (old.filter(|old| old.identifiers > 0), &limits, query.confirm)
+        && let Some((key, change)) = old.limits.iter().find(|(key, _)| !new.contains_key(*key))
+    {
+        let message = format!(
+            "the identifiers that have this plan would lose {key}={change}. Nothing was changed. Repeat it to keep it, \
+             or confirm: --yes, or ?confirm=true"
+        );
+        return Err(Error::new(Code::ConfirmationRequired, message));
+    }
     for (key, change) in limits.iter().flatten() {
         let invalid = |why| Error::invalid_field(format!("limits: {why}"));
         change.validate(key, &policy.limits).map_err(invalid)?;

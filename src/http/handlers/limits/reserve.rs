@@ -28,19 +28,16 @@ use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState};
-use crate::context::idempotency::{KeyHeader, mark_replayed};
-use crate::context::scope::ObjectScope;
+use crate::context::idempotency::mark_replayed;
+use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::middleware::tail;
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
     State(api): ApiState,
-    scope: ObjectScope,
-    header: KeyHeader,
     client_budget: ClientBudget,
-    body: Payload,
+    WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
-    let mut key = header.to_key(|| scope.key_scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
         body.parse_strict()?;
     let invalid = |why: &str| Problem(Error::invalid_field(why));

@@ -19,7 +19,8 @@ pub(crate) fn check_limits_change(
     if let Some(old) = before.iter().find(|old| !is_confirmed && !is_in(after, old)) {
         let message = format!(
             "the count of {old} would end, because the limit is removed, or its period, algorithm or metering changes. \
-             Nothing was changed. If this is intended, confirm it: --yes, or ?confirm=true"
+             Plans and overrides stop applying to a limit whose name is gone. Nothing was changed. If this is intended, \
+             confirm it: --yes, or ?confirm=true"
         );
         return Err(Error::new(Code::ConfirmationRequired, message));
     }

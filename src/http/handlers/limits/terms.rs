@@ -1,11 +1,12 @@
-//! `/terms`: an identifier's plan, overrides, block and billing period. A change needs no `Idempotency-Key`, because it
-//! states the new value of each term that it touches.
+//! `/terms`: an identifier's plan, overrides, block and billing period. A change is safe to repeat, because it states the
+//! new value of each term that it touches. Its `Idempotency-Key` keeps a delayed attempt from undoing a later change.
 
 use axum::extract::State;
 
 use tallykeep_api_types::{IdentifierTerms, TermsResponse};
+use tallykeep_machine::format::LATE_USAGE_MS_MAX;
 use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::{NamespaceId, Operation, Outcome, SetTerms, View};
+use tallykeep_machine::{NamespaceId, Operation, OperationResult, Outcome, SetTerms, View};
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Limit, validate_anchor_time};
@@ -13,12 +14,12 @@ use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{Term, TermsChange};
 
 use super::envoy;
-use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::context::scope::ObjectScope;
+use crate::context::idempotency::mark_replayed;
+use crate::context::scope::{ObjectScope, WriteRequest};
 
 /// `GET /terms`: returns an identifier's terms, and the limits that result from them.
 pub(crate) async fn show(
@@ -34,7 +35,8 @@ pub(crate) async fn show(
 }
 
 /// `POST /terms`: sets or removes terms of an identifier, and returns all its terms.
-pub(crate) async fn change(State(api): ApiState, scope: ObjectScope, body: Payload) -> HttpResult {
+pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
     let change: TermsChange = body.parse_strict()?;
     let TermsChange { r#type, identifier, .. } = &change;
     let namespace = scope.allowed_limiter(Some(r#type), identifier)?.namespace;
@@ -48,17 +50,22 @@ pub(crate) async fn change(State(api): ApiState, scope: ObjectScope, body: Paylo
     }
     let before = read_terms(&api, namespace, r#type, identifier).await?;
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
-    if before.entry.terms.is_empty()
-        && let Some(mismatch) =
-            envoy::find_identifier_mismatch(&api, namespace, r#type, identifier).await?
-        && mismatch.is_certain
+    let warning = match envoy::find_identifier_mismatch(&api, namespace, r#type, identifier).await?
     {
-        return Err(Error::invalid_field(mismatch.reason).into());
-    }
+        Some(mismatch) if mismatch.is_certain && before.entry.terms.is_empty() => {
+            return Err(Error::invalid_field(mismatch.reason).into());
+        }
+        mismatch => mismatch.map(|mismatch| mismatch.reason),
+    };
     let set =
         SetTerms { namespace, change: change.clone(), author: scope.restrictions.token_name() };
-    match api.proposer.execute(None, Operation::SetTerms(set.into())).await?.outcome {
-        Outcome::Done => Ok(json_response(&read_terms(&api, namespace, r#type, identifier).await?)),
+    let OperationResult { outcome, replayed } =
+        api.proposer.execute(key, Operation::SetTerms(set.into())).await?;
+    match outcome {
+        Outcome::Done => {
+            let after = read_terms(&api, namespace, r#type, identifier).await?;
+            Ok(mark_replayed(json_response(&TermsResponse { warning, ..after }), replayed))
+        }
         other => Err(error::from_outcome(&other).into()),
     }
 }
@@ -89,9 +96,15 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     }
     let expiries = overrides.values().map(|limit| limit.expires_time);
     let times = expiries.chain(block.map(|block| block.expires_time));
+    if let Some(at_ms) = times.flatten().find(|at_ms| *at_ms <= now_ms) {
+        return Err(format!("expiresTime: expected a time in the future, but got {at_ms}"));
+    }
+    // A webhook may arrive late. An older time is probably in seconds.
     let pending_ms = pending_plan.as_ref().and_then(|pending| pending.time).map(TimeMs::get);
-    if let Some(at_ms) = times.flatten().chain(pending_ms).find(|at_ms| *at_ms <= now_ms) {
-        return Err(format!("{at_ms}: expected a time in the future, in ms since the Unix epoch"));
+    if pending_ms.is_some_and(|at_ms| at_ms < now_ms.saturating_sub(LATE_USAGE_MS_MAX)) {
+        return Err(
+            "pendingPlan.time: expected ms since the Unix epoch, at most 35 days ago".into()
+        );
     }
     validate_anchor_time(billing_period.as_ref().and_then(|period| period.anchor_time))
 }

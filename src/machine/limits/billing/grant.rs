@@ -6,7 +6,6 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::usage::{Action, Grant, GrantState};
 
 use super::LoadedAccount;
@@ -106,12 +105,8 @@ fn create(
         return Ok(Outcome::Rejected(Rejection::GrantExpired));
     }
     let mut loaded = billed.meter(&tx.rows, &rule, limit);
-    // This bounds all sums of credits, so that every statement reconciles exactly.
-    let changes = loaded.meter.periods.iter().map(|period| period.sums.credits);
-    let granted: u64 = changes.map(|credits| credits.granted + credits.returned).sum();
-    let credits = amount.saturating_add(loaded.meter.stated_balance + granted);
     let live = loaded.meter.grants.iter().filter(|grant| grant.balance > 0);
-    if credits > REQUESTS_MAX || live.count() >= GRANTS_MAX {
+    if *amount > loaded.meter.credit_room() || live.count() >= GRANTS_MAX {
         return Ok(Outcome::Rejected(Rejection::GrantsFull));
     }
     let period = loaded.current_period()?;

@@ -165,6 +165,14 @@ impl Meter {
         self.returned + self.grants.iter().map(|grant| grant.balance_at(now_ms)).sum::<u64>()
     }
 
+    /// Returns how many more credits can be granted or returned. This bounds all sums of credits, so that every statement
+    /// reconciles exactly.
+    pub(super) fn credit_room(&self) -> u64 {
+        let changes = self.periods.iter().map(|period| period.sums.credits);
+        let added: u64 = changes.map(|credits| credits.granted + credits.returned).sum();
+        REQUESTS_MAX.saturating_sub(self.stated_balance + added)
+    }
+
     /// Returns the unused allowance plus the credits at `now_ms`, ignoring holds.
     fn remaining_at(&self, now_ms: u64) -> u64 {
         let period = self.periods.iter().find(|period| period.contains(now_ms));
@@ -333,14 +341,20 @@ impl LoadedMeter<'_> {
     pub(super) fn correct_times(&mut self) -> io::Result<()> {
         let now_ms = self.now_ms;
         let begun = self.meter.periods.partition_point(|period| period.start_ms <= now_ms);
-        for PeriodUsage { paid, sums, .. } in self.meter.periods.split_off(begun) {
+        for mut future in self.meter.periods.split_off(begun) {
             let period = self.current_period()?;
+            period.sums.credits.add_changes(mem::take(&mut future.sums.credits));
+            if future.has_statement {
+                // Its payment includes what is already in that statement, so the rest remains its correction.
+                self.meter.periods.push(future);
+                continue;
+            }
+            let PeriodUsage { paid, sums, .. } = future;
             let day = calendar::local_day(period.time_zone.as_ref(), now_ms);
             period.paid.add(paid);
             let refunded = sums.refunded.cast_signed();
             period.sums.add(day, sums.total() + refunded, sums.overage);
             period.sums.add(day, -refunded, 0);
-            period.sums.credits.add_changes(sums.credits);
         }
         Ok(())
     }
@@ -383,9 +397,10 @@ impl LoadedMeter<'_> {
         at_ms: u64,
         author: Option<&str>,
     ) -> io::Result<Payment> {
+        let room = self.meter.credit_room();
         let paid = &mut self.period_at(at_ms)?.paid;
         let overage = take(&mut paid.overage, amount);
-        let credits = take(&mut paid.credits, amount - overage);
+        let credits = take(&mut paid.credits, room.min(amount - overage));
         let allowance = take(&mut paid.allowance, amount - overage - credits);
         let returned = Payment { allowance, credits, overage };
         if returned.total() > 0 {
@@ -462,7 +477,8 @@ impl LoadedMeter<'_> {
     /// Records that a gateway's request with this cost was denied (rule 23). Otherwise a gateway that sends costs after its
     /// responses would serve for free as long as a remainder is left that covers none of them.
     pub(crate) fn record_denial(&mut self, cost: u64) -> io::Result<()> {
-        let available = self.meter.remaining_at(self.now_ms).saturating_sub(self.meter.held());
+        // Holds are ignored, because the flag would outlast them.
+        let available = self.meter.remaining_at(self.now_ms);
         let is_exhausted = !self.meter.limit.soft && (1..cost).contains(&available);
         self.current_period()?.is_exhausted |= is_exhausted;
         Ok(())

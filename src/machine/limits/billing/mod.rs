@@ -235,10 +235,11 @@ impl<'a> LoadedAccount<'a> {
     ) -> LoadedMeter<'b> {
         let meters = &mut self.account.meters;
         let index = meters.iter().take_while(|meter| meter.limit.name != limit.name).count();
+        let current = rule.find_metered(&limit.key());
         if index == meters.len() {
-            meters.push(Meter::new(limit.clone()));
+            meters.push(Meter::new(current.unwrap_or(limit).clone()));
         }
-        if let Some(limit) = rule.find_metered(meters[index].name()) {
+        if let Some(limit) = current {
             meters[index].set_limit(limit, self.now_ms);
         }
         let mut loaded = self.meter_at(view, index);

@@ -91,14 +91,7 @@ pub(super) fn acquire(
     }
     let remaining = limit.requests.saturating_sub(state.count_at(now_ms));
     let reset_ms = state.ends_ms().max(now_ms);
-    let limit_decision = LimitDecision {
-        allowed,
-        limit: limit.requests,
-        remaining,
-        reset_ms,
-        retry_ms,
-        balance: None,
-        is_soft: limit.soft,
-    };
+    let limit_decision =
+        LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     (limit_decision, until_ms.map(|_| state))
 }

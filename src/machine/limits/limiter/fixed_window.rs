@@ -94,14 +94,7 @@ pub(super) fn acquire(
     }
     let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };
-    let limit_decision = LimitDecision {
-        allowed,
-        limit: limit.requests,
-        remaining,
-        reset_ms,
-        retry_ms,
-        balance: None,
-        is_soft: limit.soft,
-    };
+    let limit_decision =
+        LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     (limit_decision, (is_counted || is_longer).then_some(window))
 }

@@ -256,6 +256,11 @@ fn decide(
     };
     let mut claims = Claims::default();
     if rejection.is_some() || !is_admitted || access == Access::Probe {
+        // A lower allowance can cause an alert, after which no request may ever be admitted to log it.
+        let is_denied = matches!(access, Access::Count | Access::Write) && !is_admitted;
+        if let Some(billed) = billed.filter(|billed| is_denied && !billed.actions.is_empty()) {
+            billed.write(tx)?;
+        }
         return Ok(rejection.map_or(Ok((decision, claims)), Err));
     }
 

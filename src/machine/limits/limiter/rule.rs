@@ -7,7 +7,7 @@ use std::io;
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit};
-use tallykeep_primitives::terms::Terms;
+use tallykeep_primitives::terms::{LimitChange, Terms};
 
 use super::{CountMode, Counter, Counters};
 use crate::command::{Check, CheckLimits};
@@ -60,12 +60,12 @@ impl Rule<'static> {
         let plan = plan.transpose()?;
         let plan_ms = plan.as_ref().map_or(0, |plan| plan.updated_ms);
         let changed_ms = policy.updated_ms.max(plan_ms).max(updated_ms);
-        let layers = plan.iter().map(|plan| &plan.limits).chain([&terms.overrides]);
-        for changes in layers.filter(|changes| !changes.is_empty()) {
+        if plan.is_some() || !terms.overrides.is_empty() {
             for limit in &mut limits {
-                if let Some(change) = changes.get(&*limit.key()) {
-                    change.apply(limit);
-                }
+                let key = limit.key();
+                let of_plan = plan.as_ref().and_then(|plan| plan.limits.get(&*key));
+                let changes = [of_plan, terms.overrides.get(&*key)];
+                LimitChange::apply_all(changes.into_iter().flatten(), limit);
             }
         }
         if let Some(period) = &terms.billing_period {

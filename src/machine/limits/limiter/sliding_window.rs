@@ -141,15 +141,8 @@ pub(super) fn acquire(
     let remaining = u64::try_from(free / u128::from(window_ms)).expect("at most `requests`");
     let remaining = remaining.saturating_sub(counted);
     let reset_ms = if (state.previous, state.count) == (0, 0) { now_ms } else { state.ends_ms() };
-    let limit_decision = LimitDecision {
-        allowed,
-        limit: requests,
-        remaining,
-        reset_ms,
-        retry_ms,
-        balance: None,
-        is_soft: limit.soft,
-    };
+    let limit_decision =
+        LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     (limit_decision, is_counted.then_some(state))
 }
 

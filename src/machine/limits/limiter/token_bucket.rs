@@ -126,15 +126,8 @@ pub(super) fn acquire(
     let reset_ms = if is_counted { refilled_ms(after) } else { refilled_ms(before).min(ends_ms) };
     let remaining = capacity.saturating_sub(bucket.used) / u128::from(window_ms);
     let remaining = u64::try_from(remaining).expect("at most the capacity");
-    let limit_decision = LimitDecision {
-        allowed,
-        limit: limit.capacity(),
-        remaining,
-        reset_ms,
-        retry_ms,
-        balance: None,
-        is_soft: limit.soft,
-    };
+    let limit_decision =
+        LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     if is_counted {
         bucket.pending.add(before, after - before, count.reservation_number());
     }
