@@ -100,7 +100,7 @@ impl Calls {
         request: &Request,
         node: Option<usize>,
     ) -> Result<Response> {
-        let (session, deadline) = (self.session()?, Instant::now() + self.timeout);
+        let (session, deadline) = (self.session()?, Instant::now() + self.timeout + request.wait);
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
         let Some(node) = node else { return self.send(&session, request, deadline).await };

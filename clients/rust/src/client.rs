@@ -14,7 +14,7 @@ use crate::batch::{self, Outcome};
 use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
 use crate::connection_string::ConnectionString;
-use crate::entry::{NewEntry, Page};
+use crate::entry::{FeedPage, NewEntry, Page};
 use crate::error::{Error, Result};
 use crate::export::{Export, Format};
 use crate::fallback::{Fallback, LOCAL_PREFIX};
@@ -26,6 +26,7 @@ use crate::stream::Stream;
 use crate::{lock, outside};
 
 const KEY_BYTES_MAX: usize = 255;
+const FEED_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, tracks the leader, and
 /// stores the counts of the [`Fallback`]. Clones share all of that.
@@ -540,6 +541,26 @@ impl Client {
     /// Any [`crate::ErrorKind`]. A filter out of bounds is a [`crate::ErrorKind::Request`].
     pub async fn query(&self, query: &Query) -> Result<Page> {
         self.call(&self.calls.api.log_request(Request::query(query))).await?.json()
+    }
+
+    /// Returns the entries after `cursor` that match a filter, in commit order: the filter's `order` is ignored. Without
+    /// a cursor, the feed starts at the oldest entry. If there are no entries, the node waits for up to `wait`, but at
+    /// most 30 s, which is added to the client's timeout.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`]; `cursor_expired` or `foreign_cursor` if the feed cannot continue at `cursor`.
+    pub async fn read_feed(
+        &self,
+        filter: &Filter,
+        cursor: Option<&str>,
+        wait: Duration,
+    ) -> Result<FeedPage> {
+        let (mut body, wait) = (json!(filter), wait.min(FEED_WAIT_MAX));
+        body.as_object_mut().expect("a filter is an object").remove("order");
+        body["cursor"] = json!(cursor);
+        body["waitMs"] = json!(wait.as_millis() as u64);
+        let request = Request { wait, ..Request::post(["feed"], json(&body)).repeatable() };
+        self.call(&self.calls.api.log_request(request)).await?.json()
     }
 
     /// Starts an export of all entries that match a filter, from one snapshot.

@@ -134,6 +134,26 @@ pub struct Page {
     pub archived_until_ms: Option<u64>,
 }
 
+/// One page of the feed.
+#[derive(Clone, Debug, Deserialize)]
+pub struct FeedPage {
+    /// The entries, in commit order.
+    pub entries: Vec<FeedItem>,
+    /// The cursor for the next page. It is valid on every node.
+    pub cursor: String,
+    /// Whether more entries are available, which is possible even if this page is empty.
+    pub more: bool,
+}
+
+/// An entry of the feed, and the log that contains it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct FeedItem {
+    /// The log's name, such as `2027-01-15`, or its id if it has no name.
+    pub log: String,
+    /// The entry.
+    pub entry: Entry,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -113,8 +113,8 @@ impl Nodes {
                     .push(async move { (index, transport.send(&node.endpoint, request).await) });
                 hedge_at = match request.hedge {
                     Hedge::Soon => now + HEDGE_DELAY,
-                    Hedge::Late => now + self.late_hedge_delay,
-                    Hedge::Never => deadline,
+                    Hedge::Late if request.wait.is_zero() => now + self.late_hedge_delay,
+                    Hedge::Late | Hedge::Never => deadline,
                 };
                 continue;
             }
@@ -241,6 +241,10 @@ impl Nodes {
         for mut candidate in all {
             if let Some(asked_at) = candidate.sent_at() {
                 is_unknown = true;
+                // No hedged attempt overtakes a long poll, so the next one would go to the same silent node.
+                if !request.wait.is_zero() {
+                    candidate.node.avoid();
+                }
                 let error = candidate
                     .error
                     .get_or_insert_with(|| timeout_error(&candidate.node.endpoint, asked_at));

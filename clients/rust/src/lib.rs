@@ -39,7 +39,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use builder::Builder;
 pub use client::Client;
 pub use connection_string::ConnectionString;
-pub use entry::{Entry, NewEntry, Page};
+pub use entry::{Entry, FeedItem, FeedPage, NewEntry, Page};
 pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};
 pub use fallback::Fallback;

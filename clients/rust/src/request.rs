@@ -1,6 +1,7 @@
 //! Requests that can be sent to any node, any number of times.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::Method;
@@ -31,6 +32,8 @@ pub struct Request {
     /// The revision in `If-Match`.
     pub(crate) revision: Option<u64>,
     pub(crate) hedge: Hedge,
+    /// How long a node may hold a long poll. It extends the timeout.
+    pub(crate) wait: Duration,
     /// Whether the request continues while no node accepts a connection.
     pub(crate) wait_for_ready: bool,
     /// Whether a failure of this request starts an outage, and a response to it ends one.
@@ -44,6 +47,7 @@ pub struct Request {
 pub(crate) enum Hedge {
     Soon,
     /// After the configured hedge delay. This is for requests that may legitimately be slow, such as queries.
+    /// A long poll is not hedged, but does fail over.
     Late,
     /// Never, and not after a failure either if the request may have been executed.
     Never,
@@ -83,6 +87,7 @@ impl Request {
             has_own_key: false,
             revision: None,
             hedge: Hedge::Late,
+            wait: Duration::ZERO,
             wait_for_ready: false,
             asks_for_decision: false,
             is_streamed: false,

@@ -4,7 +4,9 @@ use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tallykeep_client::{Builder, Client, Cost, Fallback, Limit, Payment, Period, Query, Request};
+use tallykeep_client::{
+    Builder, Client, Cost, Fallback, FeedPage, Filter, Limit, Payment, Period, Query,
+};
 
 use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
 use crate::nodes::Cluster;
@@ -127,9 +129,21 @@ async fn a_billing_token_changes_terms_and_follows_the_usage_log() {
     assert_eq!(billing.get_terms(ACME, "api").await.unwrap(), terms);
     billing.change_terms(ACME, "api", json!("payg")).await.unwrap_err();
     assert_eq!(billing.query(&Query::default()).await.unwrap().entries[0].action, "terms");
-    let feed = Request::post(["feed"], "{}").repeatable().parameter("binding", "tallykeep.usage");
-    let page: Value = billing.call(&feed).await.unwrap().json().unwrap();
-    assert_eq!(page["entries"][0]["entry"]["details"]["after"]["plan"], "payg");
+    let filter = Filter { action: Some(vec!["terms".to_owned()]), ..Filter::default() };
+    let read_plans = |page: &FeedPage| -> Vec<Value> {
+        let details = page.entries.iter().map(|item| item.entry.details::<Value>().unwrap());
+        details.map(|details| details["after"]["plan"].clone()).collect()
+    };
+    let first = billing.read_feed(&filter, None, Duration::ZERO).await.unwrap();
+    assert_eq!(read_plans(&first), ["payg"]);
+    let (next, changed) = tokio::join!(
+        billing.read_feed(&filter, Some(&first.cursor), LONG),
+        billing.change_terms("other", "api", json!({"plan": "payg"})),
+    );
+    changed.unwrap();
+    let next = next.unwrap();
+    assert_eq!(read_plans(&next), ["payg"]);
+    assert_ne!(next.entries[0].entry.id, first.entries[0].entry.id);
 
     // The fallback does not enforce the soft limit, but bills it.
     let client = cluster.builder().timeout(LONG).build().unwrap();

@@ -115,6 +115,17 @@ async fn a_query_waits_longer_before_the_next_node_is_asked() {
 }
 
 #[tokio::test]
+async fn a_long_poll_outlasts_the_timeout_and_is_not_hedged() {
+    const EMPTY: &str = r#"{"entries":[],"count":0,"cursor":"c","more":false}"#;
+    let late = node(|_, _| Reply::Late(Duration::from_millis(500), EMPTY.to_owned())).await;
+    let other = node(|_, _| Reply::Hang).await;
+    let short = Duration::from_millis(100);
+    let client = builder(&[&late.endpoint, &other.endpoint], short).hedge_delay(short);
+    let page = client.build().unwrap().read_feed(&Filter::default(), None, LONG).await.unwrap();
+    assert_eq!((page.cursor.as_str(), other.requests().len()), ("c", 0));
+}
+
+#[tokio::test]
 async fn no_attempt_is_given_up_before_the_deadline() {
     let late = node(|_, _| Reply::Late(Duration::from_millis(700), ALLOWED.to_owned())).await;
     let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
