@@ -60,6 +60,7 @@ test("the package can be installed and imported by itself", async (t) => {
     "rateLimitBinding",
     "rateLimitHeaders",
     "readAudit",
+    "readFeed",
     "refundRateLimit",
     "reserveRateLimit",
     "resetRateLimit",

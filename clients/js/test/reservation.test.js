@@ -16,6 +16,7 @@ import {
   queryAudit,
   queryUsage,
   rateLimitHeaders,
+  readFeed,
   refundRateLimit,
   Reservation,
   reserveRateLimit,
@@ -258,6 +259,31 @@ test("a billing token changes terms, and reads the usage log", async () => {
       ["terms", "pro"],
     ],
   );
+});
+
+test("a billing token follows the usage log", async () => {
+  await cluster.run("policy", "put", "followed", "tokens=10/year,metered");
+  const options = { url: await cluster.createToken(["billing"], "--connection-string"), timeoutMs: 60_000 };
+  const logs = durableObjects({ ...options, bindings: { "tallykeep.usage": { className: "AuditLogger" } } });
+  let cursor;
+  for (const name of ["first", "second"]) {
+    const [page] = await Promise.all([
+      readFeed({ AUDIT_LOGGER: logs["tallykeep.usage"] }, { type: "followed", cursor, waitMs: 30_000 }),
+      grantCredits(durableObjects(options), name, "followed", { id: "payment", limit: "tokens", amount: 1 }),
+    ]);
+    const events = page.entries.map(({ entry }) => [entry.action, entry.userId]);
+    assert.deepEqual(events, [["grant", name]]);
+    cursor = page.cursor;
+  }
+});
+
+test("a long poll outlasts the timeout, and is not hedged", async (t) => {
+  const silent = [await fakeNode(t, () => {}), await fakeNode(t, () => {})];
+  const env = durableObjects({ endpoints: silent.map(({ endpoint }) => endpoint), timeoutMs: 100 });
+  const startMs = performance.now();
+  await assert.rejects(readFeed(env, { waitMs: 2_200 }), { retryable: true });
+  assert.ok(performance.now() - startMs >= 2_200);
+  assert.deepEqual([silent[0].requests.length, silent[1].requests.length], [1, 0]);
 });
 
 test("the statement includes what the fallback served while all nodes were down", async (t) => {

@@ -1,4 +1,4 @@
-/** Queries and exports the audit log, across all of its daily shards. */
+/** Queries, follows and exports the audit log, across all of its daily shards. */
 
 import type { AuditEntry } from "./log.js";
 import type { BindingRoute } from "../transport/cluster.js";
@@ -62,6 +62,24 @@ export interface AuditPage {
   archivedUntil?: number;
 }
 
+/** A request for one page of the feed. */
+export interface FeedQuery extends Omit<AuditFilter, "order"> {
+  /** The cursor returned with the previous page. By default, the feed starts at the oldest entry. */
+  cursor?: string | undefined;
+  /** How long to wait if there are no entries: 0 to 30,000, 0 by default. It extends the client's timeout. */
+  waitMs?: number | undefined;
+}
+
+/** One page of the feed. */
+export interface FeedPage {
+  /** The entries in commit order, each with the name or id of the log that contains it. */
+  entries: { log: string; entry: LoggedEntry }[];
+  /** The cursor for the next page. It is valid on every node. */
+  cursor: string;
+  /** Whether more entries are available, which is possible even if this page is empty. */
+  more: boolean;
+}
+
 /** The file format of an export. `json` is one object, `{"entries":[…],"count":n}`. `ndjson` is one entry per line. */
 export type ExportFormat = "json" | "ndjson" | "csv";
 
@@ -99,6 +117,21 @@ export async function* readAudit(
     yield* page.entries;
     cursor = page.cursor;
   } while (cursor !== undefined);
+}
+
+/**
+ * Returns the next entries that match the query, in commit order.
+ *
+ * @throws in the same cases as {@link queryAudit}. The code is `cursor_expired` or `foreign_cursor` if the feed cannot
+ * continue at the cursor.
+ */
+export async function readFeed(env: AuditLoggerEnv, query: FeedQuery = {}): Promise<FeedPage> {
+  const route = requireRoute(env);
+  const request = { ...route.buildPost("/feed", JSON.stringify(query)), waitMs: Number(query.waitMs ?? 0) };
+  const reply = parseReply(await route.cluster.send(request), parseExactly);
+  const { entries, cursor, more } = (reply.body ?? {}) as FeedPage;
+  if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("feed", reply);
+  return { entries, cursor, more };
 }
 
 /**

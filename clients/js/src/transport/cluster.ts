@@ -57,6 +57,8 @@ export class Cluster {
 
   /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
   send(request: WireRequest): Promise<WireResponse> {
+    // A long poll bypasses the queue, because it would delay other requests past their deadlines.
+    if (request.waitMs) return this.sendNow(request, performance.now() + this.settings.timeoutMs + request.waitMs);
     return new Promise((resolve, reject) => {
       const { signal } = request;
       signal?.throwIfAborted();

@@ -128,7 +128,7 @@ export class Call {
     candidate.attempt = attempt;
     candidate.sentAtMs = nowMs;
     candidate.isAbsent = false;
-    this.#hedgeAtMs = nowMs + (FAST_PATHS.test(request.path) ? HEDGE_MS : SLOW_HEDGE_MS);
+    this.#hedgeAtMs = request.waitMs ? Infinity : nowMs + (FAST_PATHS.test(request.path) ? HEDGE_MS : SLOW_HEDGE_MS);
     attempt.result.then(
       (response) => candidate.attempt === attempt && this.#onResponse(candidate, response),
       (cause) => candidate.attempt === attempt && this.#onTransportError(candidate, cause),

@@ -13,6 +13,8 @@ export interface WireRequest {
   readonly body?: string | Uint8Array<ArrayBuffer> | undefined;
   /** Whether the result must include a `Response` object. */
   readonly needsResponse?: boolean;
+  /** How long a node may hold a long poll, in addition to the client's timeout. A long poll is not hedged. */
+  readonly waitMs?: number;
   /** Aborts the call, including a streamed response body. */
   readonly signal?: AbortSignal | undefined;
   /** Set once any attempt has ended without showing whether the cluster has applied the request. */
