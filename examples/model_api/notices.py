@@ -6,9 +6,12 @@ from typing import Any
 
 from fastapi import APIRouter
 
+from tallykeep import RequestError
+
 from .customers import Customer
 from .services import TYPE, cluster, database
 
+WAIT_MS = 20_000
 PAUSE_S = 1
 
 logger = logging.getLogger(__name__)
@@ -22,25 +25,28 @@ async def follow_usage_log() -> None:
             await queue_new_notices()
         except Exception:
             logger.exception("the notices are delayed")
-        await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(PAUSE_S)
 
 
 async def queue_new_notices() -> None:
-    """Queues one notice for each `low_balance` entry, even across restarts."""
-    # Another entry may have the same time as the last one, so that one is read again and ignored.
-    (since_ms,) = database.execute("SELECT max(time_ms) FROM notices").fetchone()
-    cursor = None
-    while True:
-        page = await cluster.query(
-            type=TYPE, action="low_balance", start_time_ms=since_ms, order="asc", cursor=cursor
+    """Waits for `low_balance` entries, and queues one notice for each, even across restarts."""
+    (cursor,) = database.execute("SELECT cursor FROM feed").fetchone()
+    try:
+        page = await cluster.read_feed(
+            type=TYPE, action="low_balance", cursor=cursor, wait_ms=WAIT_MS
         )
-        for entry in page.entries:
-            database.execute(
-                "INSERT OR IGNORE INTO notices VALUES (?, ?, ?, ?)",
-                [entry.id, entry.user_id, entry.timestamp_ms, entry.details["remaining"]],
-            )
-        if (cursor := page.cursor) is None:
-            return
+    except RequestError as error:
+        # The cursor has expired, or the cluster was restored. Start again at the oldest entry.
+        if error.status == 410:
+            database.execute("UPDATE feed SET cursor = NULL")
+        raise
+    for entry in (item.entry for item in page.entries):
+        # An entry that is read again, for example after a crash, is recognized by its id.
+        database.execute(
+            "INSERT OR IGNORE INTO notices VALUES (?, ?, ?, ?)",
+            [entry.id, entry.user_id, entry.timestamp_ms, entry.details["remaining"]],
+        )
+    database.execute("UPDATE feed SET cursor = ?", [page.cursor])
 
 
 @router.get("/notices")

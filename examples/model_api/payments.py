@@ -57,7 +57,8 @@ class Subscription(BaseModel):
     customer: str
     version: int
     plan: Literal["free", "pro", "pay-as-you-go"]
-    cancel_at_period_end: bool = False
+    # When the subscription ends, if it was cancelled.
+    end_time_ms: int | None = None
 
 
 Event = Payment | Chargeback | Refund | Subscription
@@ -100,6 +101,8 @@ async def grant_credits(event: Payment) -> None:
 async def revoke_credits(event: Chargeback) -> None:
     """Removes what is left of the payment's credits, and reports the loss."""
     grant = await cluster.revoke_grant(event.customer, TYPE, id=event.payment)
+    # `removed` covers only the latest revocation, and a repeated event reports the same amount. An
+    # application that also revokes parts of grants must add up what each revocation has removed.
     if used := grant["originalAmount"] - grant["removed"]:
         logger.warning("%s has used %d tokens of %s", event.customer, used, event.payment)
 
@@ -132,8 +135,9 @@ async def change_subscription(event: Subscription) -> None:
         if event.version <= version:
             return
         customer, plan = event.customer, event.plan
-        if event.cancel_at_period_end:
-            await cluster.change_terms(customer, TYPE, plan=plan, pending_plan={"plan": "free"})
+        if event.end_time_ms is not None:
+            pending = {"plan": "free", "time": event.end_time_ms}
+            await cluster.change_terms(customer, TYPE, plan=plan, pending_plan=pending)
         else:
             await cluster.change_terms(customer, TYPE, plan=plan, remove=["pendingPlan"])
         database.execute(

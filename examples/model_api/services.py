@@ -37,4 +37,6 @@ database.executescript("""
         time_ms INTEGER NOT NULL,
         remaining INTEGER NOT NULL
     );
+    CREATE TABLE IF NOT EXISTS feed (id INTEGER PRIMARY KEY, cursor TEXT);
+    INSERT OR IGNORE INTO feed VALUES (1, NULL);
 """)

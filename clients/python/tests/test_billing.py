@@ -104,6 +104,34 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     assert [*client.query_usage(name, plan)["periods"][0]["days"].values()] == [-22, 30]
 
 
+def test_a_billing_token_follows_the_usage_log(
+    connect: Connect, cluster: InstalledCluster, url: str
+) -> None:
+    client, type = connect(url, timeout_s=30, log_binding="tallykeep.usage"), some()
+    put_policy(cluster, type, {"limits": [metered("tokens", 10)]})
+    cursor = None
+    for name in ("first", "second"):
+        client.grant(name, type, limit="tokens", id="paid", amount=1)
+        page = client.read_feed(type=type, cursor=cursor, wait_ms=30_000)
+        assert [(one.entry.action, one.entry.user_id) for one in page.entries] == [("grant", name)]
+        cursor = page.cursor
+
+
+def test_a_long_poll_outlasts_the_timeout_and_is_not_hedged(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_nodes, "HEDGE_READ_S", 0.01)
+    silent, other = nodes(lambda reply, _: reply.hang(), lambda reply, _: reply.hang())
+    client, start_s = connect([silent.endpoint, other.endpoint], timeout_s=0.1), time.monotonic()
+    with pytest.raises(OutageError):
+        client.read_feed(wait_ms=400)
+    assert time.monotonic() - start_s >= 0.4
+    assert other.requests == []
+    # The next call avoids the node that did not respond.
+    other.answer = lambda reply, _: reply.json(200, {"entries": [], "cursor": "c", "more": False})
+    assert client.read_feed(wait_ms=30_000).cursor == "c"
+
+
 def test_a_billing_token_changes_terms_and_reads_the_usage_log(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:

@@ -206,21 +206,25 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     acme.spend(9000)
     assert acme.balance() == (0, 0)
 
-    # A cancellation waits for the period's end, and a stale event does not withdraw it.
-    acme.deliver("subscription", version=3, plan="pay-as-you-go", cancel_at_period_end=True)
+    # A cancellation waits for the subscription's end, and a stale event does not withdraw it.
+    (period,) = acme.get("/statements")["periods"]
+    acme.deliver("subscription", version=3, plan="pay-as-you-go", end_time_ms=period["endTime"])
     acme.deliver("subscription", version=1, plan="pro")
-    account, (period,) = acme.get("/account"), acme.get("/statements")["periods"]
+    account = acme.get("/account")
     assert account["plan"] == "pay-as-you-go"
-    assert account["pending_plan"] == {
-        "plan": "free",
-        "time": period["endTime"],
-        "atPeriodEnd": True,
-    }
+    assert account["pending_plan"]["plan"] == "free"
+    assert account["pending_plan"]["time"] == period["endTime"]
+    # A cancellation that arrives after the subscription's end applies at once.
+    late = Customer(api)
+    late.deliver("subscription", version=1, plan="pro")
+    late.deliver("subscription", version=2, plan="pro", end_time_ms=int(time.time() - 3600) * 1000)
+    assert (late.get("/account")["plan"], late.balance()) == ("free", (1000, 0))
 
-    # The test cannot wait for a month, so the operator moves the billing date. That ends the first
-    # period, and begins a short one. Until that ends by itself, the customer keeps the plan.
+    # The test cannot wait for a month, so the billing date and the subscription's end are moved.
+    # That ends the first period, and begins a short one, in which the customer keeps the plan.
     end_ms = (int(time.time()) + PERIOD_S + 1) * 1000
     cluster.run("terms", "billing-period", "models", acme.id, "--anchor", end_ms, "--yes")
+    assert acme.send("subscription", version=4, plan="pay-as-you-go", end_time_ms=end_ms) == 204
     acme.spend(10_300)
     late_job = acme.spend(400)
     wait_for("the plan has ended", lambda: acme.get("/account")["plan"] == "free")
@@ -290,8 +294,8 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     authors = [event["details"].get("author") for event in events]
     (operator,) = [name for name in authors if name and name.startswith("operator-")]
     assert Counter(zip([event["action"] for event in events], authors, strict=True)) == {
-        # The sign-up, the upgrade, pay as you go, and the cancellation.
-        ("terms", "model-api"): 4,
+        # The sign-up, the upgrade, pay as you go, the cancellation, and its new time.
+        ("terms", "model-api"): 5,
         ("terms", operator): 1,
         ("grant", "model-api"): 2,
         ("revocation", "model-api"): 1,

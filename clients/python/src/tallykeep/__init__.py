@@ -19,7 +19,7 @@ from .errors import (
     ServerError,
     TallykeepError,
 )
-from .results import Check, Decision, Entry, Filter, Limit, LimitDecision, Page
+from .results import Check, Decision, Entry, FeedItem, FeedPage, Filter, Limit, LimitDecision, Page
 
 __all__ = [
     "AsyncClient",
@@ -29,6 +29,8 @@ __all__ = [
     "Client",
     "Decision",
     "Entry",
+    "FeedItem",
+    "FeedPage",
     "Filter",
     "Limit",
     "LimitDecision",

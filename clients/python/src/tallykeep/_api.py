@@ -26,7 +26,7 @@ from ._entry import lossy_json, to_json
 from ._http import Connection, Response
 from ._names import normalize_identifier, normalize_name
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
-from .results import Decision, Entry, Filter, LimitDecision, OnExpiry, Page
+from .results import Decision, Entry, FeedItem, FeedPage, Filter, LimitDecision, OnExpiry, Page
 
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's limit on the number of digits when it parses an int.
@@ -70,6 +70,8 @@ class Request:
     """Whether an attempt may have been applied, although it returned no result."""
     resend_s: float = 0.0
     """How long the request may be sent again, in addition to the client's timeout."""
+    wait_s: float = 0.0
+    """How long a node may hold a long poll, in addition to the client's timeout."""
     tail: bytes = b""
     """The headers and the body, as the first attempt has serialized them."""
     failed: tuple[str, Response | TallykeepError] | None = None
@@ -254,6 +256,13 @@ def query(filters: Filter, limit: int | None, cursor: str | None) -> Operation[P
     """Builds a ``POST /query``."""
     body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
     return Operation(Request("/query", lossy_json(body), is_audit=True, is_read=True), _parse_page)
+
+
+def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Operation[FeedPage]:
+    """Builds a ``POST /feed``."""
+    body = lossy_json(_drop_none({**_filter_fields(filters), "cursor": cursor, "waitMs": wait_ms}))
+    request = Request("/feed", body, is_audit=True, is_read=True, wait_s=wait_ms / 1000)
+    return Operation(request, _parse_feed_page)
 
 
 def export(filters: Filter, format: Format, csv_escape: bool) -> Operation[Connection]:
@@ -451,6 +460,17 @@ def _parse_page(response: Response) -> Page:
     if not isinstance(cursor, str | None):
         raise _protocol_error(response, "has a cursor that is not a string")
     return Page(entries, cursor, fields.get("archivedUntil"))
+
+
+def _parse_feed_page(response: Response) -> FeedPage:
+    fields = _parse_success(response, _parse_int)
+    try:
+        items = (
+            FeedItem(one["log"], _parse_entry(dict(one["entry"]))) for one in fields["entries"]
+        )
+        return FeedPage(tuple(items), fields["cursor"], fields["more"])
+    except (KeyError, TypeError, ValueError) as error:
+        raise _protocol_error(response, "is not a page of the feed") from error
 
 
 def _parse_entry(fields: dict[str, Any]) -> Entry:

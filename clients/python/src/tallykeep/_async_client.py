@@ -14,7 +14,7 @@ from ._entry import serialize_entry
 from ._names import normalize_identifier
 from ._reservation import AsyncReservation
 from ._session import Session
-from .results import Check, Decision, Fallback, Filter, Limit, OnExpiry, Page, Term
+from .results import Check, Decision, Fallback, FeedPage, Filter, Limit, OnExpiry, Page, Term
 
 
 class AsyncClient:
@@ -403,6 +403,22 @@ class AsyncClient:
             TallykeepError: see :meth:`charge`. An invalid filter raises a RequestError.
         """
         return await self._session.execute(_api.query(filters, limit, cursor))
+
+    async def read_feed(
+        self, *, cursor: str | None = None, wait_ms: int = 0, **filters: Unpack[Filter]
+    ) -> FeedPage:
+        """Returns the next entries that match all filters, in commit order.
+
+        Args:
+            cursor: the cursor of the previous page. By default the feed starts at the oldest entry.
+            wait_ms: how long to wait if there are no entries: 0 to 30,000. It extends the timeout.
+            **filters: see :class:`Filter`. The feed has no ``order``.
+
+        Raises:
+            TallykeepError: see :meth:`query`. A RequestError has the code ``cursor_expired`` or
+                ``foreign_cursor`` if the feed cannot continue at the cursor.
+        """
+        return await self._session.execute(_api.read_feed(filters, cursor, wait_ms))
 
     @asynccontextmanager
     async def export(

@@ -86,6 +86,7 @@ class Client:
     get_terms = _blocking(AsyncClient.get_terms)
     change_terms = _blocking(AsyncClient.change_terms)
     query = _blocking(AsyncClient.query)
+    read_feed = _blocking(AsyncClient.read_feed)
 
     def __enter__(self) -> Client:
         return self

@@ -105,7 +105,7 @@ class Nodes:
             message = "not sent: the call was queued in this process for its whole timeout"
             raise NoResponseError(message, code="too_many_calls", retryable=True)
         path, tail = self._build_path(request), self._build_tail(request)
-        hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
+        hedge_s = math.inf if request.wait_s else HEDGE_READ_S if request.is_read else HEDGE_S
         targets = self._order_nodes()
         in_flight: dict[Connection, _Target] = {}
         ended: list[tuple[_Target, Response | TallykeepError, list[_Target]]] = []
@@ -142,6 +142,10 @@ class Nodes:
                 start_s = max(target.not_before_s, next_s, now_s)
                 is_over = start_s >= deadline_s or (not request.settles and _all_absent(targets))
                 if now_s >= deadline_s or (is_over and not in_flight):
+                    if request.wait_s:
+                        # Nothing overtakes a long poll, so the next one would go to the same node.
+                        for silent in in_flight.values():
+                            silent.node.avoided_until_s = now_s + AVOID_S
                     late = f"no tallykeep node responded within {self._settings.timeout_s:g} s"
                     error = _config_error(targets, self._configured) or last
                     raise error or NoResponseError(late, retryable=True)

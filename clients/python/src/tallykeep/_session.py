@@ -173,6 +173,9 @@ class Session:
         if deadline_s is not None:
             return await state.nodes.send(request, deadline_s)
         deadline_s = time.monotonic() + self.timeout_s
+        if request.wait_s > 0:
+            # A long poll takes no slot, because it would delay other requests past their deadlines.
+            return await state.nodes.send(request, deadline_s + request.wait_s)
         # The wait needs no timer, because the requests in flight have earlier deadlines.
         async with state.slots[request.settles]:
             return await state.nodes.send(request, deadline_s)

@@ -162,3 +162,22 @@ class Page:
     """The cursor for the next page, or None on the last page. An empty page can still have one."""
     archived_until_ms: int | None = None
     """Entries up to this time may exist only in the archive. None unless the query reaches it."""
+
+
+@dataclass(frozen=True)
+class FeedItem:
+    """An entry of the feed, and the name or id of the log that contains it."""
+
+    log: str
+    entry: Entry
+
+
+@dataclass(frozen=True)
+class FeedPage:
+    """One page of the feed, in commit order."""
+
+    entries: tuple[FeedItem, ...]
+    cursor: str
+    """The cursor for the next page. It is valid on every node."""
+    more: bool
+    """Whether more entries are available, which is possible even if this page is empty."""
