@@ -85,6 +85,20 @@ fn a_commit_under_an_old_limit_leaves_the_new_count() {
 }
 
 #[test]
+fn a_commit_after_a_reset_is_refilled_at_the_current_rate() {
+    follow(vec![
+        policy("6/10s,token-bucket"),
+        reserve(1),
+        policy("20/10s,token-bucket"),
+        Step::Reset { identifier: 0 },
+        Step::Settle { back: 0, settlement: Settlement::Commit { cost: Some(Cost::new(6)) } },
+        Step::Wait { ms: 501 },
+        policy("21/10s,token-bucket"),
+        Step::Check(costing(0)),
+    ]);
+}
+
+#[test]
 fn a_throttle_leaves_the_month() {
     let change = Change::Override { change: "1s=5".to_owned(), lasts_ms: Some(3000) };
     follow(vec![
@@ -461,6 +475,9 @@ impl Oracle {
         for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
+            // After a reset the book is new, and knows only the rate that the reservation had.
+            self.book(identifier, &limit);
+            self.note_rates();
             let book = self.book(identifier, &limit);
             book.consult(now_ms, &limit, Some(now_ms));
             if reserved > 0 {
