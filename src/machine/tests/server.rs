@@ -147,6 +147,10 @@ impl Server {
     /// Lets time pass. The leader ticks, and the node has a session again.
     pub(super) fn wait_until(&mut self, at_ms: u64) {
         self.now_ms = at_ms;
+        // A tick applies one due change of each identifier's terms, and the leader ticks again while another is due.
+        while limits::schedule::next_due_ms(&self.rows, at_ms).unwrap().is_some() {
+            self.apply(Group::outside_session(vec![Command::Tick]));
+        }
         let commands = vec![Command::Tick, Command::OpenSession { node: 1 }];
         let opened = self.apply(Group::outside_session(commands));
         let Outcome::SessionOpened { session } = opened else { panic!("{opened:?}") };

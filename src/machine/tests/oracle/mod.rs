@@ -99,6 +99,20 @@ fn a_commit_after_a_reset_is_refilled_at_the_current_rate() {
 }
 
 #[test]
+fn a_plan_can_be_deleted_after_several_terms_have_ended() {
+    let terms = |change| Step::Terms { identifier: 0, change };
+    follow(vec![
+        policy("6/1s"),
+        Step::Plan { name: "free", changes: Some("1s=7".to_owned()) },
+        terms(Change::Override { change: "1s=8".to_owned(), lasts_ms: Some(62) }),
+        terms(Change::Plan(Some("free"))),
+        terms(Change::Pend { plan: None, after_ms: Some(152) }),
+        Step::Wait { ms: 152 },
+        Step::Plan { name: "free", changes: None },
+    ]);
+}
+
+#[test]
 fn a_throttle_leaves_the_month() {
     let change = Change::Override { change: "1s=5".to_owned(), lasts_ms: Some(3000) };
     follow(vec![
