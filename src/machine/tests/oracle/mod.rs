@@ -438,6 +438,17 @@ impl Oracle {
         }) {
             return Ok(());
         }
+        let is_mixed = |one: &Request| {
+            requests
+                .iter()
+                .any(|other| other.identifier == one.identifier && other.config != one.config)
+        };
+        // If one count is both soft and enforced in a request, more room can make the soft check take it from the other.
+        let has_soft =
+            |one| self.terms(one).is_some_and(|terms| terms.limits.iter().any(|limit| limit.soft));
+        if requests.iter().any(|one| is_mixed(one) && has_soft(one)) {
+            return Ok(());
+        }
         // `Retry-After` has whole seconds. If no other limit can apply meanwhile, the retry time is exact to the ms.
         let is_plain =
             matches!(requests, [one] if self.catalog.next_change_ms(one.identifier).is_none());
@@ -446,11 +457,6 @@ impl Oracle {
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
         let is_held = |made: &KnownReservation| made.state == ReservationState::Active;
         // One bucket under two rates at once may be told to wait for the slower one.
-        let is_mixed = |one: &Request| {
-            requests
-                .iter()
-                .any(|other| other.identifier == one.identifier && other.config != one.config)
-        };
         if !self.reservations.iter().any(is_held)
             && !requests.iter().any(is_mixed)
             && retry_ms > now_ms + unit_ms
