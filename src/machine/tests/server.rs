@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use proptest::test_runner::TestRunner;
+use proptest::test_runner::{TestRng, TestRunner};
 
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::{LimitChange, LimitChanges, TermsChange};
@@ -21,17 +21,23 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 pub(super) type Verdict<T = ()> = Result<T, TestCaseError>;
 
 /// Runs random cases until the machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies. `test`
-/// returns the [`Server::operations`] of its case.
+/// returns the [`Server::operations`] of its case. Without that variable the cases are always the same, so that a failure
+/// belongs to the change that is being tested.
 pub(super) fn run_cases<S: Strategy>(
     operations: u64,
     cases: S,
     test: impl Fn(S::Value) -> Verdict<u64>,
 ) {
     #[expect(clippy::disallowed_methods, reason = "it only sets the length of a test")]
-    let wanted =
-        std::env::var("ORACLE_OPERATIONS").map_or(operations, |text| text.parse().unwrap());
-    let mut runner =
-        TestRunner::new(ProptestConfig { max_shrink_iters: 2000, ..Default::default() });
+    let requested = std::env::var("ORACLE_OPERATIONS").ok();
+    let config = ProptestConfig { max_shrink_iters: 2000, ..Default::default() };
+    let (wanted, mut runner) = match requested {
+        Some(text) => (text.parse().unwrap(), TestRunner::new(config)),
+        None => {
+            let rng = TestRng::deterministic_rng(config.rng_algorithm);
+            (operations, TestRunner::new_with_rng(config, rng))
+        }
+    };
     let (executed, mut passed) = (Cell::new(0), 0);
     while executed.get() < wanted {
         let case = cases.new_tree(&mut runner).unwrap();

@@ -457,7 +457,10 @@ impl Oracle {
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
         let is_held = |made: &KnownReservation| made.state == ReservationState::Active;
         // One bucket under two rates at once may be told to wait for the slower one.
+        // The wait of several checks is only ever extended, although a change of terms may shorten it.
+        let may_change = |one: &Request| self.catalog.next_change_ms(one.identifier).is_some();
         if !self.reservations.iter().any(is_held)
+            && (requests.len() == 1 || !requests.iter().any(may_change))
             && !requests.iter().any(is_mixed)
             && retry_ms > now_ms + unit_ms
         {
