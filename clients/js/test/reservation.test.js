@@ -108,7 +108,7 @@ test("requests at the same time are limited until their reservations end", async
   await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "reservation_required" });
 });
 
-test("a soft limit denies nobody and gets no headers, and the result says whom it would deny", async () => {
+test("a soft limit allows every request, sets no headers, and reports wouldDeny", async () => {
   const env = durableObjects({ url: cluster.url });
   const trial = { requests: 1, windowMs: 1_000_000, soft: true };
   const check = async (config) => {

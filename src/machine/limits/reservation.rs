@@ -272,7 +272,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
             if !cost.iter().flat_map(|cost| cost.by_name.keys()).all(|name| is_reserved(name)) {
                 return Ok(Outcome::Rejected(Rejection::UnknownLimit));
             }
-            // One number would bill the tokens of a call as its images too.
+            // Limits with different reserved costs have different units, such as tokens and images.
             let mut metered = open.parts.iter().flat_map(|part| &part.claims.metered);
             let first = metered.next().map(|claim| claim.reserved);
             if cost.as_ref().is_some_and(|cost| cost.by_name.is_empty() && cost.requests > 0)

@@ -43,7 +43,7 @@ impl TermsRecord {
         self.terms.next_change_ms().or(removal_ms)
     }
 
-    /// Returns the record as it is at `now_ms`, which is the default once its row is due for removal.
+    /// Applies the changes that are due by `now_ms`. Returns the default record if the row is due for removal.
     #[must_use]
     pub fn advanced_to(mut self, now_ms: u64) -> Self {
         while let Some(due_ms) = self.due_ms().filter(|due_ms| *due_ms <= now_ms) {

@@ -129,7 +129,7 @@ export class Reservation {
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
    * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
-   * that was not reserved.
+   * that was not reserved. A number other than 0 gets a 400 if metered limits were reserved with different costs.
    */
   async commit(cost?: Cost): Promise<void> {
     const whole = validateCost("cost", cost);

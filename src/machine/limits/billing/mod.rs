@@ -8,7 +8,7 @@
 //! - The write that closes a period logs its sums: as a statement the first time, and as a correction afterwards.
 //! - Periods close and grants expire by the confirmed date, whether a tick or a request comes first.
 //! - An account has a row exactly while it has an open period, credits or a hold, and one task at [`Account::due_ms`].
-//! - [`Meter::assert_invariants`] lists those of a meter. Debug builds check them at every write.
+//! - [`Meter::assert_invariants`] lists the invariants of a meter. Debug builds check them at every write.
 
 mod grant;
 mod meter;

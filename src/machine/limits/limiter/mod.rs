@@ -256,7 +256,7 @@ fn decide(
     };
     let mut claims = Claims::default();
     if rejection.is_some() || !is_admitted || access == Access::Probe {
-        // A lower allowance can cause an alert, after which no request may ever be admitted to log it.
+        // If a lower allowance leaves nothing, all requests are denied, so a denial must log the alert.
         let is_denied = matches!(access, Access::Count | Access::Write) && !is_admitted;
         if let Some(billed) = billed.filter(|billed| is_denied && !billed.actions.is_empty()) {
             billed.write(tx)?;
