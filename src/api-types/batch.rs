@@ -1,4 +1,4 @@
-//! The bodies of `/check/batch`, `/charge/batch`, `/log/batch` and `/admin/import`.
+//! The bodies of the batch routes, and of `/admin/import`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
 
-use super::{Charge, Check, ImportedEntry, LogEntry};
+use super::{Charge, Check, EXAMPLE_RESERVATION, ImportedEntry, LogEntry, Reserve, Settlement};
 
 /// Several checks in one request. Each has its own result, in the same order. An invalid check does not stop the
 /// others.
@@ -36,6 +36,26 @@ pub struct ChargeBatch<'a> {
     /// The charges, in the order in which they are executed.
     #[serde(borrow)]
     pub charges: Items<'a, Charge>,
+}
+
+/// Several reservations in one request. Each has its own result, in the same order.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"reservations": [{"identifier": "user-123", "type": "wix", "cost": 40}]}))]
+pub struct ReserveBatch<'a> {
+    /// The reservations, in the order in which they are made.
+    #[serde(borrow)]
+    pub reservations: Items<'a, Reserve>,
+}
+
+/// Several commits and releases in one request. Each has its own result, in the same order.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"settlements": [
+    {"reservation": EXAMPLE_RESERVATION, "action": "commit", "cost": 18},
+]}))]
+pub struct SettleBatch<'a> {
+    /// The settlements, in the order in which they are executed.
+    #[serde(borrow)]
+    pub settlements: Items<'a, Settlement>,
 }
 
 /// Several entries in one request. Each has its own result, in the same order. An invalid entry does not stop the

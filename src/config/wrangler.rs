@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jsonc_parser::{ParseOptions, parse_to_serde_value};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 /// Parses the bindings of a wrangler file, for one of its environments or for its top level. Bindings of unsupported
-/// classes are omitted.
+/// classes are omitted. A script with `ratelimits` gets the default binding of each class that it lacks.
 ///
 /// # Errors
 /// If the text is not a valid wrangler file in TOML or JSON, the environment does not exist or has no supported
@@ -25,7 +26,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
         Some(name) => format!("env.{name}.durable_objects.bindings"),
         None => "durable_objects.bindings".to_owned(),
     };
-    if declared.is_empty() {
+    if declared.is_empty() && !script.has_ratelimits {
         let hint = match environment {
             Some(_) => ": an environment does not inherit the top level's",
             None => "",
@@ -61,6 +62,15 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
         })?;
         list.push(Binding::new(name, class, &script_name));
     }
+    if script.has_ratelimits {
+        // Cloudflare's `ratelimit` bindings count in a `RateLimiter`, and operators need the admin audit log.
+        let name = script.name.as_deref().ok_or("the file has ratelimits, but no name")?;
+        for default in Bindings::default_for(name).iter() {
+            if list.iter().all(|one| one.class != default.class && one.name != default.name) {
+                list.push(default.clone());
+            }
+        }
+    }
     if list.is_empty() {
         let (left_out, served) = (left_out.join(", "), Class::ALL_NAMES);
         return Err(format!("{table}: there is only {left_out}, and tallykeep serves {served}"));
@@ -83,6 +93,8 @@ struct WranglerScript {
     name: Option<String>,
     #[serde(default)]
     durable_objects: DurableObjects,
+    #[serde(default)]
+    ratelimits: Vec<IgnoredAny>,
     migrations: Option<Vec<Migration>>,
     /// The exported classes, keyed by name. Newer files use this field instead of `migrations`.
     exports: Option<BTreeMap<String, Export>>,
@@ -137,6 +149,7 @@ struct Export {
 struct Script {
     name: Option<String>,
     bindings: Vec<WranglerBinding>,
+    has_ratelimits: bool,
     classes: Classes,
 }
 
@@ -157,6 +170,7 @@ impl WranglerFile {
                 classes: self.top.classes().unwrap_or_default(),
                 name: self.top.name,
                 bindings: self.top.durable_objects.bindings,
+                has_ratelimits: !self.top.ratelimits.is_empty(),
             });
         };
         let own = self.env.remove(environment).ok_or_else(|| {
@@ -168,6 +182,7 @@ impl WranglerFile {
             classes: own.classes().or_else(|| self.top.classes()).unwrap_or_default(),
             name: own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?))),
             bindings: own.durable_objects.bindings,
+            has_ratelimits: !own.ratelimits.is_empty(),
         })
     }
 }

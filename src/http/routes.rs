@@ -111,6 +111,12 @@ fn build_route_table() -> Vec<Entry> {
                 |it| it.strict_request_body::<api::Refund>().response_body::<api::RefundResponse>()),
         post("/reserve", CHECK, reserve::reserve).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("reserve", "Count a request now, and set its real cost later", operations::describe_reserve),
+        post("/reserve/batch", CHECK, reserve::reserve_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
+            .openapi_doc("reserveBatch", "Make several reservations, in order",
+                |it| it.request_body::<api::ReserveBatch<'_>>().response_body::<api::ReserveResults>()),
+        post("/settle/batch", CHECK, reserve::settle_batch).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("settleBatch", "Commit or release several reservations, in order",
+                |it| it.request_body::<api::SettleBatch<'_>>().response_body::<api::Results<api::SettleResult>>()),
         get("/reservations/{reservation}", CHECK, reserve::show).with_object_paths(RateLimiter)
             .openapi_doc("reservation", "Show a reservation", operations::describe_reservation),
         post("/reservations/{reservation}/commit", CHECK, reserve::commit).with_object_paths(RateLimiter)

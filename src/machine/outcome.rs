@@ -231,13 +231,17 @@ pub struct LimitDecision {
     pub remaining: u64,
     /// When all requests of the limit are available again, in ms since the Unix epoch.
     pub reset_ms: u64,
-    /// When the limit will allow the request if no other requests arrive, in ms since the Unix epoch.
+    /// When the limit will allow the request if no other requests arrive and open reservations are released, in ms since
+    /// the Unix epoch; [`Self::NEVER_MS`] if waiting cannot help.
     pub retry_ms: u64,
     /// The available credits, which `remaining` includes. `None` unless the limit is metered and has a calendar period.
     pub balance: Option<u64>,
 }
 
 impl LimitDecision {
+    /// The retry time of a request that is denied until a grant or an operator changes its limits.
+    pub const NEVER_MS: u64 = u64::MAX;
+
     /// Returns the fields that depend only on an unmetered limit. Its algorithm fills in the others.
     pub(crate) fn for_limit(limit: &Limit) -> Self {
         Self { limit: limit.capacity(), is_soft: limit.soft, ..Self::default() }

@@ -129,9 +129,12 @@ pub struct LimitDecision {
     pub remaining: u64,
     /// When the limit's full capacity is available again, in ms since the Unix epoch.
     pub reset_time: u64,
-    /// How long to wait before the next attempt, in seconds. Present only if the check is denied.
+    /// How long to wait before the next attempt, in seconds. Present only if the check is denied, and waiting can help.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after: Option<u64>,
+    /// The same wait in ms. `/check` omits it for a `config` of one unnamed fixed window, which waits for `resetTime`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_ms: Option<u64>,
     /// The available prepaid credits, which `remaining` includes. Present only for a metered limit with a `period`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balance: Option<u64>,
@@ -238,6 +241,74 @@ pub struct Reserve {
     pub ttl_ms: Option<TtlMs>,
     /// What happens when the reservation expires: `release` (the default) or `charge`.
     pub on_expiry: Option<OnExpiry>,
+}
+
+/// The results of a batch of reservations.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ReserveResults {
+    /// One result for each reservation, in order.
+    pub results: Vec<ReserveResult>,
+    /// The policy limits that apply to the checks without a `config`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<AppliedLimits>,
+}
+
+/// The result of one reservation of a batch.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum ReserveResult {
+    /// The reservation was allowed or denied.
+    Decided {
+        /// The status that `/reserve` would return: 200 or 429.
+        status: u16,
+        /// The `X-RateLimit-Limit` that `/reserve` would return.
+        limit: u64,
+        /// The body that `/reserve` would return, without `policies`.
+        #[serde(flatten)]
+        decision: AtomicDecision,
+        /// Whether this is the result of an earlier request with the same `Idempotency-Key`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        replayed: bool,
+    },
+    /// Why the reservation was rejected.
+    Failed(Problem),
+}
+
+/// A commit or a release in a batch.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct Settlement {
+    /// The reservation's id.
+    pub reservation: String,
+    /// How the reservation ends.
+    pub action: SettlementAction,
+    /// Only for a commit: the actual cost, as in `/reservations/{reservation}/commit`.
+    pub cost: Option<Cost>,
+}
+
+/// How a reservation ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SettlementAction {
+    /// The actual cost is counted.
+    Commit,
+    /// The reserved cost is refunded.
+    Release,
+}
+
+/// The result of one settlement of a batch.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum SettleResult {
+    /// The reservation is settled.
+    Settled {
+        /// Always 200.
+        status: u16,
+        /// The reservation.
+        #[serde(flatten)]
+        reservation: Reservation,
+    },
+    /// Why the settlement was rejected.
+    Failed(Problem),
 }
 
 /// The body of `/reservations/{reservation}/commit`.

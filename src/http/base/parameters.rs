@@ -218,6 +218,9 @@ parameters! {
 
     /// The parameters of `POST /admin/import`.
     struct ImportParameters {
+        /// The binding of the logs. By default the one that `/log` writes to.
+        #[schemars(extend("anyClass" = true))]
+        binding: Option<String>,
         /// Also import entries that are past the retention.
         #[serde(default)]
         keep_expired: bool,

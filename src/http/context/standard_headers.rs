@@ -90,6 +90,7 @@ mod tests {
             remaining,
             reset_time,
             retry_after,
+            retry_after_ms: retry_after.map(|seconds| seconds * 1000),
         };
         let one = limit_decision(99, 61_001, None);
         let mut headers = HeaderMap::new();

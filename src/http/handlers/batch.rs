@@ -5,7 +5,7 @@
 //! 503, or a 507 for low disk space, applies to the whole batch. Exceeding a quota is a 507 for one item only. With an
 //! `Idempotency-Key`, each item is applied once per key and position.
 //!
-//! With `atomic`, either all checks are counted or none.
+//! With `atomic`, either all checks are counted or none. The batches of reservations are in [`reserve`].
 
 use axum::extract::State;
 use axum::response::IntoResponse;
@@ -16,7 +16,7 @@ use tallykeep_api_types::{
     Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
-    Check, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
+    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
 };
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::codec;
@@ -50,9 +50,8 @@ pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> 
     })?;
     if is_atomic {
         let checks = reserve::build_checks(&scope, items.into_iter())?;
-        let subjects = api.tail.capture_subjects(checks.iter().map(Some));
-        let response = reserve::check_atomically(&api, key, checks, None, false).await;
-        return Ok(tail::attach_subjects(subjects, response.into_response()));
+        let all = CheckAll { checks, reserve: None };
+        return Ok(reserve::check_atomically(&api, key, all, false).await);
     }
     let command = |item: Result<_>| item.and_then(|item| check::build_check(&scope, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
@@ -60,13 +59,10 @@ pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> 
     let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
+            subject.would_deny =
+                matches!(result, CheckResult::Decided { decision, .. } if decision.would_deny);
         }
-        let would_deny =
-            |one: &_| matches!(one, CheckResult::Decided { decision, .. } if decision.would_deny);
-        let marks: Vec<_> = results.iter().map(would_deny).collect();
-        let mut response = json_response(&CheckResults::Each { results, policies });
-        tail::mark_would_deny(&mut response, marks.into_iter());
-        response
+        json_response(&CheckResults::Each { results, policies })
     });
     Ok(tail::attach_subjects(subjects, response.into_response()))
 }
@@ -215,7 +211,7 @@ fn require_all_ok<T>(items: &[Result<T>]) -> Result<()> {
 }
 
 /// Executes the valid items as one command. Returns the result of each item, in order.
-async fn execute_batch(
+pub(super) async fn execute_batch(
     api: &Api,
     key: Option<IdempotencyKey>,
     items: Vec<Result<Operation>>,
@@ -303,7 +299,8 @@ mod tests {
             ),
             (
                 executed(Outcome::Checked(decision(denied)), false),
-                json!({"status": 429, "limit": 2, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4}),
+                json!({"status": 429, "limit": 2, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4,
+                    "retryAfterMs": 4000}),
             ),
             (
                 executed(Outcome::Rejected(Rejection::NoPolicy), false),

@@ -14,7 +14,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_api_types::TailedRequest;
-use tallykeep_machine::{Check, ObjectRef};
+use tallykeep_machine::{Check, Decision, ObjectRef};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
@@ -57,11 +57,9 @@ pub(crate) struct Subject {
     identifier: Option<String>,
     /// The HTTP status of this check, if it has its own result within a batch request.
     pub(crate) status: Option<u16>,
+    /// Whether the check was allowed, although a soft limit would have denied it.
+    pub(crate) would_deny: bool,
 }
-
-/// Whether a soft limit would have denied each check of a request, in the order of its [`Subject`]s.
-#[derive(Clone, Default)]
-struct WouldDeny(Vec<bool>);
 
 /// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
@@ -163,13 +161,12 @@ impl Tail {
         };
         let subjects = response.extensions_mut().remove::<Vec<Subject>>();
         let subjects = subjects.unwrap_or_else(|| vec![Subject::default()]);
-        let WouldDeny(marks) = response.extensions_mut().remove().unwrap_or_default();
-        for (index, Subject { name, identifier, status }) in subjects.into_iter().enumerate() {
+        for Subject { name, identifier, status, would_deny } in subjects {
             let event = TailedRequest {
                 name: request.name.clone().or(name),
                 identifier,
                 status: status.unwrap_or(request.status),
-                would_deny: marks.get(index) == Some(&true),
+                would_deny,
                 ..request.clone()
             };
             // The last tail client may have disconnected.
@@ -189,7 +186,11 @@ impl Tail {
 
 impl Subject {
     fn new(object: &ObjectRef, identifier: &str) -> Self {
-        Self { name: object.name.clone(), identifier: Some(identifier.to_owned()), status: None }
+        Self {
+            name: object.name.clone(),
+            identifier: Some(identifier.to_owned()),
+            ..Self::default()
+        }
     }
 }
 
@@ -197,6 +198,14 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         self.tail.shared.watchers.fetch_sub(1, Ordering::Relaxed);
         metrics().tail_clients.dec();
+    }
+}
+
+/// Records which checks of an atomic request a soft limit would have denied. None is marked if the request was denied.
+pub(crate) fn mark_would_deny(subjects: &mut [Subject], decisions: &[Decision]) {
+    let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
+    for (subject, decision) in subjects.iter_mut().zip(decisions) {
+        subject.would_deny = is_allowed && decision.would_deny;
     }
 }
 
@@ -210,13 +219,6 @@ pub(crate) fn attach_subjects(
         response.extensions_mut().insert(subjects);
     }
     response
-}
-
-/// Records in a response which of its checks a soft limit would have denied, for `/admin/tail`.
-pub(crate) fn mark_would_deny(response: &mut Response, marks: impl Iterator<Item = bool> + Clone) {
-    if marks.clone().any(|would_deny| would_deny) {
-        response.extensions_mut().insert(WouldDeny(marks.collect()));
-    }
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
         .request_body::<api::CheckBatch<'_>>()
         .response_body::<api::CheckResults>()
         .response_for_status::<api::AtomicDecision>(429)
-        .response_header(429, "Retry-After", "Seconds to wait.", "integer")
+        .response_header(429, "Retry-After", "Seconds to wait, if that can help.", "integer")
 }
 
 pub(crate) fn describe_reserve(operation: Operation<'_>) -> Operation<'_> {
@@ -54,7 +54,8 @@ pub(crate) fn describe_reservation(operation: Operation<'_>) -> Operation<'_> {
 fn add_decision_responses<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
     let remaining = "Requests that the window still allows.";
     let both = operation.response_body::<T>().response_for_status::<T>(429);
-    let both = both.response_header(429, "Retry-After", "Seconds to wait.", "integer");
+    let both =
+        both.response_header(429, "Retry-After", "Seconds to wait, if that can help.", "integer");
     [200, 429].into_iter().fold(both, |operation, status| {
         operation
             .response_header(status, "X-RateLimit-Limit", "The limit that was applied.", "integer")

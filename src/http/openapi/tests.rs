@@ -190,6 +190,8 @@ async fn the_examples_are_what_the_readers_take() {
             "import" => parse_strict::<ImportBatch<'_>>(body).err(),
             "charge" => parse_strict::<api::Charge>(body).err(),
             "chargeBatch" => parse_strict::<api::ChargeBatch<'_>>(body).err(),
+            "reserveBatch" => parse_strict::<api::ReserveBatch<'_>>(body).err(),
+            "settleBatch" => parse_strict::<api::SettleBatch<'_>>(body).err(),
             "createGrant" => parse_strict::<api::NewGrant>(body).err(),
             "revokeGrant" => parse_strict::<api::Revocation>(body).err(),
             "refund" => api::parse_object::<Refund>(body).err(),

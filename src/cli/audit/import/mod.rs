@@ -39,6 +39,9 @@ pub struct Args {
     /// The exported files, in any order, or - for standard input.
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
+    /// The binding to import into. The default is the one that `/log` writes to.
+    #[arg(long, value_name = "BINDING")]
+    pub binding: Option<String>,
     /// Format of the files. By default, it is detected from the content.
     #[arg(long, value_enum)]
     pub format: Option<Format>,

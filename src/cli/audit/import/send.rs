@@ -111,6 +111,7 @@ impl<'a> Sender<'a> {
         let is_dry_run = self.args.dry_run || self.pass == Pass::Validate;
         if !sent.is_empty() {
             let request = Request::post(["admin", "import"], body)
+                .parameters([("binding", self.args.binding.clone())])
                 .parameter("keepExpired", self.args.keep_expired)
                 .parameter("dryRun", is_dry_run)
                 .repeatable();

@@ -26,14 +26,15 @@ use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
 
-/// `POST /admin/import[?keepExpired=true][&dryRun=true]`: imports a batch of entries.
+/// `POST /admin/import[?binding=NAME][&keepExpired=true][&dryRun=true]`: imports a batch of entries.
 pub(crate) async fn import_entries(
     State(api): ApiState,
     client_budget: ClientBudget,
-    ImportParameters { keep_expired, dry_run }: ImportParameters,
+    ImportParameters { binding, keep_expired, dry_run }: ImportParameters,
     body: Payload,
 ) -> HttpResult {
-    let namespace = &api.bindings.resolve(Class::AuditLogger, None)?.namespace;
+    let namespace = &api.bindings.resolve(Class::AuditLogger, binding.as_deref())?.namespace;
+    api.guard.record.check_writable(Some(namespace.id()), None)?;
     let mut cursor = None;
     let items = body.parse(|body| {
         let items = json::split_items(body, |text| {

@@ -1,7 +1,7 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::{io, iter};
+use std::{io, iter, slice};
 
 use axum::extract::State;
 use axum::http::header::RETRY_AFTER;
@@ -53,10 +53,16 @@ const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 pub(crate) async fn check(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
     let check = build_check(&scope, body.parse(parse_check)?)?;
-    let subject = api.tail.capture_subject(&check.object, &check.identifier);
+    let mut subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
+    let is_guide = matches!(&check.limits, CheckLimits::Own(limits)
+        if matches!(&limits[..], [limit] if limit.is_basic_fixed_window()));
     let result = api.proposer.check(key, check).await;
-    Ok(tail::attach_subjects(subject, to_check_response(&api, result, type_).into_response()))
+    if let Ok(OperationResult { outcome: Outcome::Checked(decision), .. }) = &result {
+        tail::mark_would_deny(subject.as_mut_slice(), slice::from_ref(decision));
+    }
+    let response = to_check_response(&api, result, type_, is_guide);
+    Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
@@ -66,7 +72,10 @@ pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpR
     let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
     let type_ = policy_type(&charge.check);
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
-    Ok(tail::attach_subjects(subject, to_check_response(&api, result, type_).into_response()))
+    Ok(tail::attach_subjects(
+        subject,
+        to_check_response(&api, result, type_, false).into_response(),
+    ))
 }
 
 /// `POST /refund`: refunds requests that a check or a charge has counted.
@@ -119,12 +128,14 @@ fn to_check_response(
     api: &Api,
     result: Result<OperationResult>,
     type_: Option<String>,
+    is_guide: bool,
 ) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
-        Outcome::Checked(decision) => {
-            Ok(mark_replayed(decision_response(api.standard_headers, &decision)?, replayed))
-        }
+        Outcome::Checked(decision) => Ok(mark_replayed(
+            decision_response(api.standard_headers, &decision, is_guide)?,
+            replayed,
+        )),
         Outcome::Rejected(Rejection::NoPolicy) => {
             Err(Problem(no_policy_error(&type_.unwrap_or_default())))
         }
@@ -293,11 +304,21 @@ fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResu
     }
 }
 
-fn decision_response(standard_headers: Option<StandardHeaders>, decision: &Decision) -> HttpResult {
-    let shown = to_api_decision(decision);
-    let mut response = json_response(&shown);
-    tail::mark_would_deny(&mut response, iter::once(decision.would_deny));
-    with_limit_headers(standard_headers, response, decision, &shown)
+/// Builds the response for a decision. `is_guide` is true if the check has the form of the Durable Objects guide, whose
+/// denials always wait for the end of the window, and have no further fields.
+fn decision_response(
+    standard_headers: Option<StandardHeaders>,
+    decision: &Decision,
+    is_guide: bool,
+) -> HttpResult {
+    let mut shown = to_api_decision(decision);
+    if let denial @ api::LimitDecision { allowed: false, .. } = &mut shown.limit_decision
+        && is_guide
+    {
+        let wait_ms = denial.reset_time.saturating_sub(decision.now_ms).max(1);
+        (denial.retry_after, denial.retry_after_ms) = (Some(wait_ms.div_ceil(1000)), None);
+    }
+    with_limit_headers(standard_headers, json_response(&shown), decision, &shown)
 }
 
 /// Adds the status and the rate limit headers of a decision to its response.
@@ -316,8 +337,8 @@ pub(super) fn with_limit_headers(
     headers.insert(REMAINING, body.limit_decision.remaining.into());
     let reset = iso_time(body.limit_decision.reset_time)?;
     headers.insert(RESET, HeaderValue::try_from(reset).expect("a date is ASCII"));
-    if let Some(seconds) = body.limit_decision.retry_after {
-        headers.insert(RETRY_AFTER, seconds.into());
+    headers.extend(body.limit_decision.retry_after.map(|seconds| (RETRY_AFTER, seconds.into())));
+    if !body.limit_decision.allowed {
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
     }
     Ok(response)
@@ -334,13 +355,12 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
     let shown = |limit_decision: &LimitDecision| {
         let LimitDecision { remaining, reset_ms, retry_ms, balance, .. } = *limit_decision;
         let allowed = limit_decision.allowed || limit_decision.is_soft;
-        // Rounded up, and at least one second.
-        let seconds =
-            || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
-        let retry_after = (!allowed).then(seconds);
+        let retry_after_ms = (!allowed && retry_ms != LimitDecision::NEVER_MS)
+            .then(|| retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).max(1));
+        let retry_after = retry_after_ms.map(|wait_ms| wait_ms.div_ceil(1000));
         // After a large charge, the reset time may exceed the largest representable date.
         let reset_time = reset_ms.min(TIME_MS_MAX);
-        api::LimitDecision { allowed, remaining, reset_time, retry_after, balance }
+        api::LimitDecision { allowed, remaining, reset_time, retry_after, retry_after_ms, balance }
     };
     let named = decision.limits.iter().map(|(name, limit_decision)| api::NamedLimitDecision {
         name: name.clone(),
@@ -386,7 +406,7 @@ mod tests {
     #[tokio::test]
     async fn a_denied_check_is_a_429_with_whole_seconds_rounded_up() {
         let denied = Decision { limit_decision: denial(), ..ALLOWED };
-        let response = decision_response(None, &denied).unwrap();
+        let response = decision_response(None, &denied, true).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(header(&response, "x-ratelimit-limit"), "100");
         assert_eq!(header(&response, "x-ratelimit-remaining"), "0");
@@ -401,8 +421,23 @@ mod tests {
         let reset_ms = ALLOWED.limit_decision.reset_ms;
         for now_ms in [reset_ms - 1, reset_ms, reset_ms + 5_000] {
             let denied = Decision { limit_decision: denial(), now_ms, ..ALLOWED };
-            assert_eq!(header(&decision_response(None, &denied).unwrap(), "retry-after"), "1");
+            for is_guide in [true, false] {
+                let response = decision_response(None, &denied, is_guide).unwrap();
+                assert_eq!(header(&response, "retry-after"), "1");
+            }
         }
+    }
+
+    #[tokio::test]
+    async fn a_denial_that_waiting_cannot_end_has_no_retry_time() {
+        let limit_decision = LimitDecision { retry_ms: LimitDecision::NEVER_MS, ..denial() };
+        let denied = Decision { limit_decision, ..ALLOWED };
+        let response = decision_response(None, &denied, false).unwrap();
+        assert_eq!(response.status(), 429);
+        assert_eq!(response.headers().get(RETRY_AFTER), None);
+        let body = r#"{"allowed":false,"remaining":0,"resetTime":1634567890000}"#;
+        assert_eq!(text(response).await, body);
+        assert_eq!(header(&decision_response(None, &denied, true).unwrap(), "retry-after"), "45");
     }
 
     #[tokio::test]
@@ -411,10 +446,11 @@ mod tests {
         let decision = Decision { limit_decision: denial(), limits, ..ALLOWED };
         let body = json!({
             "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64, "retryAfter": 45,
+            "retryAfterMs": 44_999,
             "limits": [
                 {"name": null, "limit": 100, "allowed": true, "remaining": 95, "resetTime": 1_634_567_890_000_u64},
                 {"name": "day", "limit": 100, "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64,
-                    "retryAfter": 45},
+                    "retryAfter": 45, "retryAfterMs": 44_999},
             ],
         });
         assert_eq!(serde_json::to_value(to_api_decision(&decision)).unwrap(), body);

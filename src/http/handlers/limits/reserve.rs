@@ -1,16 +1,18 @@
-//! Reservations and atomic checks: `POST /reserve`, `/reservations/{reservation}`, and `POST /check/batch` with
-//! `atomic`.
+//! Reservations and atomic checks: `POST /reserve`, `/reservations/{reservation}`, `/reserve/batch`, `/settle/batch`,
+//! and `/check/batch` with `atomic`. Batches work as in [`batch`].
 //!
 //! A commit or a release needs no `Idempotency-Key`, because repeating it changes nothing: see
 //! [`tallykeep_machine::limits::reservation`].
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::AtomicDecision;
+use tallykeep_api_types::{
+    AtomicDecision, ReserveResult, SettleResult, SettlementAction, parse_strict,
+};
 use tallykeep_machine::format::RESERVATION_KEPT_MS;
 use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
@@ -20,17 +22,21 @@ use tallykeep_machine::{
     Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_runtime::deadline;
 
 use super::check;
 use crate::base::body::Payload;
+use crate::base::budget::Client;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
+use crate::base::json;
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::{ObjectScope, WriteRequest};
-use crate::middleware::tail;
+use crate::handlers::batch;
+use crate::middleware::tail::{self, Subject};
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
@@ -38,37 +44,91 @@ pub(crate) async fn reserve(
     client_budget: ClientBudget,
     WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
-    let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
-        body.parse_strict()?;
-    let invalid = |why: &str| Problem(Error::invalid_field(why));
+    let (all, is_single) = build_reservation(&scope, client_budget.client, body.parse_strict()?)?;
+    limit_key_ttl(&mut key, &all);
+    Ok(check_atomically(&api, key, all, is_single).await)
+}
+
+/// `POST /reserve/batch`: makes several reservations, independently.
+pub(crate) async fn reserve_batch(
+    State(api): ApiState,
+    client_budget: ClientBudget,
+    WriteRequest { scope, mut key, body }: WriteRequest,
+) -> HttpResult {
+    let items: Vec<Result<(CheckAll, bool)>> = body.parse(|body| {
+        let items = json::split_items(body, |text| {
+            Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0)
+        })?;
+        let build = |item| build_reservation(&scope, client_budget.client, parse_strict(item)?);
+        Ok(items.into_iter().map(build).collect())
+    })?;
+    let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
+    let policies = check::read_policy_limits(&api, checks.collect()).await?;
+    let mut requests = Vec::with_capacity(items.len());
+    for item in &items {
+        let (checks, is_single) = item.as_ref().map_or((&[][..], true), |(all, is_single)| {
+            limit_key_ttl(&mut key, all);
+            (&all.checks, *is_single)
+        });
+        requests.push(AtomicRequest::new(&api, checks, is_single));
+    }
+    let operations = items.into_iter().map(|item| item.map(|(all, _)| Operation::CheckAll(all)));
+    let executed = batch::execute_batch(&api, key, operations.collect()).await?;
+    let results = requests.iter_mut().zip(executed).map(|(request, result)| {
+        let decided = result.and_then(|OperationResult { outcome, replayed }| {
+            let (decision, Decision { limit_decision, .. }) = request.describe(outcome)?;
+            let status = if limit_decision.allowed { 200 } else { 429 };
+            Ok(ReserveResult::Decided { status, limit: limit_decision.limit, decision, replayed })
+        });
+        let result =
+            decided.unwrap_or_else(|error| ReserveResult::Failed(error::to_item_problem(&error)));
+        let (ReserveResult::Decided { status, .. }
+        | ReserveResult::Failed(api::Problem { status, .. })) = result;
+        request.subjects.iter_mut().for_each(|subject| subject.status = Some(status));
+        result
+    });
+    let response = json_response(&api::ReserveResults { results: results.collect(), policies });
+    Ok(tail::attach_subjects(requests.into_iter().flat_map(|request| request.subjects), response))
+}
+
+/// Validates a reservation, and builds its command. Also returns whether it is a single check rather than `checks`.
+fn build_reservation(
+    scope: &ObjectScope,
+    client: Client,
+    body: api::Reserve,
+) -> Result<(CheckAll, bool)> {
+    let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } = body;
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
             let one = api::Check { identifier, r#type, config, cost };
-            (vec![check::build_check(&scope, one)?], true)
+            (vec![check::build_check(scope, one)?], true)
         }
         (None, Some(checks)) if !has_more => {
-            (build_checks(&scope, checks.into_iter().map(Ok))?, false)
+            (build_checks(scope, checks.into_iter().map(Ok))?, false)
         }
-        (None, None) => return Err(invalid("missing field `identifier`, or `checks`")),
+        (None, None) => {
+            return Err(Error::invalid_field("missing field `identifier`, or `checks`"));
+        }
         (_, Some(_)) => {
             let why = "checks: not allowed with identifier, type, config or cost";
-            return Err(invalid(why));
+            return Err(Error::invalid_field(why));
         }
     };
     let reserve = Reserve {
-        client: client_budget.client.to_bytes(),
+        client: client.to_bytes(),
         ttl_ms: ttl_ms.map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get()),
         on_expiry: on_expiry.unwrap_or_default(),
     };
-    if let Some(key) = &mut key {
-        // A later retry would return a reservation that has been removed.
+    Ok((CheckAll { checks, reserve: Some(reserve) }, is_single))
+}
+
+/// Ends `key` no later than the row of its reservation. A later retry would return a reservation that has been removed.
+fn limit_key_ttl(key: &mut Option<IdempotencyKey>, all: &CheckAll) {
+    if let (Some(key), Some(reserve)) = (key, all.reserve) {
         let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
-    let subjects = api.tail.capture_subjects(checks.iter().map(Some));
-    let response = check_atomically(&api, key, checks, Some(reserve), is_single).await;
-    Ok(tail::attach_subjects(subjects, response.into_response()))
 }
 
 /// Validates the checks of an atomic request, and builds their commands.
@@ -92,56 +152,80 @@ fn with_check_index(index: usize, error: Error) -> Error {
     Error { message: format!("checks[{index}]: {}", error.message), ..error }
 }
 
+/// What the response to an atomic request needs to know about its checks.
+struct AtomicRequest {
+    /// The policy type of each check that specifies no limits.
+    types: Vec<Option<String>>,
+    /// Whether the request is a single check rather than a list.
+    is_single: bool,
+    subjects: Vec<Subject>,
+}
+
+impl AtomicRequest {
+    fn new(api: &Api, checks: &[Check], is_single: bool) -> Self {
+        let subjects = api.tail.capture_subjects(checks.iter().map(Some));
+        Self { types: checks.iter().map(check::policy_type).collect(), is_single, subjects }
+    }
+
+    /// Returns the body for the request's outcome, without `policies`, and the decision of its most restrictive check.
+    fn describe(&mut self, outcome: Outcome) -> Result<(AtomicDecision, Decision)> {
+        let (decisions, reservation) = match outcome {
+            Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
+            Outcome::CheckRejected { position, rejection } => {
+                let at = position as usize;
+                let error = match rejection {
+                    Rejection::NoPolicy => {
+                        check::no_policy_error(self.types[at].as_deref().unwrap_or_default())
+                    }
+                    rejection => error::from_rejection(rejection),
+                };
+                return Err(if self.is_single { error } else { with_check_index(at, error) });
+            }
+            other => return Err(error::from_outcome(&other)),
+        };
+        tail::mark_would_deny(&mut self.subjects, &decisions);
+        let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
+        let deciding =
+            deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
+        let would_deny =
+            deciding.limit_decision.allowed && decisions.iter().any(|one| one.would_deny);
+        let listed = decisions.iter().filter(|_| !self.is_single);
+        let shown = AtomicDecision {
+            decision: api::Decision { would_deny, ..check::to_api_decision(deciding) },
+            results: listed.map(|decision| check::to_check_result(decision, false)).collect(),
+            policies: Vec::new(),
+            reservation: reservation.map(|NewReservation { id, expires_ms }| {
+                to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
+            }),
+        };
+        Ok((shown, deciding.clone()))
+    }
+}
+
 /// Counts all checks or none, and builds a response with the same status, headers and top-level fields as `/check`.
 pub(crate) async fn check_atomically(
     api: &Api,
     key: Option<IdempotencyKey>,
-    checks: Vec<Check>,
-    reserve: Option<Reserve>,
+    all: CheckAll,
     is_single: bool,
-) -> HttpResult {
-    let types: Vec<_> = checks.iter().map(check::policy_type).collect();
-    let policies = check::read_policy_limits(api, checks.iter().collect()).await?;
-    let operation = Operation::CheckAll(CheckAll { checks, reserve });
-    let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
-    let (decisions, reservation) = match outcome {
-        Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
-        Outcome::CheckRejected { position, rejection } => {
-            let at = position as usize;
-            let error = match rejection {
-                Rejection::NoPolicy => {
-                    check::no_policy_error(types[at].as_deref().unwrap_or_default())
-                }
-                rejection => error::from_rejection(rejection),
-            };
-            return Err(Problem(if is_single { error } else { with_check_index(at, error) }));
-        }
-        other => return Err(Problem(error::from_outcome(&other))),
+) -> Response {
+    let mut request = AtomicRequest::new(api, &all.checks, is_single);
+    let respond = async {
+        let policies = check::read_policy_limits(api, all.checks.iter().collect()).await?;
+        let executed = api.proposer.execute(key, Operation::CheckAll(all)).await?;
+        let (shown, deciding) = request.describe(executed.outcome)?;
+        let shown = AtomicDecision { policies, ..shown };
+        let (standard, response) = (api.standard_headers, json_response(&shown));
+        let response = check::with_limit_headers(standard, response, &deciding, &shown.decision)?;
+        Ok::<_, Problem>(mark_replayed(response, executed.replayed))
     };
-    let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
-    let deciding = deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
-    let is_allowed = deciding.limit_decision.allowed;
-    let marks = decisions.iter().map(|decision| is_allowed && decision.would_deny);
-    let would_deny = marks.clone().any(|would_deny| would_deny);
-    let result = |decision: &Decision| check::to_check_result(decision, false);
-    let shown = AtomicDecision {
-        decision: api::Decision { would_deny, ..check::to_api_decision(deciding) },
-        results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
-        policies,
-        reservation: reservation.map(|NewReservation { id, expires_ms }| {
-            to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
-        }),
-    };
-    let mut response = json_response(&shown);
-    tail::mark_would_deny(&mut response, marks);
-    let response =
-        check::with_limit_headers(api.standard_headers, response, deciding, &shown.decision)?;
-    Ok(mark_replayed(response, replayed))
+    let response = respond.await.into_response();
+    tail::attach_subjects(request.subjects, response)
 }
 
 /// `GET /reservations/{reservation}`: returns the state of a reservation.
 pub(crate) async fn show(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
-    let (id, namespace) = (authorize_reservation(&api, &scope, &uri).await?, scope.namespace.id());
+    let (id, namespace) = (authorize_path(&api, &scope, &uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
     let read = |view: &dyn View| reservation::find(view, namespace, object, &id);
     let record = api.cluster.read(read).await?.ok_or_else(unknown_reservation)?;
@@ -182,42 +266,110 @@ pub(crate) async fn extend_reservation(
     settle(&api, scope, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
 }
 
+/// `POST /settle/batch`: commits or releases several reservations, independently.
+pub(crate) async fn settle_batch(
+    State(api): ApiState,
+    scope: ObjectScope,
+    body: Payload,
+) -> HttpResult {
+    let items: Vec<_> = body.parse(|body| {
+        let items = json::split_items(body, |text| {
+            Ok(parse_strict::<api::SettleBatch>(text)?.settlements.0)
+        })?;
+        Ok(items.into_iter().map(parse_settlement).collect())
+    })?;
+    let ids: Vec<_> = items.iter().flatten().map(|(id, _)| *id).collect();
+    let is_allowed = authorize_reservations(&api, &scope, &ids).await?;
+    let mut is_allowed = is_allowed.into_iter();
+    let (ids, operations): (Vec<_>, _) = items
+        .into_iter()
+        .map(|item| match item {
+            Ok((id, settlement)) if is_allowed.next() == Some(true) => {
+                (id, Ok(build_settlement(&scope, id, settlement)))
+            }
+            item => ([0; 16], Err(item.err().unwrap_or_else(unknown_reservation))),
+        })
+        .unzip();
+    let executed = batch::execute_batch(&api, None, operations).await?;
+    let results = ids.into_iter().zip(executed).map(|(id, result)| {
+        match result.and_then(|result| to_settled(id, result.outcome)) {
+            Ok(reservation) => SettleResult::Settled { status: 200, reservation },
+            Err(error) => SettleResult::Failed(error::to_item_problem(&error)),
+        }
+    });
+    Ok(json_response(&api::Results { results: results.collect() }))
+}
+
+/// Parses an item of `/settle/batch`, and returns the reservation's id with the settlement.
+fn parse_settlement(item: &[u8]) -> Result<([u8; 16], Settlement)> {
+    let api::Settlement { reservation, action, cost } = parse_strict(item)?;
+    let settlement = match (action, cost) {
+        (SettlementAction::Commit, cost) => Settlement::Commit { cost },
+        (SettlementAction::Release, None) => Settlement::Release,
+        (SettlementAction::Release, Some(_)) => {
+            return Err(Error::invalid_field("cost: not allowed with the action release"));
+        }
+    };
+    Ok((parse_id(&reservation)?, settlement))
+}
+
 async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement) -> HttpResult {
-    let (id, namespace) = (authorize_reservation(api, &scope, uri).await?, scope.namespace.id());
-    let object = scope.object.map(|object| object.id);
-    let settle =
-        Settle { namespace, object, id, settlement, author: scope.restrictions.token_name() };
-    match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
-        Outcome::Settled(reservation) => Ok(json_response(&to_api_reservation(id, reservation))),
-        other => Err(Problem(error::from_outcome(&other))),
+    let id = authorize_path(api, &scope, uri).await?;
+    let executed = api.proposer.execute(None, build_settlement(&scope, id, settlement)).await?;
+    Ok(json_response(&to_settled(id, executed.outcome)?))
+}
+
+fn build_settlement(scope: &ObjectScope, id: [u8; 16], settlement: Settlement) -> Operation {
+    let (namespace, author) = (scope.namespace.id(), scope.restrictions.token_name());
+    let object = scope.object.as_ref().map(|object| object.id);
+    Operation::Settle(Settle { namespace, object, id, settlement, author })
+}
+
+fn to_settled(id: [u8; 16], outcome: Outcome) -> Result<api::Reservation> {
+    match outcome {
+        Outcome::Settled(reservation) => Ok(to_api_reservation(id, reservation)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-/// Returns the reservation id in the URL path, if the request's token may access the reservation. The token that
-/// created the reservation always may. Until the reservation is settled, so may a token with access to all its
-/// limiters. Other tokens get the error for an unknown reservation.
-async fn authorize_reservation(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
-    let id = parse_id(uri)?;
-    let (None, Some(own)) = (&scope.object, scope.restrictions.prefix_limited_client()) else {
-        return Ok(id);
-    };
-    let find = |view: &dyn View| reservation::find(view, scope.namespace.id(), None, &id);
-    // Client and limiters never change, so a record on this node is as good as the leader's.
-    let record = match find(api.cluster.state()).map_err(Error::read_failed)? {
-        None => api.cluster.read(find).await?,
-        found => found,
-    };
-    let ReservationRecord { client, open, .. } = record.ok_or_else(unknown_reservation)?;
-    let is_allowed =
-        |part: &ReservedCounts| scope.restrictions.check_name(part.object.name.as_deref()).is_ok();
-    let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
-    if own.to_bytes() == client || allows_all { Ok(id) } else { Err(unknown_reservation()) }
+/// Returns the reservation id in the URL path, if the request's token may access the reservation.
+async fn authorize_path(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
+    let behind = uri.path().rsplit_once("/reservations/").map_or("", |(_, behind)| behind);
+    let id = parse_id(behind.split('/').next().unwrap_or_default())?;
+    let is_allowed = authorize_reservations(api, scope, &[id]).await?;
+    if is_allowed == [true] { Ok(id) } else { Err(unknown_reservation()) }
 }
 
-/// Parses the reservation id in the path. A malformed id is reported as an unknown reservation.
-fn parse_id(uri: &Uri) -> Result<[u8; 16]> {
-    let behind = uri.path().rsplit_once("/reservations/").map_or("", |(_, behind)| behind);
-    let text = behind.split('/').next().unwrap_or_default();
+/// Returns whether the request's token may access each reservation. The token that created a reservation always may.
+/// Until the reservation is settled, so may a token with access to all its limiters. To other tokens it is unknown.
+async fn authorize_reservations(
+    api: &Api,
+    scope: &ObjectScope,
+    ids: &[[u8; 16]],
+) -> Result<Vec<bool>> {
+    let (None, Some(own)) = (&scope.object, scope.restrictions.prefix_limited_client()) else {
+        return Ok(vec![true; ids.len()]);
+    };
+    let find_all = || {
+        let find = |id| reservation::find(api.cluster.state(), scope.namespace.id(), None, id);
+        ids.iter().map(find).collect::<Result<Vec<_>, _>>().map_err(Error::read_failed)
+    };
+    // Client and limiters never change, so a record on this node is as good as the leader's.
+    let mut records = find_all()?;
+    if records.contains(&None) {
+        api.cluster.reads().barrier(deadline::current()).await?;
+        records = find_all()?;
+    }
+    let allows_part =
+        |part: &ReservedCounts| scope.restrictions.check_name(part.object.name.as_deref()).is_ok();
+    let allows = |ReservationRecord { client, open, .. }| {
+        own.to_bytes() == client || open.is_some_and(|open| open.parts.iter().all(allows_part))
+    };
+    Ok(records.into_iter().map(|record| record.is_some_and(allows)).collect())
+}
+
+/// Parses a reservation id. A malformed id is reported as an unknown reservation.
+fn parse_id(text: &str) -> Result<[u8; 16]> {
     Uuid::try_parse(text).map(Uuid::into_bytes).map_err(|_| unknown_reservation())
 }
 

@@ -193,9 +193,12 @@ impl Meter {
     /// Adopts the limit that applies at `now_ms` (rule 17). Returns true if that has ended the open period.
     pub(super) fn set_limit(&mut self, limit: &Limit, now_ms: u64) -> bool {
         let mut has_ended = false;
-        if let Some(period) = self.periods.iter_mut().find(|period| period.contains(now_ms)) {
+        let mut periods = self.periods.iter_mut();
+        if let Some(period) = periods.find(|period| period.contains(now_ms)) {
+            // After the clock was set back, a later period may be open.
+            let next_ms = periods.next().map_or(u64::MAX, |next| next.start_ms);
             let new_end_ms = (!limit.shares_counter(&self.limit))
-                .then(|| calendar::window_range_ms(limit, now_ms).1);
+                .then(|| calendar::window_range_ms(limit, now_ms).1.min(next_ms));
             match new_end_ms.filter(|end_ms| *end_ms != period.end_ms) {
                 Some(_) if period.start_ms < now_ms => {
                     (period.end_ms, period.has_ended, has_ended) = (now_ms, true, true)
@@ -310,7 +313,7 @@ impl LoadedMeter<'_> {
             let closed = rows.first().map(|(_, row)| codec::decode_stored(row)).transpose()?;
             let mut period: PeriodUsage = closed.unwrap_or_default();
             let previous_ms = periods[..index].last().map_or(0, |previous| previous.end_ms);
-            if !period.contains(at_ms) || period.start_ms < previous_ms {
+            if !period.contains(at_ms) || period.start_ms < previous_ms || next_ms < period.end_ms {
                 let (start_ms, mut end_ms) = calendar::window_range_ms(limit, at_ms);
                 if at_ms < self.now_ms {
                     // Late usage must not open a period across later ones that are closed.
@@ -341,15 +344,17 @@ impl LoadedMeter<'_> {
     pub(super) fn correct_times(&mut self) -> io::Result<()> {
         let now_ms = self.now_ms;
         let begun = self.meter.periods.partition_point(|period| period.start_ms <= now_ms);
-        for mut future in self.meter.periods.split_off(begun) {
+        let mut futures = self.meter.periods.split_off(begun);
+        // If a period has a statement, the rest of its usage remains its correction, and only its changes of credits move.
+        // It is put back first, because the current period must end before it.
+        for future in futures.iter_mut().filter(|future| future.has_statement) {
+            let sums = Sums { credits: mem::take(&mut future.sums.credits), ..Sums::default() };
+            let moved = PeriodUsage { sums, ..PeriodUsage::default() };
+            self.meter.periods.push(mem::replace(future, moved));
+        }
+        for PeriodUsage { paid, sums, .. } in futures {
             let period = self.current_period()?;
-            period.sums.credits.add_changes(mem::take(&mut future.sums.credits));
-            if future.has_statement {
-                // Its payment includes what is already in that statement, so the rest remains its correction.
-                self.meter.periods.push(future);
-                continue;
-            }
-            let PeriodUsage { paid, sums, .. } = future;
+            period.sums.credits.add_changes(sums.credits);
             let day = calendar::local_day(period.time_zone.as_ref(), now_ms);
             period.paid.add(paid);
             let refunded = sums.refunded.cast_signed();

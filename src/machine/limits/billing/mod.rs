@@ -29,7 +29,9 @@ use super::reservation::ReservedCounts;
 use super::schedule::Task;
 use super::{calendar, usage_log};
 use crate::command::{Check, CheckLimits};
-use crate::format::{COUNTS_MAX, EARLY_USAGE_MS_MAX, LATE_USAGE_MS_MAX, RESTORES_MAX};
+use crate::format::{
+    COUNTS_MAX, EARLY_USAGE_MS_MAX, LATE_USAGE_MS_MAX, RESERVED_RETRY_MS, RESTORES_MAX,
+};
 use crate::object::NamespaceId;
 use crate::outcome::{LimitDecision, Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
@@ -121,19 +123,28 @@ impl Account {
         now_ms: u64,
     ) -> LimitDecision {
         let meter = self.find_meter(limit);
-        let balance = meter.map_or(0, |meter| meter.balance_at(now_ms));
+        let balance_at = |at_ms| meter.map_or(0, |meter| meter.balance_at(at_ms));
+        let balance = balance_at(now_ms);
         let period = self.find_period(limit, now_ms);
         let free = limit.requests.saturating_sub(period.map_or(0, |one| one.paid.allowance));
-        let available = free.saturating_add(balance).saturating_sub(meter.map_or(0, Meter::held));
-        let allowed = match count {
-            _ if limit.soft => true,
-            CountMode::Charged => true,
-            CountMode::Hit if cost == 0 && period.is_some_and(|one| one.is_exhausted) => false,
-            _ => cost.max(1) <= available,
-        };
+        let unspent = free.saturating_add(balance);
+        let available = unspent.saturating_sub(meter.map_or(0, Meter::held));
+        let is_exhausted =
+            count == CountMode::Hit && cost == 0 && period.is_some_and(|one| one.is_exhausted);
+        let fits = |amount| cost.max(1) <= amount;
+        let allowed =
+            limit.soft || count == CountMode::Charged || (!is_exhausted && fits(available));
         let remaining = available.saturating_sub(if allowed { cost } else { 0 }).min(REQUESTS_MAX);
         let reset_ms = self.period_end_ms(limit, now_ms);
-        let retry_ms = if allowed { now_ms } else { reset_ms };
+        let retry_ms = if allowed {
+            now_ms
+        } else if !is_exhausted && fits(unspent) {
+            reset_ms.min(now_ms.saturating_add(RESERVED_RETRY_MS))
+        } else if fits(limit.requests.saturating_add(balance_at(reset_ms))) {
+            reset_ms
+        } else {
+            LimitDecision::NEVER_MS
+        };
         let balance = limit.period.map(|_| balance.min(remaining));
         let (is_soft, limit) = (limit.soft, limit.requests);
         LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }

@@ -11,11 +11,8 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::limit::Limit;
 
 use super::{CountMode, Request, ReservationRef};
+use crate::format::RESERVED_RETRY_MS;
 use crate::outcome::LimitDecision;
-
-/// The retry delay after a denial, in ms. A running request can end at any moment, so waiting until its reservation
-/// expires would often be far too long.
-const RETRY_MS: u64 = 1_000;
 
 /// The stored state of a concurrency limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +76,7 @@ pub(super) fn acquire(
     // A charge counts nothing here, because its request has already finished.
     let allowed = count == CountMode::Charged
         || state.count_at(now_ms).saturating_add(cost.max(1)) <= limit.requests;
-    let retry_ms = if allowed { now_ms } else { now_ms.saturating_add(RETRY_MS) };
+    let retry_ms = if allowed { now_ms } else { now_ms.saturating_add(RESERVED_RETRY_MS) };
     let until_ms = match count {
         CountMode::Reserved(mark) if allowed && cost > 0 => Some(mark.until_ms),
         _ => None,

@@ -79,6 +79,19 @@ impl Counter {
         }
     }
 
+    /// Releases all open reservations. `own` is the number of the one that is being made, which cannot wait for itself.
+    pub(super) fn release_reservations(&mut self, own: Option<u64>) {
+        match self {
+            Self::FixedWindow(window) => window.pending.release_all(&mut window.count, own),
+            Self::SlidingWindow(window) => {
+                window.previous_pending.release_all(&mut window.previous, own);
+                window.pending.release_all(&mut window.count, own);
+            }
+            Self::TokenBucket(bucket) => bucket.pending.release_all(&mut bucket.used, own),
+            Self::Concurrency(state) => state.until_ms.clear(),
+        }
+    }
+
     /// Settles a reservation of `reserved` requests, of which `surplus` were not needed. Refunds the surplus, except
     /// for any part that has already left the counter, for example through a refill. Returns the number refunded.
     pub(super) fn settle(

@@ -14,7 +14,7 @@ use tallykeep_primitives::limit::Limit;
 use super::counter::{self, Counter};
 use super::rule::Rule;
 use super::{CountMode, LimitClaim, Request};
-use crate::format::COUNTS_MAX;
+use crate::format::{COUNTS_MAX, RESERVED_RETRY_MS};
 use crate::outcome::{LimitDecision, Rejection};
 
 /// The counters of one identifier, at most one for each limit.
@@ -57,7 +57,17 @@ impl Counters {
         now_ms: u64,
     ) -> (LimitDecision, Option<Counter>) {
         let counter = self.get(limit, rule.is_guide(count), now_ms).map(|tally| &tally.counter);
-        counter::acquire(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
+        let request = Request { cost, count, now_ms, rule: Some(rule) };
+        let (mut decision, changed) = counter::acquire(counter, limit, request);
+        if !decision.allowed && cost.max(1) > limit.capacity() {
+            decision.retry_ms = LimitDecision::NEVER_MS;
+        } else if let Some(mut released) = counter.filter(|_| !decision.allowed).cloned() {
+            released.release_reservations(count.reservation_number());
+            let released_ms = counter::acquire(Some(&released), limit, request).0.retry_ms;
+            let soonest_ms = now_ms.saturating_add(RESERVED_RETRY_MS);
+            decision.retry_ms = decision.retry_ms.min(released_ms.max(soonest_ms));
+        }
+        (decision, changed)
     }
 
     /// Stores the counter of a limit.

@@ -96,6 +96,17 @@ impl OpenReservations {
         self.0.take_if(|open| open.reserved == 0).map_or(level - refund, |open| open.settled)
     }
 
+    /// Releases all reservations from the count `level`, unless only the one with the number `own` is open.
+    pub(super) fn release_all<T>(&mut self, level: &mut T, own: Option<u64>)
+    where
+        T: Copy + Into<u128> + TryFrom<u128>,
+    {
+        if let Some(mut open) = self.0.take_if(|open| Some(open.first) != own) {
+            open.lower_count_to((*level).into());
+            *level = open.settled.try_into().unwrap_or(*level);
+        }
+    }
+
     /// Settles a reservation like [`Self::settle`], for a `count` of whole requests, which it updates. Returns the
     /// number refunded.
     pub(super) fn settle_count(

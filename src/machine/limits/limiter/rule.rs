@@ -11,7 +11,6 @@ use tallykeep_primitives::terms::{LimitChange, Terms};
 
 use super::{CountMode, Counter, Counters};
 use crate::command::{Check, CheckLimits};
-use crate::format::BLOCK_RETRY_MS;
 use crate::limits::billing::Account;
 use crate::limits::policy::{self, PolicyRecord};
 use crate::limits::terms::TermsRecord;
@@ -223,8 +222,9 @@ impl<'a> Rule<'a> {
         let mut limit_decision =
             LimitDecision::strictest(enforced(), |one| one).copied().unwrap_or_else(|| {
                 let limit = if is_blocked { 0 } else { REQUESTS_MAX };
-                let at_ms = self.block_ends_ms(now_ms).filter(|_| is_blocked).unwrap_or(now_ms);
-                let (allowed, remaining, reset_ms, retry_ms) = (!is_blocked, limit, at_ms, at_ms);
+                let retry_ms = self.block_ends_ms().filter(|_| is_blocked).unwrap_or(now_ms);
+                let reset_ms = if retry_ms == LimitDecision::NEVER_MS { now_ms } else { retry_ms };
+                let (allowed, remaining) = (!is_blocked, limit);
                 let (is_soft, balance) = (false, None);
                 LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }
             });
@@ -243,12 +243,10 @@ impl<'a> Rule<'a> {
             && round_retry_ms(*retry_ms, now_ms) >= rule.changed_ms
         {
             let from_ms = rule.changed_ms;
-            // Waiting does not help a cost that can never fit. The retry gets an error instead.
-            let later = rule.enforced_limits().filter(|_| can_ever_allow(&rule.limits, cost));
-            let later = later.map(|limit| {
+            let later = rule.enforced_limits().map(|limit| {
                 rule.evaluate((counters, account), limit, (cost.for_limit(limit), count), from_ms)
             });
-            let unblocked_ms = rule.block_ends_ms(from_ms).unwrap_or(from_ms);
+            let unblocked_ms = rule.block_ends_ms().unwrap_or(from_ms);
             *retry_ms = later.map(|(one, _)| one.retry_ms).fold(unblocked_ms, u64::max);
             next = &rule.next;
         }
@@ -256,9 +254,9 @@ impl<'a> Rule<'a> {
         Ok(RuleDecision { decision, is_changed })
     }
 
-    /// Returns when a client that is blocked at `now_ms` should retry, or `None` if there is no block.
-    fn block_ends_ms(&self, now_ms: u64) -> Option<u64> {
-        Some(self.terms.block?.expires_time.unwrap_or(now_ms.saturating_add(BLOCK_RETRY_MS)))
+    /// Returns when a blocked client should retry, or `None` if there is no block.
+    fn block_ends_ms(&self) -> Option<u64> {
+        Some(self.terms.block?.expires_time.unwrap_or(LimitDecision::NEVER_MS))
     }
 
     /// Counts a request in all limits or in none, except that a soft limit omits a request that it would deny. Returns the
@@ -307,7 +305,7 @@ impl<'a> Rule<'a> {
             // The other limits count it.
             CountMode::Charged if self.limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
             CountMode::Charged => Ok(()),
-            _ if can_ever_allow(&self.limits, cost) => Ok(()),
+            _ if self.limits.iter().all(|limit| limit.can_admit(cost.for_limit(limit))) => Ok(()),
             _ => Err(Rejection::CostExceedsLimit),
         }
     }
@@ -321,8 +319,4 @@ type NamedDecisions = Vec<(Option<String>, LimitDecision)>;
 pub(super) fn round_retry_ms(retry_ms: u64, now_ms: u64) -> u64 {
     let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
     now_ms.saturating_add(seconds.saturating_mul(1000))
-}
-
-fn can_ever_allow(limits: &[Limit], cost: &Cost) -> bool {
-    limits.iter().all(|limit| limit.can_admit(cost.for_limit(limit)))
 }

@@ -130,8 +130,7 @@ pub(super) fn acquire(
         .saturating_sub(u128::from(state.previous) * u128::from(state.previous_overlap_ms(now_ms)));
     let free = free.saturating_sub(units(state.count));
     let allowed = count == CountMode::Charged || units(cost.max(1)) <= free;
-    let retry_ms =
-        if allowed { now_ms } else { earliest_retry_ms(&state, requests, cost.max(1), now_ms) };
+    let retry_ms = if allowed { now_ms } else { earliest_retry_ms(&state, requests, cost.max(1)) };
     let is_counted = allowed && cost > 0;
     let counted = if is_counted { cost } else { 0 };
     if is_counted {
@@ -146,8 +145,8 @@ pub(super) fn acquire(
     (limit_decision, is_counted.then_some(state))
 }
 
-/// Returns when `cost` requests that are denied at `now_ms` will be allowed, if no other requests arrive.
-fn earliest_retry_ms(state: &SlidingWindow, requests: u64, cost: u64, now_ms: u64) -> u64 {
+/// Returns when `cost` requests that are denied now will be allowed, if no other requests arrive.
+fn earliest_retry_ms(state: &SlidingWindow, requests: u64, cost: u64) -> u64 {
     let window_ms = state.window_ms;
     // The first time at which the previous window, which ends at `start_ms`, weighs at most `free` requests.
     let after = |start_ms: u64, previous: u64, free: u64| {
@@ -158,6 +157,6 @@ fn earliest_retry_ms(state: &SlidingWindow, requests: u64, cost: u64, now_ms: u6
     match (requests.checked_sub(cost), requests.checked_sub(state.count.saturating_add(cost))) {
         (_, Some(free)) => after(state.start_ms, state.previous, free),
         (Some(free), None) => after(state.start_ms.saturating_add(window_ms), state.count, free),
-        (None, None) => now_ms.saturating_add(window_ms),
+        (None, None) => LimitDecision::NEVER_MS,
     }
 }

@@ -4,18 +4,18 @@
 //! change in the meantime. So the checks are simulated on copies of their counters, at each retry time that a denial
 //! reports.
 //!
-//! Metered limits are left out, because they deny until their period ends, which the individual wait already includes.
+//! Metered limits are left out, because the individual wait already includes the end of their period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::rule::round_retry_ms;
-use super::{CountMode, Counter, Counters, LoadedCell, Rule};
+use super::{CountMode, Counters, LoadedCell, Rule};
 use crate::Transaction;
 use crate::command::Check;
 use crate::limits::billing::Account;
 use crate::object::ObjectId;
-use crate::outcome::Decision;
+use crate::outcome::{Decision, LimitDecision};
 use crate::table::View;
 
 /// Maximum number of simulations used to find the exact retry time of an atomic check. Two are usually enough, plus one
@@ -62,8 +62,8 @@ pub(crate) fn extend_retry_time(
     let mut cells = Cells::new();
     for check in checks {
         let mut counters = LoadedCell::read(tx, &check.object, &check.identifier)?.cell.counters;
-        // Concurrency limits are ignored, because a running request can end at any moment.
-        counters.0.retain(|tally| !matches!(tally.counter, Counter::Concurrency(_)));
+        // A reservation can end at any moment.
+        counters.0.iter_mut().for_each(|tally| tally.counter.release_reservations(None));
         cells.insert(cell_key(check), counters);
     }
     let limit_decisions = decisions.iter_mut().map(|decision| &mut decision.limit_decision);
@@ -72,6 +72,9 @@ pub(crate) fn extend_retry_time(
         return Ok(());
     };
     for trials in 0..2 * EXACT_TRIALS_MAX {
+        if longest.retry_ms == LimitDecision::NEVER_MS {
+            break;
+        }
         let at_ms = round_retry_ms(longest.retry_ms, tx.now_ms());
         let waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);

@@ -116,12 +116,7 @@ pub(super) fn acquire(
     let allowed = count == CountMode::Charged || after <= capacity;
     let is_counted = allowed && cost > 0;
     let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, requests));
-    let retry_ms = match limit.requests {
-        _ if allowed => now_ms,
-        // Nothing is ever admitted.
-        0 => now_ms.saturating_add(window_ms),
-        _ => refilled_ms(after - capacity).min(ends_ms),
-    };
+    let retry_ms = if allowed { now_ms } else { refilled_ms(after - capacity).min(ends_ms) };
     bucket.used = if is_counted { after } else { before };
     let reset_ms = if is_counted { refilled_ms(after) } else { refilled_ms(before).min(ends_ms) };
     let remaining = capacity.saturating_sub(bucket.used) / u128::from(window_ms);

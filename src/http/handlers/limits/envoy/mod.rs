@@ -11,6 +11,8 @@ mod grpc;
 mod messages;
 mod rules;
 
+use std::sync::OnceLock;
+
 use axum::extract::State;
 use axum::response::Response;
 use uuid::Uuid;
@@ -29,8 +31,8 @@ use tallykeep_runtime::metrics;
 
 pub(crate) use self::grpc::Call;
 use self::messages::{
-    CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
-    ReserveRequest, ReserveResponse,
+    CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, ReserveRequest,
+    ReserveResponse,
 };
 use self::rules::Rules;
 use crate::base::client_budget::ClientBudget;
@@ -39,6 +41,7 @@ use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::ObjectScope;
+use crate::middleware::tail;
 
 /// Maximum number of attempts to match a request's policies, in case one is removed before the request is decided.
 const ATTEMPTS: usize = 3;
@@ -52,13 +55,21 @@ pub(crate) async fn should_rate_limit(
 ) -> Response {
     let (api, scope) = (&*api, &scope);
     let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
-    grpc::serve_unary(call, |request: RateLimitRequest| async move {
+    let subjects = &OnceLock::new();
+    let response = grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
         let has_cost = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
         let mode = if has_cost { GatewayMode::StatedCost } else { GatewayMode::Check };
-        count_request(api, scope, key, &request, mode).await
-    })
-    .await
+        let (rules, decisions) = decide_request(api, scope, key, &request, mode).await?;
+        subjects.get_or_init(|| {
+            let mut subjects = api.tail.capture_subjects(rules.checks().map(Some));
+            tail::mark_would_deny(&mut subjects, &decisions);
+            subjects
+        });
+        Ok(rules.to_response(&decisions))
+    });
+    let response = response.await;
+    tail::attach_subjects(subjects.get().into_iter().flatten().cloned(), response)
 }
 
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: reports whether a request would be allowed, without
@@ -67,7 +78,9 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let request = request_with_cost(request.domain, request.descriptors, 0);
-        count_request(api, scope, None, &request, GatewayMode::Check).await
+        let (rules, decisions) =
+            decide_request(api, scope, None, &request, GatewayMode::Check).await?;
+        Ok(rules.to_response(&decisions))
     })
     .await
 }
@@ -76,7 +89,9 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
 pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
-        let mut response = count_request(api, scope, None, &request, GatewayMode::Report).await?;
+        let (rules, decisions) =
+            decide_request(api, scope, None, &request, GatewayMode::Report).await?;
+        let mut response = rules.to_response(&decisions);
         response.set_overall_code(messages::Code::Ok);
         response.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
         Ok(response)
@@ -146,7 +161,7 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
             }
         }
         let request = request_with_cost(domain, descriptors, actual_amount);
-        count_request(api, scope, None, &request, GatewayMode::Report).await?;
+        decide_request(api, scope, None, &request, GatewayMode::Report).await?;
         Ok(CommitResponse { reservation_released: false })
     })
     .await
@@ -200,13 +215,13 @@ fn request_with_cost(
 }
 
 /// Applies the request's refunds, then counts and decides it.
-async fn count_request(
+async fn decide_request(
     api: &Api,
     scope: &ObjectScope,
     key: Option<IdempotencyKey>,
     request: &RateLimitRequest,
     mode: GatewayMode,
-) -> Result<RateLimitResponse> {
+) -> Result<(Rules, Vec<Decision>)> {
     if request.descriptors.iter().any(|one| one.is_negative_hits) {
         let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.to_refunds();
         if !refunds.is_empty() {
@@ -222,8 +237,7 @@ async fn count_request(
     if let (Err(error), true) = (&decided, mode != GatewayMode::Check) {
         log_uncounted_cost(None, error);
     }
-    let (rules, decisions) = decided?;
-    Ok(rules.to_response(&decisions))
+    decided
 }
 
 /// Logs a cost that could not be counted, and increments a metric. Returning an error would not help, because the
@@ -274,7 +288,7 @@ async fn decide_with_retry<T, F: Future<Output = Result<Option<T>>>>(
 ) -> Result<(Rules, T)> {
     for attempt in 0..ATTEMPTS {
         let rules = find_rules(api, scope, request, rules_max, attempt > 0).await?;
-        if let Some(decided) = decide(rules.to_checks()).await? {
+        if let Some(decided) = decide(rules.checks().cloned().collect()).await? {
             return Ok((rules, decided));
         }
     }

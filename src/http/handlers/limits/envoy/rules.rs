@@ -17,6 +17,10 @@ use super::messages::{
 use crate::context::scope::ObjectScope;
 use crate::context::trees::TreeCache;
 
+/// The wait that is reported if waiting cannot help, which Envoy's protocol cannot express. A grant or an operator may
+/// end the denial at any moment.
+const INDEFINITE_WAIT_MS: u64 = 60 * 60 * 1000;
+
 /// The rate limit rules that apply to the descriptors of a request.
 pub(super) struct Rules {
     /// The rules of each descriptor; empty for a descriptor that is not limited.
@@ -93,8 +97,8 @@ impl Rules {
         self.by_descriptor.iter().all(|rules| !rules.is_empty())
     }
 
-    pub(super) fn to_checks(&self) -> Vec<Check> {
-        self.by_descriptor.iter().flatten().map(|rule| rule.check.clone()).collect()
+    pub(super) fn checks(&self) -> impl Iterator<Item = &Check> {
+        self.by_descriptor.iter().flatten().map(|rule| &rule.check)
     }
 
     pub(super) fn to_refunds(&self) -> Vec<Operation> {
@@ -108,11 +112,13 @@ impl Rules {
         refunds.map(Operation::Refund).collect()
     }
 
-    /// Builds the response from the decisions on [`Self::to_checks`].
+    /// Builds the response from the decisions on [`Self::checks`].
     pub(super) fn to_response(&self, decisions: &[Decision]) -> RateLimitResponse {
         let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
-        let waits =
-            decisions.iter().map(|one| one.limit_decision.retry_ms.saturating_sub(one.now_ms));
+        let waits = decisions.iter().map(|one| match one.limit_decision.retry_ms {
+            LimitDecision::NEVER_MS => INDEFINITE_WAIT_MS,
+            retry_ms => retry_ms.saturating_sub(one.now_ms),
+        });
         let wait_ms = waits.max().filter(|_| !is_allowed);
         let mut decisions = decisions.iter();
         let statuses = self.by_descriptor.iter().map(|rules| {
