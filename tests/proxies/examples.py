@@ -67,7 +67,7 @@ EXAMPLES = {
     "nginx": Example(
         commands=[NGINX],
         port=8080,
-        refusal=rb'{"error":"Too Many Requests","retryAfter":\d+}',
+        refusal=rb'{"error":"Too Many Requests"}',
         is_open=True,
         change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
         type="nginx",

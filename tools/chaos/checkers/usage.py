@@ -1,12 +1,14 @@
 """Checks that the usage statements add up to what was admitted.
 
 Periods last a second, so every fault spans several. A client retries each check with its
-Idempotency-Key until it is decided, so it knows exactly what was admitted."""
+Idempotency-Key until it is decided, so it knows exactly what was admitted. One more
+customer has a plan and prepaid credits, and reserves, commits and gets refunds."""
 
 import asyncio
 import collections
 import json
 import time
+from urllib.parse import urlencode
 
 from harness import wire
 from net.topology import NODES
@@ -15,6 +17,9 @@ from processes import Failure
 TYPE = "metered"
 POLICY = {"limits": [{"name": "calls", "requests": 40, "windowMs": 1_000, "metered": True}]}
 CUSTOMERS = 3
+PREPAID_TYPE = "prepaid"
+PREPAID_POLICY = {"limits": [{"name": "tokens", "requests": 0, "period": "year", "metered": True}]}
+ALLOWANCE, TOP_UP, ESTIMATE = 100, 60, 20
 THINK_S, RETRY_S = 0.05, 0.2
 # Within this time after a round, all nodes answer, and all periods have ended.
 ENDED_S = 60.0
@@ -28,6 +33,9 @@ class Customers:
         self.admitted = {f"{name}-{number}": 0 for number in range(CUSTOMERS)}
         self.until = None
         self.tasks = [asyncio.create_task(self._run(*one)) for one in enumerate(self.admitted)]
+        self.prepaid = {"type": PREPAID_TYPE, "identifier": name}
+        self.granted = self.spent = 0
+        self.tasks.append(asyncio.create_task(self._run_prepaid()))
 
     def cancel(self):
         for task in self.tasks:
@@ -48,7 +56,19 @@ class Customers:
                         f"{identifier} was served {admitted}, and has {len(periods)} statements"
                         f" for {len(starts)} periods, with {stated}"
                     )
+            found += await self._check_prepaid(client)
         return found
+
+    async def _check_prepaid(self, client):
+        """Returns a violation unless the bill equals what was spent, and nothing is still held."""
+        _, page = await self._retry(client, 0, "GET", "/usage?" + urlencode(self.prepaid))
+        _, peek = await self._retry(client, 0, "POST", "/check", self.prepaid | {"cost": 0})
+        sums = [sum(period[field] for period in page["periods"]) for field in ("total", "overage")]
+        stated = (*sums, peek["remaining"], peek["balance"])
+        remaining = ALLOWANCE + self.granted - self.spent
+        expected = (self.spent, 0, remaining, min(self.granted, remaining))
+        fields = "total, overage, remaining and balance"
+        return [] if stated == expected else [f"{fields} are {stated} instead of {expected}"]
 
     async def _closed_periods(self, client, number, identifier):
         path = f"/usage?type={TYPE}&identifier={identifier}&limit=1000"
@@ -70,6 +90,40 @@ class Customers:
                 check = {"type": TYPE, "identifier": identifier, "cost": cost}
                 status, _ = await self._retry(client, number, "POST", "/check", check, key)
                 self.admitted[identifier] += cost if status == 200 else 0
+                await asyncio.sleep(THINK_S)
+
+    async def _run_prepaid(self):
+        with wire.Client(self.network) as client:
+            count = 0
+
+            async def send(path, content, method="POST"):
+                key = f"{self.prepaid['identifier']}-{count}"
+                return (await self._retry(client, count, method, path, content, key))[1]
+
+            policy = f"/admin/policies/{PREPAID_TYPE}"
+            await send(policy, PREPAID_POLICY, "PUT")
+            await send(
+                f"{policy}/plans/pro", {"limits": {"tokens": {"requests": ALLOWANCE}}}, "PUT"
+            )
+            # The period must not end during the round.
+            period = {"anchorTime": (int(time.time()) - 86_400) * 1000}
+            await send("/terms", self.prepaid | {"plan": "pro", "billingPeriod": period})
+            reservation = self.prepaid | {"cost": ESTIMATE, "ttlMs": 3_600_000}
+            while self.until is None:
+                count += 1
+                [made] = (await send("/reserve/batch", {"reservations": [reservation]}))["results"]
+                if not made["allowed"]:
+                    grant = {"limit": "tokens", "id": str(count), "amount": TOP_UP}
+                    await send("/grants", self.prepaid | grant)
+                    self.granted += TOP_UP
+                    continue
+                cost = 1 + count % ESTIMATE
+                commit = {"reservation": made["reservation"], "action": "commit", "cost": cost}
+                await send("/settle/batch", {"settlements": [commit]})
+                self.spent += cost
+                if count % 4 == 0:
+                    await send("/refund", self.prepaid | {"amount": 1})
+                    self.spent -= 1
                 await asyncio.sleep(THINK_S)
 
     async def _retry(self, client, number, method, path, content=None, key=None):
