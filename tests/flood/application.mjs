@@ -3,17 +3,17 @@
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { checkRateLimit, durableObjects } from "../../clients/js/dist/index.js";
+import { Client } from "../../clients/js/dist/index.js";
 
 const order = JSON.parse(process.argv[2]);
-const env = durableObjects({ endpoints: order.endpoints, token: order.token ?? undefined });
-const config = order.policy ? undefined : { requests: 100, windowMs: 3_600_000 };
+const client = new Client({ endpoints: order.endpoints, token: order.token ?? undefined });
+const limits = order.policy ? undefined : { requests: 100, windowMs: 3_600_000 };
 const outcomes = { attacker: {}, user: {}, crowd: {} };
 const memoryBytes = [];
 
 async function check(role, suffix = "") {
-  const outcome = await checkRateLimit(env, `${order.name} ${role}${suffix}`, order.type, config).then(
-    ({ allowed, counted }) => `${allowed ? "allowed" : "denied"} by the ${counted === false ? "process" : "cluster"}`,
+  const outcome = await client.check({ identifier: `${order.name} ${role}${suffix}`, type: order.type, limits }).then(
+    ({ allowed, counted }) => `${allowed ? "allowed" : "denied"} by the ${counted ? "cluster" : "process"}`,
     (error) => `${error.name} ${error.code ?? error.message}`,
   );
   outcomes[role][outcome] = (outcomes[role][outcome] ?? 0) + 1;
@@ -46,7 +46,7 @@ function measureMemory() {
   memoryBytes.push(heapUsed + external);
 }
 
-while ((await checkRateLimit(env, `${order.name} first`, order.type, config)).counted === false) await sleep(100);
+while (!(await client.check({ identifier: `${order.name} first`, type: order.type, limits })).counted) await sleep(100);
 console.log("ready");
 await once(process.stdin, "data");
 await (order.crowd ? crowd() : flood());

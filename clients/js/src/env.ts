@@ -1,6 +1,6 @@
 /**
- * The parts of `env` that the helper functions use. They use only the namespace methods that the guide's code uses, so
- * they also work with Cloudflare's own bindings.
+ * The parts of `env` that the guide's functions use. They use only the namespace methods that the guide's code uses,
+ * so they also work with Cloudflare's own bindings.
  */
 
 import { type Reply, parseReply, TallykeepError, timeoutError } from "./error.js";
@@ -24,7 +24,7 @@ export interface AuditLoggerEnv {
   AUDIT_LOGGER: FetchNamespace;
 }
 
-/** The part of a Worker's execution context that the helper functions use. */
+/** The part of a Worker's execution context that the client uses. */
 export interface WaitUntil {
   waitUntil(promise: Promise<unknown>): void;
 }

@@ -1,7 +1,23 @@
-/** tallykeep: Durable Objects bindings, rate limits and audit logging on a cluster of your own. */
+/** tallykeep: rate limits, prepaid credits and audit logging on a cluster of your own. */
 
-export { durableObjects, type GuideBindings, setToken, type StubOf } from "./durable-objects/bindings.js";
+export { Client } from "./client.js";
+export type { ContextOption, DecisionOptions, KeyOption, RateLimitCheck, ReserveOptions } from "./client.js";
+export type { Subject, TimeOption } from "./client.js";
+export type { ClientOptions } from "./options.js";
 export { TallykeepError } from "./error.js";
+export type { Cost, GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./limits/check.js";
+export type { Reservation, ReservationResult } from "./limits/reservation.js";
+export type { WaitOptions } from "./limits/waiting.js";
+export type * from "./limits/usage.js";
+export { rateLimitHeaders, type RateLimitHeadersOptions, type StandardHeaders } from "./limits/headers.js";
+export { networkOf } from "./limits/network.js";
+export * from "./limits/binding.js";
+export type { AuditEntry, AuditResult } from "./audit/log.js";
+export type { AuditFilter, AuditPage, AuditQuery, ExportQuery, LoggedEntry } from "./audit/reader.js";
+export type { FeedPage, FeedQuery } from "./audit/reader.js";
+export { checkRateLimit, logAudit } from "./guide.js";
+export type { AuditLoggerEnv, FetchNamespace, RateLimiterEnv, WaitUntil } from "./env.js";
+export * from "./durable-objects/bindings.js";
 export type { DurableObjectId } from "./durable-objects/id.js";
 export { type CountOptions, LimiterStub } from "./durable-objects/limiter-stub.js";
 export type {
@@ -9,21 +25,4 @@ export type {
   GetDurableObjectOptions,
   NewUniqueIdOptions,
 } from "./durable-objects/namespace.js";
-export { networkOf } from "./limits/network.js";
-export type {
-  BindingOptions,
-  BindingsOptions,
-  ClassName,
-  DurableObjectsOptions,
-} from "./options.js";
 export type { DurableObjectStub } from "./durable-objects/stub.js";
-export * from "./audit/log.js";
-export * from "./audit/reader.js";
-export type { AuditLoggerEnv, FetchNamespace, RateLimiterEnv, WaitUntil } from "./env.js";
-export type { LimitResult, RateLimitConfig, RateLimitResult } from "./limits/check.js";
-export { chargeRateLimit, checkRateLimit, refundRateLimit, resetRateLimit } from "./limits/rate-limit.js";
-export type { RefundResult } from "./limits/rate-limit.js";
-export * from "./limits/usage.js";
-export { rateLimitHeaders, type RateLimitHeadersOptions, type StandardHeaders } from "./limits/headers.js";
-export * from "./limits/reservation.js";
-export * from "./limits/binding.js";

@@ -1,29 +1,17 @@
-/** The options of `durableObjects`, and their validation. */
+/** The options of a client, and their validation. */
 
-import { validateChoice, validateConfig, validateInteger, type Limit, type Limits } from "./limits/check.js";
+import {
+  validateChoice,
+  validateConfig,
+  validateInteger,
+  validateName,
+  type Limit,
+  type Limits,
+} from "./limits/check.js";
 import { type Connection, parseConnectionString } from "./connection-string.js";
-import { LimiterStub } from "./durable-objects/limiter-stub.js";
-import { ObjectStub } from "./durable-objects/stub.js";
 
-/** The name of a Durable Object class in the guide. */
-export type ClassName = "RateLimiter" | "AuditLogger";
-
-/** The constructor of a binding's stubs. */
-export type StubClass<Stub extends ObjectStub = ObjectStub> = new (
-  ...args: ConstructorParameters<typeof ObjectStub>
-) => Stub;
-
-/** A binding, corresponding to a `[[durable_objects.bindings]]` table in `wrangler.toml`. */
-export interface BindingOptions {
-  className: ClassName;
-  /** The script that defines the class. The default is the top-level `scriptName` option. */
-  scriptName?: string | undefined;
-  /** For a `RateLimiter`: a subclass of `LimiterStub` that adds your own methods. */
-  stub?: StubClass<LimiterStub> | undefined;
-}
-
-/** Options of `durableObjects`: how to connect to a cluster. */
-export interface DurableObjectsOptions {
+/** How a client connects to a cluster. */
+export interface ClientOptions {
   /**
    * The connection string that `tallykeep tokens create --connection-string` prints. Without `endpoints`, the default is
    * `process.env.TALLYKEEP_URL`.
@@ -41,10 +29,14 @@ export interface DurableObjectsOptions {
    */
   fallback?: "local" | "allow" | "deny" | undefined;
   /**
-   * The limit that the `local` fallback applies to a check without a `config`, until a response has reported the policy
+   * The limit that the `local` fallback applies to a check without `limits`, until a response has reported the policy
    * of its `type`. If omitted, such checks are denied.
    */
   fallbackLimit?: Limits | undefined;
+  /** The binding for limits and credits: `RATE_LIMITER` by default. */
+  limiterBinding?: string | undefined;
+  /** The binding of the audit log: `AUDIT_LOGGER` by default. The usage log is `tallykeep.usage`. */
+  logBinding?: string | undefined;
   /**
    * The script whose classes are bound. If it is set, the cluster of another script rejects all calls. If not, ids are
    * derived from `wix-gamma-integration`, as in the guide.
@@ -57,35 +49,19 @@ export interface DurableObjectsOptions {
   fetch?: typeof fetch | undefined;
 }
 
-/** Options of `durableObjects` with custom bindings instead of the guide's two. */
-export interface BindingsOptions<Bindings extends Record<string, BindingOptions>> extends DurableObjectsOptions {
-  bindings: Bindings;
-}
-
-/** The options as passed by a caller, before validation. */
-type AnyOptions = DurableObjectsOptions & Partial<BindingsOptions<Record<string, BindingOptions>>>;
-
-/** A validated binding. */
-export interface Binding {
-  readonly name: string;
-  /** The key from which object ids are derived: `{script_name}-{class_name}`. */
-  readonly uniqueKey: string;
-  /** The script, if the options name one. */
-  readonly scriptName: string | undefined;
-  readonly stub: StubClass;
-}
-
 /** The validated options, with defaults for missing ones. */
 export interface Settings extends Connection {
   readonly timeoutMs: number;
   readonly fallback: "local" | "allow" | "deny";
   readonly fallbackLimit: Limit | Limit[] | undefined;
-  readonly bindings: readonly Binding[];
+  readonly limiterBinding: string;
+  readonly logBinding: string;
+  readonly scriptName: string | undefined;
   readonly fetch: typeof fetch | undefined;
 }
 
-const KEYS = ["url", "endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch"];
-const CLASSES = ["RateLimiter", "AuditLogger"];
+const CONNECTION_KEYS = ["url", "endpoints", "token", "timeoutMs", "fetch"];
+const KEYS = [...CONNECTION_KEYS, "fallback", "fallbackLimit", "limiterBinding", "logBinding", "scriptName"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
 
@@ -93,13 +69,14 @@ const TIMEOUT_MS_MAX = 600_000;
  * Validates the options, and fills in defaults.
  * @throws {TypeError} that names the invalid option and its valid values.
  */
-export function parseOptions(options: AnyOptions): Settings {
-  if (typeof options !== "object" || options === null || Array.isArray(options)) {
-    throw new TypeError('durableObjects takes an object: { url: "tallykeep://127.0.0.1:7001" }');
-  }
+export function parseOptions(options: ClientOptions): Settings {
   rejectUnknownOptions(options, KEYS);
   const connection = selectConnection(options);
   const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
+  const { limiterBinding = "RATE_LIMITER", logBinding = "AUDIT_LOGGER", scriptName } = options;
+  validateName("limiterBinding", limiterBinding);
+  validateName("logBinding", logBinding);
+  if (scriptName !== undefined) validateName("scriptName", scriptName);
   validateInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
   validateChoice("fallback", fallback, ["local", "allow", "deny"]);
   if (token !== undefined) validateToken(token);
@@ -113,16 +90,18 @@ export function parseOptions(options: AnyOptions): Settings {
     timeoutMs,
     fallback,
     fallbackLimit: fallbackLimit === undefined ? undefined : validateConfig(fallbackLimit),
-    bindings: parseBindings(options),
+    limiterBinding,
+    logBinding,
+    scriptName,
     fetch: options.fetch,
   };
 }
 
-function selectConnection({ url, endpoints }: AnyOptions): Connection {
+function selectConnection({ url, endpoints }: ClientOptions): Connection {
   if (endpoints !== undefined && url === undefined) return { endpoints };
   url ??= globalThis.process?.env?.TALLYKEEP_URL;
   if (endpoints === undefined && url) return parseConnectionString(url);
-  throw new TypeError("durableObjects needs either endpoints, or a connection string in url or TALLYKEEP_URL");
+  throw new TypeError("a client needs either endpoints, or a connection string in url or TALLYKEEP_URL");
 }
 
 /** @throws {TypeError} if the token cannot be sent in a header. */
@@ -132,10 +111,12 @@ export function validateToken(token: string): void {
   }
 }
 
-/** @throws {TypeError} if `options` contains a key that is not in `known`. */
+/** @throws {TypeError} if `options` is not an object, or contains a key that is not in `known`. */
 export function rejectUnknownOptions(options: object, known: readonly string[]): void {
-  const unknown = Object.keys(options).find((name) => !known.includes(name));
-  if (unknown !== undefined) throw new TypeError(`unknown option ${unknown}`);
+  if (typeof options !== "object" || options === null || Array.isArray(options)) {
+    throw new TypeError(`the argument must be an object with fields such as ${known[0]}`);
+  }
+  for (const name in options) if (!known.includes(name)) throw new TypeError(`unknown option ${name}`);
 }
 
 function parseEndpoints(list: readonly string[]): string[] {
@@ -156,31 +137,4 @@ function parseEndpoint(text: unknown): string {
     throw new TypeError("an endpoint must not contain a user, query or fragment; use the token option");
   }
   return url.href.replace(/\/+$/, "");
-}
-
-function parseBindings(options: AnyOptions): Binding[] {
-  const declared = options.bindings ?? {
-    RATE_LIMITER: { className: "RateLimiter" },
-    AUDIT_LOGGER: { className: "AuditLogger" },
-  };
-  if (typeof declared !== "object" || Object.keys(declared).length === 0) {
-    throw new TypeError("bindings must be an object of at least one binding");
-  }
-  return Object.entries(declared).map(([name, binding]) => {
-    if (!CLASSES.includes(binding?.className)) {
-      throw new TypeError(`className of ${name} must be ${CLASSES.join(" or ")}`);
-    }
-    const scriptName = binding.scriptName ?? options.scriptName;
-    const script = scriptName ?? "wix-gamma-integration";
-    if (typeof script !== "string" || script === "") {
-      throw new TypeError("scriptName must be a non-empty string");
-    }
-    return { name, uniqueKey: `${script}-${binding.className}`, scriptName, stub: selectStubClass(name, binding) };
-  });
-}
-
-function selectStubClass(name: string, { className, stub }: BindingOptions): StubClass {
-  if (stub === undefined) return className === "RateLimiter" ? LimiterStub : ObjectStub;
-  if (className === "RateLimiter" && stub.prototype instanceof LimiterStub) return stub;
-  throw new TypeError(`stub of ${name} must be a class that extends LimiterStub, for a RateLimiter`);
 }

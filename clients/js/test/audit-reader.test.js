@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { durableObjects, exportAudit, logAudit, queryAudit, readAudit } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 
 import { fakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
@@ -12,30 +12,28 @@ const cluster = await installCluster(test);
 
 const textOf = (stream) => new Response(stream).text();
 
-async function all(entries) {
-  const list = [];
-  for await (const entry of entries) list.push(entry);
-  return list;
-}
+const all = async (client, filter) => (await client.query(filter)).entries;
 
-test("entries are read with every filter, in pages and all at once", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+test("entries are read with every filter, and in pages", async (t) => {
+  const client = new Client({ url: cluster.url });
   const common = { type: "login", action: "failed", userId: "alice", ip: "1.2.3.4" };
   const others = ["type", "action", "userId", "ip"].map((member) => ({ ...common, [member]: "other" }));
-  const logged = [common, ...others, common].map((entry, index) => logAudit(env, { ...entry, details: { index } }));
+  const logged = [common, ...others, common].map((entry, index) =>
+    client.logInBackground({ ...entry, details: { index } }),
+  );
   const ids = (await Promise.all(logged)).map(({ id }) => id);
 
-  const newest = await queryAudit(env, { limit: 4 });
+  const newest = await client.query({ limit: 4 });
   assert.deepEqual(
     newest.entries.map(({ id }) => id),
     ids.slice(2).reverse(),
   );
-  const rest = await queryAudit(env, { limit: 4, cursor: newest.cursor });
+  const rest = await client.query({ limit: 4, cursor: newest.cursor });
   assert.deepEqual([rest.entries.map(({ id }) => id), rest.cursor], [ids.slice(0, 2).reverse(), undefined]);
 
   const [{ timestamp, writtenBy }] = rest.entries.slice(-1);
   for (const [name, value] of Object.entries(common)) {
-    const indexes = (await all(readAudit(env, { [name]: value, order: "asc" }))).map(({ details }) => details.index);
+    const indexes = (await all(client, { [name]: value, order: "asc" })).map(({ details }) => details.index);
     assert.deepEqual(
       indexes,
       [0, 1, 2, 3, 4, 5].filter((index) => (others[index - 1] ?? common)[name] === value),
@@ -43,66 +41,56 @@ test("entries are read with every filter, in pages and all at once", async (t) =
     );
   }
   const filter = { ...common, startTime: timestamp, endTime: Date.now() + 60_000 };
-  assert.deepEqual(await all(readAudit(env, filter)), [
+  assert.deepEqual(await all(client, filter), [
     { id: ids[5], timestamp: newest.entries[0].timestamp, writtenBy, ...common, details: { index: 5 } },
     { id: ids[0], timestamp, writtenBy, ...common, details: { index: 0 } },
   ]);
-  assert.deepEqual(await all(readAudit(env, { endTime: timestamp - 1 })), []);
+  assert.deepEqual(await all(client, { endTime: timestamp - 1 }), []);
 
-  const lines = (await textOf(await exportAudit(env, "ndjson", filter))).trimEnd().split("\n");
+  const lines = (await textOf(await client.export({ format: "ndjson", ...filter }))).trimEnd().split("\n");
   assert.deepEqual(
     lines.map((line) => JSON.parse(line).id),
     [ids[5], ids[0]],
   );
-  assert.equal(JSON.parse(await textOf(await exportAudit(env, "json"))).count, 6);
+  assert.equal(JSON.parse(await textOf(await client.export({ format: "json" }))).count, 6);
   assert.match(
-    await textOf(await exportAudit(env, "csv", { ...filter, order: "asc" })),
+    await textOf(await client.export({ format: "csv", ...filter, order: "asc" })),
     new RegExp(`^id,[^]*${ids[0]}[^]*${ids[5]}`),
   );
 });
 
 test("a filter may have several values, and look into details", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   for (const type of ["a", "b", "c"]) {
-    for (const id of [1, 2]) await logAudit(env, { type, action: "x", details: { order: { id }, note: `${type}\n` } });
+    for (const id of [1, 2])
+      await client.logInBackground({ type, action: "x", details: { order: { id }, note: `${type}\n` } });
   }
   const filter = { type: ["a", "c"], details: { "order.id": 2 } };
-  const { entries } = await queryAudit(env, filter);
+  const { entries } = await client.query(filter);
   assert.equal(entries.map(({ type }) => type).join(), "c,a");
-  assert.deepEqual(JSON.parse(await textOf(await exportAudit(env, "json", filter))).entries, entries);
-  assert.equal((await queryAudit(env, { type: ["b"] })).entries.length, 2);
-  const exported = await exportAudit(env, "json", { contains: "b\n", writtenBy: entries[0].writtenBy });
+  assert.deepEqual(JSON.parse(await textOf(await client.export({ format: "json", ...filter }))).entries, entries);
+  assert.equal((await client.query({ type: ["b"] })).entries.length, 2);
+  const exported = await client.export({ format: "json", contains: "b\n", writtenBy: entries[0].writtenBy });
   assert.equal(JSON.parse(await textOf(exported)).count, 2);
-  for (const type of [[], null]) await assert.rejects(exportAudit(env, "json", { type }), TypeError);
-});
-
-test("all pages are read, and only as many as the caller wants", async (t) => {
-  const env = durableObjects({ url: cluster.url });
-  await Promise.all(Array.from({ length: 2_500 }, (_, index) => logAudit(env, { type: "many", action: `${index}` })));
-  const seen = new Set();
-  for await (const { action } of readAudit(env, { type: "many" })) seen.add(action);
-  assert.equal(seen.size, 2_500);
-  for await (const { type } of readAudit(env)) {
-    assert.equal(type, "many");
-    break;
-  }
+  for (const type of [[], null]) await assert.rejects(client.export({ format: "json", type }), TypeError);
+  await assert.rejects(client.export("csv"), TypeError);
 });
 
 test("text that the log has altered is found by what was sent", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   for (const userId of ["a b&c=é+", "mallory\n", "\ud800", "x".repeat(600)]) {
-    const { id } = await logAudit(env, { type: "login", action: "failed", userId });
+    const { id } = await client.logInBackground({ type: "login", action: "failed", userId });
     assert.deepEqual(
-      (await queryAudit(env, { userId })).entries.map((entry) => entry.id),
+      (await client.query({ userId })).entries.map((entry) => entry.id),
       [id],
       userId,
     );
-    assert.match(await textOf(await exportAudit(env, "csv", { userId })), new RegExp(`\r\n${id},`), userId);
+    assert.match(await textOf(await client.export({ format: "csv", userId })), new RegExp(`\r\n${id},`), userId);
   }
 });
 
 test("no number loses digits", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   // JavaScript has these numbers, however they are written.
   const kept = [
     "0",
@@ -136,7 +124,7 @@ test("no number loses digits", async (t) => {
   const quotes = '"'.repeat(200_000);
   const body = `{"type":"a","action":"b","details":${details},"quotes":${JSON.stringify(quotes)}}`;
   assert.equal((await cluster.fetch("/log", { method: "POST", body })).status, 200);
-  const [entry] = (await queryAudit(env)).entries;
+  const [entry] = (await client.query()).entries;
   assert.deepEqual(entry.details, {
     kept: kept.map(Number),
     lost,
@@ -145,7 +133,7 @@ test("no number loses digits", async (t) => {
   });
   assert.equal(entry.quotes, quotes);
   // An export has them as they were written.
-  assert.ok((await textOf(await exportAudit(env, "ndjson"))).includes(`[${lost}]`));
+  assert.ok((await textOf(await client.export({ format: "ndjson" }))).includes(`[${lost}]`));
 });
 
 test("a long page that breaks off, or does not go on, is asked of the next node", async (t) => {
@@ -155,33 +143,27 @@ test("a long page that breaks off, or does not go on, is asked of the next node"
     const broken = await fakeNode(t, (_, response) => {
       response.write(JSON.stringify(page).slice(0, 2_000_000), () => end(response));
     });
-    const env = durableObjects({ endpoints: [broken.endpoint, whole.endpoint], timeoutMs: 60_000 });
-    assert.deepEqual(await queryAudit(env), page);
-    const alone = durableObjects({ endpoints: [broken.endpoint], timeoutMs: 1_000 });
-    await assert.rejects(queryAudit(alone), { name: "TallykeepError", retryable: true });
+    const client = new Client({ endpoints: [broken.endpoint, whole.endpoint], timeoutMs: 60_000 });
+    assert.deepEqual(await client.query(), page);
+    const alone = new Client({ endpoints: [broken.endpoint], timeoutMs: 1_000 });
+    await assert.rejects(alone.query(), { name: "TallykeepError", retryable: true });
   }
 });
 
 test("an invalid response is an error", async (t) => {
-  const answering = async (answer) => durableObjects({ endpoints: [(await fakeNode(t, answer)).endpoint] });
+  const answering = async (answer) => new Client({ endpoints: [(await fakeNode(t, answer)).endpoint] });
   const refusing = await answering((_, response) => problem(response, 403, "scope_missing"));
   const foreign = await answering((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));
   for (const [name, call] of [
-    ["query", queryAudit],
-    ["export", (env) => exportAudit(env, "csv")],
+    ["query", (client) => client.query()],
+    ["export", (client) => client.export({ format: "csv" })],
   ]) {
     const message = `the ${name} failed: 403 detail of scope_missing`;
     await assert.rejects(call(refusing), { name: "TallykeepError", message, status: 403, code: "scope_missing" });
     await assert.rejects(call(foreign), { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
-    for (const env of [undefined, {}, { AUDIT_LOGGER: {} }]) {
-      await assert.rejects(call(env), {
-        name: "TypeError",
-        message: /^env\.AUDIT_LOGGER must be a binding of durableObjects/,
-      });
-    }
   }
   const breaking = await answering((request, response) => {
     response.write("id,timestamp\r\n", () => request.socket.destroy());
   });
-  await assert.rejects(async () => textOf(await exportAudit(breaking, "csv")));
+  await assert.rejects(async () => textOf(await breaking.export({ format: "csv" })));
 });

@@ -1,4 +1,4 @@
-/** logAudit: batches, bounds, fallbacks, and the end of a program. */
+/** Logging: batches, bounds, fallbacks, and the end of a program. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -6,7 +6,7 @@ import test from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { durableObjects, flushAudit, logAudit, setToken } from "tallykeep-client";
+import { Client, durableObjects, logAudit } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
 import { errorLines } from "./support/console.js";
@@ -47,9 +47,9 @@ const entry = (action, more) => ({ type: "t", action, ...more });
 
 test("entries of one moment go in one batch, and each gets its own response", async (t) => {
   const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
-  const env = durableObjects({ endpoints: [node.endpoint] });
+  const client = new Client({ endpoints: [node.endpoint] });
   const shown = silence(t);
-  const results = await Promise.all(["a", "bad", "c"].map((action) => logAudit(env, entry(action))));
+  const results = await Promise.all(["a", "bad", "c"].map((action) => client.logInBackground(entry(action))));
   assert.deepEqual(results, [{ success: true, id: "id-1" }, { success: false }, { success: true, id: "id-2" }]);
   assert.equal(node.requests.length, 1);
   assert.equal(node.requests[0].path, "/log/batch?binding=AUDIT_LOGGER");
@@ -59,13 +59,26 @@ test("entries of one moment go in one batch, and each gets its own response", as
   assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry failed: 400 no"]);
 });
 
-test("flushAudit waits for all entries", async (t) => {
+test("a flush waits for all entries, also for those of the guide's function", async (t) => {
   const node = await batchNode(t);
-  const env = durableObjects({ endpoints: [node.endpoint] });
+  const client = new Client({ endpoints: [node.endpoint] });
   const done = [];
-  for (const action of ["a", "b"]) logAudit(env, entry(action)).then(({ success }) => done.push(success));
-  await flushAudit(env);
-  assert.deepEqual(done, [true, true]);
+  for (const log of [() => client.logInBackground(ENTRY), () => logAudit(durableObjects({ client }), ENTRY)]) {
+    log().then(({ success }) => done.push(success));
+    await client.flush();
+    assert.deepEqual(done.splice(0), [true]);
+  }
+});
+
+test("log returns the id, and throws where logInBackground would keep or print the entry", async (t) => {
+  const shown = silence(t);
+  const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
+  const client = new Client({ endpoints: [node.endpoint] });
+  const ends = await Promise.allSettled(["a", "bad"].map((action) => client.log(entry(action))));
+  assert.deepEqual([ends[0].value, ends[1].reason.code, node.requests.length], ["id-1", "invalid_field", 1]);
+  await assert.rejects(client.log({ type: "t" }), TypeError);
+  await assert.rejects(new Client({ endpoints: [await deadEndpoint()] }).log(ENTRY), { retryable: true });
+  assert.deepEqual(shown.lines(), []);
 });
 
 test("what cannot be logged goes to the console, as what POST /log takes, and nothing is thrown", async (t) => {
@@ -77,9 +90,9 @@ test("what cannot be logged goes to the console, as what POST /log takes, and no
   ];
   for (const [endpoint, why] of cases) {
     for (const count of [1, 2]) {
-      const env = durableObjects({ endpoints: [endpoint] });
+      const client = new Client({ endpoints: [endpoint] });
       const shown = silence(t);
-      const results = await Promise.all(Array.from({ length: count }, (_, i) => logAudit(env, entry(`${i}`))));
+      const results = await Promise.all(Array.from({ length: count }, (_, i) => client.logInBackground(entry(`${i}`))));
       assert.deepEqual(results, Array(count).fill({ success: false }));
       assert.deepEqual(
         shown.lines().toSorted(),
@@ -94,19 +107,22 @@ test("what cannot be logged goes to the console, as what POST /log takes, and no
 
 test("what is the program's own mistake is thrown at once, also if nobody waits for the promise", async (t) => {
   const node = await batchNode(t);
-  const env = durableObjects({ endpoints: [node.endpoint] });
+  const client = new Client({ endpoints: [node.endpoint] });
   for (const none of [undefined, {}, process.env]) {
     assert.throws(() => logAudit(none, ENTRY), { name: "TypeError", message: /env has no AUDIT_LOGGER/ });
   }
   for (const bad of [undefined, {}, { type: "t" }, { type: "", action: "a" }, { type: "t", action: 7 }]) {
-    assert.throws(() => logAudit(env, bad), { name: "TypeError", message: /an audit entry needs (type|action)/ });
+    assert.throws(() => client.logInBackground(bad), {
+      name: "TypeError",
+      message: /an audit entry needs (type|action)/,
+    });
   }
   assert.equal(node.requests.length, 0);
 });
 
 test("nobody can choose a text that keeps an entry out of the log", async (t) => {
   const cluster = await installCluster(t);
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const shown = silence(t);
   const round = {};
   round.self = round;
@@ -128,13 +144,13 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
     { details: { long: "x".repeat(300_000) } },
     { trace: "\u0085" },
   ];
-  const results = await Promise.all(more.map((one) => logAudit(env, entry("failed", one))));
+  const results = await Promise.all(more.map((one) => client.logInBackground(entry("failed", one))));
   assert.deepEqual(
     results.map(({ success }) => success),
     more.map(() => true),
     shown.errors()[0],
   );
-  const stub = env.AUDIT_LOGGER.getByName(today());
+  const stub = durableObjects({ client }).AUDIT_LOGGER.getByName(today());
   const found = await stub.fetch("https://any/query", {
     method: "POST",
     body: JSON.stringify({ action: "failed", limit: 100 }),
@@ -144,10 +160,10 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
 
 test("at most 100 batches wait, each within 1 MiB: the rest goes to the console", async (t) => {
   const node = await batchNode(t);
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const shown = silence(t);
   const large = entry("a", { details: { x: "€".repeat(180_000) } });
-  const results = await Promise.all(Array.from({ length: 101 }, () => logAudit(env, large)));
+  const results = await Promise.all(Array.from({ length: 101 }, () => client.logInBackground(large)));
   assert.deepEqual(
     results.map(({ success }) => success),
     [...Array(100).fill(true), false],
@@ -158,13 +174,13 @@ test("at most 100 batches wait, each within 1 MiB: the rest goes to the console"
 
 test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => {
   const node = await batchNode(t);
-  const env = durableObjects({ endpoints: [node.endpoint] });
+  const client = new Client({ endpoints: [node.endpoint] });
   const contexts = [[], []].map((promises) => ({ promises, waitUntil: (promise) => promises.push(promise) }));
   const [one, two] = contexts;
-  logAudit(env, entry("a"), one);
-  logAudit(env, entry("b"), one);
-  logAudit(env, entry("c"), two);
-  two.waitUntil(logAudit(env, entry("d")));
+  client.logInBackground(entry("a"), { ctx: one });
+  client.logInBackground(entry("b"), { ctx: one });
+  client.logInBackground(entry("c"), { ctx: two });
+  two.waitUntil(client.logInBackground(entry("d")));
   assert.deepEqual(
     contexts.map(({ promises }) => promises.length),
     [2, 2],
@@ -175,18 +191,18 @@ test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => 
 
 const PENDING = { success: false, pending: true };
 
-test("logAudit returns after its timeout, and the batch is resent with the same key and token", async (t) => {
+test("logInBackground returns after its timeout, and the batch is resent with the same key and token", async (t) => {
   const shown = silence(t);
   const advance = stopClock(t);
   const node = await fakeNode(t, (_, response) => {
     if (node.requests.length === 1) advance(100);
     else json(response, 200, { results: [{ status: 200, id: "id" }] });
   });
-  const env = durableObjects({ endpoints: [node.endpoint], token: "old", timeoutMs: 100 });
-  assert.deepEqual(await logAudit(env, ENTRY), PENDING);
-  setToken({ ...process.env, ...env }, "new");
-  await flushAudit(env);
-  await logAudit(env, ENTRY);
+  const client = new Client({ endpoints: [node.endpoint], token: "old", timeoutMs: 100 });
+  assert.deepEqual(await client.logInBackground(ENTRY), PENDING);
+  client.setToken("new");
+  await client.flush();
+  await client.logInBackground(ENTRY);
   assert.deepEqual(node.requests[1], node.requests[0]);
   assert.deepEqual(
     node.requests.map(({ headers }) => headers.authorization),
@@ -198,18 +214,18 @@ test("logAudit returns after its timeout, and the batch is resent with the same 
 test("entries go to the console on overflow, after five minutes, and after a failed flush", async (t) => {
   const shown = silence(t);
   const advance = stopClock(t);
-  const env = durableObjects({ endpoints: [await deadEndpoint()] });
+  const client = new Client({ endpoints: [await deadEndpoint()] });
   const large = entry("a", { details: { x: "x".repeat(900_000) } });
-  for (let count = 0; count < 10; count++) assert.deepEqual(await logAudit(env, large), PENDING);
-  assert.deepEqual(await logAudit(env, ENTRY), { success: false });
+  for (let count = 0; count < 10; count++) assert.deepEqual(await client.logInBackground(large), PENDING);
+  assert.deepEqual(await client.logInBackground(ENTRY), { success: false });
   assert.deepEqual(shown.lines(), [JSON.stringify(ENTRY)]);
   assert.match(shown.errors()[0], /must be resent.*ECONNREFUSED/);
 
   advance(300_000);
   await waitFor("the entries expire", () => shown.lines().length === 11);
 
-  assert.deepEqual(await logAudit(env, ENTRY), PENDING);
-  const flushed = flushAudit(env);
+  assert.deepEqual(await client.logInBackground(ENTRY), PENDING);
+  const flushed = client.flush();
   advance(6_000);
   await flushed;
   assert.deepEqual(shown.lines().slice(11), [JSON.stringify(ENTRY)]);
@@ -224,10 +240,10 @@ test("a flush waits for as long as the backlog is draining", async (t) => {
     advance(100);
     json(response, 200, { results: [{ status: 200, id: "id" }] });
   });
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  for (let count = 0; count < 160; count++) assert.deepEqual(await logAudit(env, ENTRY), PENDING);
+  const client = new Client({ endpoints: [node.endpoint] });
+  for (let count = 0; count < 160; count++) assert.deepEqual(await client.logInBackground(ENTRY), PENDING);
   isBack = true;
-  await flushAudit(env);
+  await client.flush();
   assert.deepEqual(shown.lines(), []);
 });
 
@@ -237,9 +253,9 @@ const run = (code, ...args) =>
     cwd: fileURLToPath(new URL("..", import.meta.url)),
   });
 const LOG_ONE = `
-  import { durableObjects, logAudit } from "tallykeep-client";
-  const env = durableObjects({ endpoints: [process.argv[1]] });
-  logAudit(env, { type: "t", action: "last" });`;
+  import { Client } from "tallykeep-client";
+  const client = new Client({ endpoints: [process.argv[1]] });
+  client.logInBackground({ type: "t", action: "last" });`;
 
 test("a program that ends by itself sends what waits before", async (t) => {
   const node = await batchNode(t);

@@ -8,14 +8,14 @@ import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { Worker } from "node:worker_threads";
 
-import { chargeRateLimit, checkRateLimit, durableObjects, queryAudit } from "tallykeep-client";
+import { Client, durableObjects } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
 import { errorLines } from "./support/console.js";
-import { ALLOWED, checkingNode, fakeNode, json } from "./support/fake.js";
+import { ALLOWED, COUNTED, checkingNode, fakeNode, json } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
-const CONFIG = { requests: 100, windowMs: 3_600_000 };
+const LIMIT = { requests: 100, windowMs: 3_600_000 };
 const times = (length, call) => Array.from({ length }, (_, index) => call(index));
 const sizesOf = (node) => node.requests.map(({ body }) => JSON.parse(body).checks.length);
 const allow = (response, headers) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] }, headers);
@@ -24,9 +24,9 @@ test("checks of one turn of the event loop go together, and each gets its own re
   const node = await checkingNode(t, ({ identifier }) => {
     return identifier === "7" ? { status: 400, code: "no_policy" } : { ...ALLOWED, remaining: Number(identifier) };
   });
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   // Each in a callback of its own, as the requests of different users are.
-  const check = (index) => new Promise(setImmediate).then(() => checkRateLimit(env, `${index}`, "api"));
+  const check = (index) => new Promise(setImmediate).then(() => client.check({ identifier: `${index}`, type: "api" }));
   const ends = await Promise.allSettled(times(2_500, check));
   assert.deepEqual(
     ends.map(({ value, reason }) => value?.remaining ?? reason.code),
@@ -41,10 +41,10 @@ test("four batches are in flight, and meanwhile the next one fills", async (t) =
   const node = await checkingNode(t, () =>
     node.requests.length > 4 ? ALLOWED : new Promise((resolve) => held.push(resolve)),
   );
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const checks = [];
   for (let turn = 0; turn < 10; turn++) {
-    checks.push(checkRateLimit(env, "a", "api", CONFIG));
+    checks.push(client.check({ identifier: "a", type: "api", limits: LIMIT }));
     await new Promise(setImmediate);
   }
   await waitFor("four are in flight", () => held.length === 4);
@@ -55,26 +55,32 @@ test("four batches are in flight, and meanwhile the next one fills", async (t) =
 
 test("batches stay within the bytes of a body", async (t) => {
   const node = await checkingNode(t, () => ALLOWED);
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  await Promise.all(times(1_500, (index) => checkRateLimit(env, `${index}`.padEnd(170, "€"), "€".repeat(170), CONFIG)));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  await Promise.all(
+    times(1_500, (index) =>
+      client.check({ identifier: `${index}`.padEnd(170, "€"), type: "€".repeat(170), limits: LIMIT }),
+    ),
+  );
   for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
 });
 
 test("single requests wait while 64 are in flight, and a signal ends the wait", async (t) => {
   const held = [];
   const node = await fakeNode(t, (_, response) =>
-    held.length < 64 ? held.push(response) : json(response, 200, ALLOWED),
+    held.length < 64 ? held.push(response) : json(response, 200, { refunded: 1 }),
   );
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const charges = times(70, () => chargeRateLimit(env, "a", "api", CONFIG));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const refunds = times(70, () => client.refund({ identifier: "a", type: "api", amount: 1 }));
   const abort = new AbortController();
-  const aborted = env.RATE_LIMITER.getByName("a").fetch("https://any/aborted", { signal: abort.signal });
+  const aborted = durableObjects({ client })
+    .RATE_LIMITER.getByName("a")
+    .fetch("https://any/aborted", { signal: abort.signal });
   await waitFor("64 are in flight", () => held.length === 64);
   abort.abort(new RangeError("mine"));
   await assert.rejects(aborted, { name: "RangeError", message: "mine" });
   assert.equal(node.requests.length, 64);
-  for (const response of held) json(response, 200, ALLOWED);
-  await Promise.all(charges);
+  for (const response of held) json(response, 200, { refunded: 1 });
+  await Promise.all(refunds);
   assert.equal(node.requests.length, 70);
 });
 
@@ -90,8 +96,8 @@ test("requests go from node to node until the leader responds, and then stay the
       }),
     ),
   );
-  const env = durableObjects({ endpoints: nodes.map(({ endpoint }) => endpoint) });
-  for (leader of [2, 2, 2, 2, 1, 1, 1, 1]) await checkRateLimit(env, "a", "api", CONFIG);
+  const client = new Client({ endpoints: nodes.map(({ endpoint }) => endpoint) });
+  for (leader of [2, 2, 2, 2, 1, 1, 1, 1]) await client.check({ identifier: "a", type: "api", limits: LIMIT });
   assert.deepEqual(asked, [0, 1, 2, 2, 2, 0, 1, 1]);
 });
 
@@ -99,7 +105,7 @@ test("a node that has failed is asked last for 5 s", async (t) => {
   const pass = stopClock(t);
   const broken = await fakeNode(t, (request) => request.socket.destroy());
   const node = await checkingNode(t, () => ALLOWED);
-  const env = durableObjects({ endpoints: [broken.endpoint, node.endpoint] });
+  const client = new Client({ endpoints: [broken.endpoint, node.endpoint] });
   for (const [durationMs, requests] of [
     [0, 1],
     [0, 1],
@@ -107,7 +113,7 @@ test("a node that has failed is asked last for 5 s", async (t) => {
     [1, 2],
   ]) {
     pass(durationMs);
-    assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+    assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
     assert.equal(broken.requests.length, requests);
   }
 });
@@ -116,8 +122,9 @@ test("after 200 ms the next node is asked too, with the same key, and the overta
   const pass = stopClock(t);
   const slow = await fakeNode(t, () => pass(200));
   const node = await checkingNode(t, () => ALLOWED);
-  const env = durableObjects({ endpoints: [slow.endpoint, node.endpoint] });
-  for (let call = 0; call < 3; call++) assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  const client = new Client({ endpoints: [slow.endpoint, node.endpoint] });
+  for (let call = 0; call < 3; call++)
+    assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
   const sent = ({ headers, body }) => [headers["idempotency-key"], body];
   assert.deepEqual(slow.requests.map(sent), [sent(node.requests[0])]);
 });
@@ -128,8 +135,8 @@ test("no attempt is given up before the deadline", async (t) => {
     await waitFor("the others were asked", () => silent.every(({ requests }) => requests.length === 1));
     return ALLOWED;
   });
-  const env = durableObjects({ endpoints: [slow, ...silent].map(({ endpoint }) => endpoint), timeoutMs: 60_000 });
-  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  const client = new Client({ endpoints: [slow, ...silent].map(({ endpoint }) => endpoint), timeoutMs: 60_000 });
+  assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
   assert.equal(slow.requests.length, 1);
 });
 
@@ -137,7 +144,7 @@ test("a query is asked of a second node only after 2 s", async (t) => {
   const slow = await fakeNode(t, () => {});
   const node = await fakeNode(t, (_, response) => json(response, 200, { entries: [] }));
   const beganMs = performance.now();
-  await queryAudit(durableObjects({ endpoints: [slow.endpoint, node.endpoint], timeoutMs: 60_000 }));
+  await new Client({ endpoints: [slow.endpoint, node.endpoint], timeoutMs: 60_000 }).query();
   assert.ok(performance.now() - beganMs >= 2_000);
 });
 
@@ -152,11 +159,11 @@ test("connections are kept, and one that the node has closed is no failure of a 
       ports.add(request.socket.remotePort);
       allow(response);
     });
-    const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
-    for (let call = 0; call < 20; call++) await checkRateLimit(env, "a", "api", CONFIG);
+    const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
+    for (let call = 0; call < 20; call++) await client.check({ identifier: "a", type: "api", limits: LIMIT });
     assert.ok(ports.size <= 2, `${ports.size} connections`);
     isClosing = true;
-    assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+    assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
     assert.ok(node.requests.length > 21);
   }
   assert.deepEqual(lines(), []);
@@ -165,9 +172,9 @@ test("connections are kept, and one that the node has closed is no failure of a 
 test("neither an idle connection nor a timer keeps a program alive", async (t) => {
   const node = await checkingNode(t, () => ALLOWED);
   const program = `
-    import { checkRateLimit, durableObjects } from "tallykeep-client";
-    const env = durableObjects({ endpoints: [process.argv[1]], timeoutMs: 600_000 });
-    await checkRateLimit(env, "a", "api");
+    import { Client } from "tallykeep-client";
+    const client = new Client({ endpoints: [process.argv[1]], timeoutMs: 600_000 });
+    await client.check({ identifier: "a", type: "api" });
     await new Promise(setImmediate);
     await new Promise(setImmediate);
     console.log(process.getActiveResourcesInfo().filter((name) => /TCP|Timeout/.test(name)).join());`;
@@ -193,9 +200,9 @@ test("a response that has come while the program was busy is not late", async (t
   );
   t.after(() => node.terminate());
   const [port] = await once(node, "message");
-  const env = durableObjects({ endpoints: [`http://127.0.0.1:${port}`], timeoutMs: 2_000 });
-  const call = checkRateLimit(env, "a", "api", CONFIG);
+  const client = new Client({ endpoints: [`http://127.0.0.1:${port}`], timeoutMs: 2_000 });
+  const call = client.check({ identifier: "a", type: "api", limits: LIMIT });
   await once(node, "message");
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
-  assert.deepEqual(await call, ALLOWED);
+  assert.deepEqual(await call, COUNTED);
 });

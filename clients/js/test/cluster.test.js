@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { checkRateLimit, durableObjects, flushAudit, logAudit, queryAudit } from "tallykeep-client";
+import { Client, durableObjects } from "tallykeep-client";
 
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
@@ -56,7 +56,7 @@ for (const [what, signal, repair] of [
   ["the leader freezes", "SIGSTOP", (id) => cluster.signal(id, "SIGCONT")],
 ]) {
   test(`no call fails while ${what}`, async (t) => {
-    const env = durableObjects({ url: cluster.url, timeoutMs: 30_000 });
+    const client = new Client({ url: cluster.url, timeoutMs: 30_000 });
     let checks = 0;
     let entries = 0;
     let isOver = false;
@@ -66,11 +66,15 @@ for (const [what, signal, repair] of [
         6,
         () => isOver,
         async () => {
-          const { counted, remaining } = await checkRateLimit(env, signal, "wix", {
-            requests: 1_000_000,
-            windowMs: 3_600_000,
+          const { counted, remaining } = await client.check({
+            identifier: signal,
+            type: "wix",
+            limits: {
+              requests: 1_000_000,
+              windowMs: 3_600_000,
+            },
           });
-          assert.equal(counted, undefined);
+          assert.equal(counted, true);
           checks += 1;
           return remaining;
         },
@@ -79,7 +83,7 @@ for (const [what, signal, repair] of [
         2,
         () => isOver,
         async (index) => {
-          const result = await logAudit(env, { type: "load", action: `${index}` });
+          const result = await client.logInBackground({ type: "load", action: `${index}` });
           assert.equal(result.success, true);
           entries += 1;
           return result.id;
@@ -110,25 +114,25 @@ for (const [what, signal, repair] of [
 }
 
 test("without a majority, calls throw, checks are counted in the process, and entries wait", async (t) => {
-  const env = durableObjects({ url: cluster.url, timeoutMs: 1_500 });
-  const config = { requests: 5, windowMs: 60_000 };
+  const client = new Client({ url: cluster.url, timeoutMs: 1_500 });
+  const limits = { requests: 5, windowMs: 60_000 };
   await cluster.signal(1, "SIGKILL");
   await cluster.signal(2, "SIGKILL");
-  const logged = logAudit(env, { type: "outage", action: "a" });
-  const stub = env.RATE_LIMITER.getByName("wix:a");
+  const logged = client.logInBackground({ type: "outage", action: "a" });
+  const stub = durableObjects({ client }).RATE_LIMITER.getByName("wix:a");
   await assert.rejects(stub.fetch("https://any/check", check("a", 5)), { name: "TallykeepError", retryable: true });
   assert.deepEqual(await logged, { success: false, pending: true });
   const error = t.mock.method(console, "error", () => {}).mock;
-  const open = await checkRateLimit(env, "a", "wix", config);
+  const open = await client.check({ identifier: "a", type: "wix", limits });
   assert.deepEqual([open.allowed, open.remaining, open.counted], [true, 4, false]);
   assert.equal(error.calls.length, 1);
   await cluster.start(1);
   const back = await waitFor("checks are decided again", async () => {
-    const result = await checkRateLimit(env, "b", "wix", config);
-    return result.counted !== false && result;
+    const result = await client.check({ identifier: "b", type: "wix", limits });
+    return result.counted && result;
   });
   assert.equal(back.allowed, true);
-  await flushAudit(env);
-  const { entries } = await waitFor("the log is readable", () => queryAudit(env, { type: "outage" }));
+  await client.flush();
+  const { entries } = await waitFor("the log is readable", () => client.query({ type: "outage" }));
   assert.equal(entries.length, 1);
 });

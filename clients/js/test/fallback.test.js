@@ -5,24 +5,15 @@ import test from "node:test";
 import v8 from "node:v8";
 import vm from "node:vm";
 
-import {
-  chargeRateLimit,
-  checkRateLimit,
-  checkRateLimits,
-  durableObjects,
-  rateLimitBinding,
-  Reservation,
-  reserveRateLimit,
-  resetRateLimit,
-} from "tallykeep-client";
+import { Client, rateLimitBinding } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
 import { errorLines } from "./support/console.js";
-import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, COUNTED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
-const CONFIG = { requests: 2, windowMs: 600_000 };
+const LIMIT = { requests: 2, windowMs: 600_000 };
 const times = (length, call) => Array.from({ length }, (_, index) => call(index));
 
 /** How many of `count` calls at once are allowed. */
@@ -30,17 +21,18 @@ async function passing(count, call) {
   return (await Promise.all(times(count, call))).filter(({ allowed }) => allowed).length;
 }
 
-async function deadEnv(t, options) {
+async function deadClient(t, options) {
   errorLines(t);
-  return durableObjects({ endpoints: [await deadEndpoint()], ...options });
+  return new Client({ endpoints: [await deadEndpoint()], ...options });
 }
 
 test("each anchor day of a week has its own count in the process", async (t) => {
-  const env = await deadEnv(t);
-  const check = (anchorDay) => checkRateLimit(env, "a", "login", { requests: 1, period: "week", anchorDay });
+  const client = await deadClient(t);
+  const check = (anchorDay) =>
+    client.check({ identifier: "a", type: "login", limits: { requests: 1, period: "week", anchorDay } });
   assert.equal((await check()).allowed, true);
   assert.equal((await check(7)).allowed, true);
-  assert.equal(Math.round((await check(1)).retryAfter / 86_400), 7);
+  assert.equal((await check(1)).allowed, false);
 });
 
 const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
@@ -61,11 +53,11 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
   test(`after ${cause}, the option fallback decides`, async (t) => {
     errorLines(t);
     const { endpoint } = await fakeNode(t, answer);
-    const check = (type) => ({ identifier: "a", type, config: CONFIG });
+    const check = (type) => ({ identifier: "a", type, limits: LIMIT });
     const calls = [
-      (env) => checkRateLimit(env, "a", "one", CONFIG),
-      (env) => checkRateLimits(env, [check("together")]),
-      (env) => reserveRateLimit(env, check("reserved")),
+      (client) => client.check({ identifier: "a", type: "one", limits: LIMIT }),
+      (client) => client.checkAll({ checks: [check("together")] }),
+      (client) => client.reserve(check("reserved")),
     ];
     const all = [
       [undefined, 2],
@@ -73,11 +65,11 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
       ["deny", 0],
     ].flatMap(([fallback, wanted]) =>
       calls.map(async (call) => {
-        const env = durableObjects({ endpoints: [endpoint], fallback, timeoutMs: 200 });
-        const results = await Promise.all(times(5, () => call(env)));
+        const client = new Client({ endpoints: [endpoint], fallback, timeoutMs: 200 });
+        const results = await Promise.all(times(5, () => call(client)));
         assert.equal(results.filter(({ allowed }) => allowed).length, wanted);
         assert.ok(
-          results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter >= 1)),
+          results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter === 1)),
         );
       }),
     );
@@ -90,16 +82,18 @@ test("a quota that is full for one identifier leaves the others to the cluster",
   const node = await checkingNode(t, ({ identifier }) =>
     identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED,
   );
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  assert.equal(await passing(5, () => checkRateLimit(env, "new", "api", CONFIG)), 2);
-  assert.deepEqual(await checkRateLimit(env, "old", "api", CONFIG), ALLOWED);
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  assert.equal(await passing(5, () => client.check({ identifier: "new", type: "api", limits: LIMIT })), 2);
+  assert.deepEqual(await client.check({ identifier: "old", type: "api", limits: LIMIT }), COUNTED);
 });
 
 test("calls beyond 100 waiting batches are counted in the process", async (t) => {
   errorLines(t);
   const node = await checkingNode(t, () => ({ ...ALLOWED, allowed: false }));
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 120_000 });
-  const results = await Promise.all(times(100_005, () => checkRateLimit(env, "a", "api", CONFIG)));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 120_000 });
+  const results = await Promise.all(
+    times(100_005, () => client.check({ identifier: "a", type: "api", limits: LIMIT })),
+  );
   assert.deepEqual(
     results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed),
     [true, true, false, false, false],
@@ -109,11 +103,11 @@ test("calls beyond 100 waiting batches are counted in the process", async (t) =>
 test("checks that a stall of the program has made late are counted in the process, and begin no outage", async (t) => {
   errorLines(t);
   const node = await checkingNode(t, () => ALLOWED);
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const passed = passing(5, () => checkRateLimit(env, "a", "api", CONFIG));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const passed = passing(5, () => client.check({ identifier: "a", type: "api", limits: LIMIT }));
   stopClock(t)(60_001);
   assert.equal(await passed, 2);
-  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
 test("in a known outage checks return at once, one probe is in flight, and its decision ends the outage", async (t) => {
@@ -126,8 +120,8 @@ test("in a known outage checks return at once, one probe is in flight, and its d
     else if (probes.length === 0) problem(response, 503, "no_leader", { "Retry-After": "99" });
     else allow(response);
   });
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const check = () => checkRateLimit(env, "a", "login", CONFIG);
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = () => client.check({ identifier: "a", type: "login", limits: LIMIT });
   const why = `tallykeep at ${node.endpoint} returned 503: detail of no_leader`;
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${why}`]);
@@ -154,12 +148,12 @@ test("a policy, its plans and the terms of identifiers apply as the cluster has 
   await send("PUT", "/admin/policies/api", { limits: { requests: 2, windowMs: 600_000 } });
   await putPlan("gold", { requests: 4 });
   await putPlan("soft", { soft: true });
-  const [env, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
-    return durableObjects({ url: cluster.url, timeoutMs: 60_000, ...options });
+  const [client, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
+    return new Client({ url: cluster.url, timeoutMs: 60_000, ...options });
   });
   const changeAndCheck = async (identifier, change) => {
     await send("POST", "/terms", { type: "api", identifier, ...change });
-    await checkRateLimit(env, identifier, "api");
+    await client.check({ identifier, type: "api" });
   };
   const expiresTime = Date.now() + 3_600_000;
   await changeAndCheck("gold", { plan: "gold" });
@@ -172,10 +166,10 @@ test("a policy, its plans and the terms of identifiers apply as the cluster has 
   await putPlan("gold", { requests: 5 });
   const overrides = { "10m": { requests: 6, expiresTime } };
   await send("POST", "/terms", { type: "api", identifier: "trial", plan: "gold", overrides });
-  await reserveRateLimit(env, { identifier: "trial", type: "api" });
+  await client.reserve({ identifier: "trial", type: "api" });
   await cluster.signal(1, "SIGKILL");
 
-  const passed = (identifier, type, of = env) => passing(10, () => checkRateLimit(of, identifier, type));
+  const passed = (identifier, type, of = client) => passing(10, () => of.check({ identifier, type }));
   const expected = { anybody: 2, gold: 5, soft: 10, anchored: 2, former: 2, evil: 0, trial: 6 };
   for (const [identifier, count] of Object.entries(expected)) {
     assert.equal(await passed(identifier, "api"), count, identifier);
@@ -187,11 +181,11 @@ test("a policy, its plans and the terms of identifiers apply as the cluster has 
 });
 
 test("a soft limit is not enforced, and does not set the result", async (t) => {
-  const env = await deadEnv(t);
-  const soft = { identifier: "a", type: "trial", config: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
-  const mixed = { identifier: "a", type: "api", config: [soft.config, { ...CONFIG, requests: 5 }], cost: 2 };
+  const client = await deadClient(t);
+  const soft = { identifier: "a", type: "trial", limits: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
+  const mixed = { identifier: "a", type: "api", limits: [soft.limits, { ...LIMIT, requests: 5 }], cost: 2 };
   const results = [];
-  for (const _ of [1, 2, 3]) results.push(await checkRateLimits(env, [soft, mixed]));
+  for (const _ of [1, 2, 3]) results.push(await client.checkAll({ checks: [soft, mixed] }));
   assert.deepEqual(
     results.map(({ allowed, remaining }) => `${allowed} ${remaining}`),
     ["true 3", "true 1", "false 1"],
@@ -199,11 +193,11 @@ test("a soft limit is not enforced, and does not set the result", async (t) => {
 });
 
 test("checks together are counted in all, or in none, also if they have the same identifier", async (t) => {
-  const env = await deadEnv(t);
-  const user = { identifier: "user", type: "api", config: CONFIG };
-  const company = { identifier: "company", type: "api", config: { ...CONFIG, requests: 3 } };
+  const client = await deadClient(t);
+  const user = { identifier: "user", type: "api", limits: LIMIT };
+  const company = { identifier: "company", type: "api", limits: { ...LIMIT, requests: 3 } };
   const left = async (checks) =>
-    (await checkRateLimits(env, checks)).results.map(({ allowed, remaining }) => [allowed, remaining]);
+    (await client.checkAll({ checks })).results.map(({ allowed, remaining }) => [allowed, remaining]);
   assert.deepEqual(await left([user, company]), [
     [true, 1],
     [true, 2],
@@ -213,22 +207,22 @@ test("checks together are counted in all, or in none, also if they have the same
     [true, 1],
     [false, 1],
   ]);
-  assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
+  assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
 });
 
 test("settling a reservation corrects the count in the process, once", async (t) => {
-  const env = await deadEnv(t);
+  const client = await deadClient(t);
   for (const algorithm of ["fixed-window", "token-bucket"]) {
     const tokens = { requests: 100, windowMs: 30_000_000_000, algorithm, name: "tokens" };
-    const config = [{ requests: 1, algorithm: "concurrency" }, tokens];
-    const reserve = () =>
-      reserveRateLimit(env, { identifier: "a", type: algorithm, config, cost: 30 }, { ttlMs: 600_000 });
-    const left = async () => (await checkRateLimit(env, "a", algorithm, tokens, 0)).remaining;
+    const limits = [{ requests: 1, algorithm: "concurrency" }, tokens];
+    const reserve = () => client.reserve({ identifier: "a", type: algorithm, limits, cost: 30, ttlMs: 600_000 });
+    const left = async () =>
+      (await client.check({ identifier: "a", type: algorithm, limits: tokens, cost: 0 })).remaining;
     const { reservation } = await reserve();
     assert.deepEqual([(await reserve()).reservation, await left()], [undefined, 70]);
     await reservation.extend(1_000);
     for (const _ of [1, 2]) await reservation.commit({ tokens: 10 });
-    await new Reservation(env, reservation.id).release();
+    await client.reservation(reservation.id).release();
     assert.equal(await left(), 90);
     await (await reserve()).reservation.release();
     assert.equal(await left(), 90);
@@ -238,26 +232,25 @@ test("settling a reservation corrects the count in the process, once", async (t)
 });
 
 test("a release in a later window gives nothing back there", async (t) => {
-  const env = await deadEnv(t);
-  const { reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config: CONFIG });
-  const laterMs = Date.now() + CONFIG.windowMs;
+  const client = await deadClient(t);
+  const { reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
+  const laterMs = Date.now() + LIMIT.windowMs;
   t.mock.method(Date, "now", () => laterMs);
-  assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 2);
+  assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
   await reservation.release();
-  assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 0);
+  assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 0);
 });
 
 test("a reset deletes the count in the process, and still fails", async (t) => {
-  const env = await deadEnv(t);
+  const client = await deadClient(t);
   for (const _ of [1, 2]) {
-    assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 2);
-    await assert.rejects(resetRateLimit(env, "a", "api"), { name: "TallykeepError" });
+    assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
+    await assert.rejects(client.reset({ identifier: "a", type: "api" }), { name: "TallykeepError" });
   }
 });
 
 test("Cloudflare's rate limiting binding has the fallback too", async (t) => {
-  const { RATE_LIMITER } = await deadEnv(t);
-  const limiter = rateLimitBinding(RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 600 } });
+  const limiter = rateLimitBinding(await deadClient(t), { namespaceId: "1001", simple: { limit: 1, period: 600 } });
   assert.deepEqual(
     [await limiter.limit({ key: "a" }), await limiter.limit({ key: "a" })],
     [{ success: true }, { success: false }],
@@ -267,15 +260,16 @@ test("Cloudflare's rate limiting binding has the fallback too", async (t) => {
 test("a flood of identifiers takes bounded memory, evicts no count, and gets nobody more than the limit", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
-  const env = await deadEnv(t);
+  const client = await deadClient(t);
   let nowMs = Date.now();
   // A mock would record each call.
   const { now } = Date;
   Date.now = () => nowMs;
   t.after(() => (Date.now = now));
-  const passed = (identifier) => passing(3, () => checkRateLimit(env, identifier, "api", CONFIG));
-  const flood = async (name, count, config) => {
-    for (let index = 0; index < count; index++) await checkRateLimit(env, `${name}${index}`, "flood", config);
+  const passed = (identifier) => passing(3, () => client.check({ identifier, type: "api", limits: LIMIT }));
+  const flood = async (name, count, limits) => {
+    for (let index = 0; index < count; index++)
+      await client.check({ identifier: `${name}${index}`, type: "flood", limits });
     collect();
     // The test runner tracks each promise until the turn of the event loop after its collection.
     await new Promise(setImmediate);
@@ -291,54 +285,60 @@ test("a flood of identifiers takes bounded memory, evicts no count, and gets nob
   // The flood's counts end, and there is room again.
   nowMs += short.windowMs;
   assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
-  assert.equal(await passing(50_000, (index) => checkRateLimit(env, `c${index}`, "flood", short)), 50_000);
+  assert.equal(
+    await passing(50_000, (index) => client.check({ identifier: `c${index}`, type: "flood", limits: short })),
+    50_000,
+  );
 });
 
 test("a cost with a name that no limit has is denied", async (t) => {
   errorLines(t);
   const unknown = { status: 400, code: "unknown_limit" };
-  const tokens = { ...CONFIG, name: "tokens" };
+  const tokens = { ...LIMIT, name: "tokens" };
   const policies = [
     { type: "llm", limits: [tokens] },
     { type: "trial", limits: [{ ...tokens, requests: 1, soft: true }] },
   ];
   let isDown = false;
-  const node = await fakeNode(t, ({ url }, response) => {
+  const node = await fakeNode(t, (_, response) => {
     if (isDown) problem(response, 507, "objects_full");
-    else if (url.startsWith("/check/batch")) json(response, 200, { results: [unknown], policies });
-    else problem(response, 400, unknown.code);
+    else json(response, 200, { results: [unknown], policies });
   });
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  for (const config of [undefined, CONFIG, tokens]) {
-    await assert.rejects(chargeRateLimit(env, "a", "llm", config, { x: 1 }), { code: unknown.code });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  for (const limits of [undefined, LIMIT, tokens]) {
+    await assert.rejects(client.charge({ identifier: "a", type: "llm", limits, cost: { x: 1 } }), {
+      code: unknown.code,
+    });
   }
   for (isDown of [false, true]) {
-    for (const [config, cost] of [undefined, tokens].flatMap((config) => [
-      [config, { x: 1 }],
-      [config, {}],
+    for (const [limits, cost] of [undefined, tokens].flatMap((limits) => [
+      [limits, { x: 1 }],
+      [limits, {}],
     ])) {
-      const checked = await checkRateLimit(env, "a", "llm", config, cost);
-      const reserved = await reserveRateLimit(env, { identifier: "a", type: "llm", config, cost });
-      for (const { allowed, counted } of [checked, reserved]) assert.deepEqual([allowed, counted], [false, false]);
+      const checked = await client.check({ identifier: "a", type: "llm", limits, cost });
+      const reserved = await client.reserve({ identifier: "a", type: "llm", limits, cost });
+      for (const { allowed, counted, retryAfterMs } of [checked, reserved]) {
+        assert.deepEqual([allowed, counted, retryAfterMs], [false, false, undefined]);
+      }
     }
   }
   assert.ok(node.requests.every(({ body }) => body.includes('"cost":{"x":1}')));
   for (const type of ["llm", "trial"]) {
-    assert.ok((await checkRateLimit(env, "a", type, undefined, { tokens: 2 })).allowed);
-    assert.ok(!(await checkRateLimit(env, "a", type, undefined, { x: 1 })).allowed);
+    assert.ok((await client.check({ identifier: "a", type, cost: { tokens: 2 } })).allowed);
+    assert.ok(!(await client.check({ identifier: "a", type, cost: { x: 1 } })).allowed);
   }
 });
 
 test("a bucket does not get back what has refilled", async (t) => {
-  const env = await deadEnv(t);
+  const client = await deadClient(t);
   let nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
-  const config = { requests: 10, windowMs: 10_000, algorithm: "token-bucket" };
-  const { reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config, cost: 10 });
+  const limits = { requests: 10, windowMs: 10_000, algorithm: "token-bucket" };
+  const { reservation } = await client.reserve({ identifier: "a", type: "api", limits, cost: 10 });
   nowMs += 9_000;
-  assert.equal(await passing(11, () => checkRateLimit(env, "a", "api", config)), 9);
+  assert.equal(await passing(11, () => client.check({ identifier: "a", type: "api", limits })), 9);
   await reservation.release();
-  assert.equal(await passing(11, () => checkRateLimit(env, "a", "api", config)), 1);
+  assert.equal(await passing(11, () => client.check({ identifier: "a", type: "api", limits })), 1);
 });
 
 test("a reservation that has ended before its retry is no decision, and no outage", async (t) => {
@@ -346,12 +346,15 @@ test("a reservation that has ended before its retry is no decision, and no outag
   const node = await fakeNode(t, ({ url, socket }, response) => {
     if (!url.startsWith("/reserve")) json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
     else if (node.requests.length === 1) socket.destroy();
-    else problem(response, 409, "reservation_expired");
+    else json(response, 200, { results: [{ status: 409, code: "reservation_expired" }] });
   });
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const { counted, reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config: CONFIG });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const { counted, reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
   assert.deepEqual([counted, reservation.id], [false, "local"]);
-  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  // A caller that repeats its own key must not get a second reservation.
+  const repeated = client.reserve({ identifier: "a", type: "api", limits: LIMIT, idempotencyKey: "mine" });
+  await assert.rejects(repeated, { code: "reservation_expired" });
+  assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
 test("the first stage of terms that has not expired applies, of those in the last response", async (t) => {
@@ -365,10 +368,75 @@ test("the first stage of terms that has not expired applies, of those in the las
     if (lists.length === 0) problem(response, 507, "objects_full");
     else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies: [policy(2), ...lists.shift()] });
   });
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const check = () => checkRateLimit(env, "a", "api");
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = () => client.check({ identifier: "a", type: "api" });
   for (const _ of [1, 2]) await check();
   const passed = [];
   for (nowMs of [0, 10_000, 20_000]) passed.push(await passing(9, check));
   assert.deepEqual(passed, [0, 5, 2]);
+});
+
+/** Returns a client that has cached these policies, and for which the cluster has then stopped deciding. */
+async function cachingClient(t, policies, options) {
+  errorLines(t);
+  const node = await fakeNode(t, (_, response) => {
+    if (node.requests.length > 1) problem(response, 507, "objects_full");
+    else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies });
+  });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
+  await client.check({ identifier: "first", type: policies[0].type });
+  return client;
+}
+
+const monthly = (name, requests) => ({ name, requests, period: "month", metered: true });
+
+test("a denial by the fallback says to retry within a second, unless waiting cannot help", async (t) => {
+  const nowMs = Date.now();
+  t.mock.method(Date, "now", () => nowMs);
+  const block = (identifier, expiresTime) => {
+    return { type: "sold", identifier, limits: [{ requests: 0, windowMs: 1_000 }], expiresTime };
+  };
+  const policies = [
+    { type: "sold", limits: [monthly("tokens", 10), { name: "calls", requests: 5, period: "month" }] },
+    { type: "prepaid", limits: [monthly("tokens", 0)] },
+    block("banned"),
+    block("paused", nowMs + 3_600_000),
+  ];
+  const cases = [
+    [{ type: "sold", cost: { tokens: 11 } }, 1_000],
+    [{ type: "prepaid" }, 1_000],
+    [{ type: "sold", identifier: "paused", cost: 2 }, 1_000],
+    // The policy may allow more than the `fallbackLimit`.
+    [{ type: "unknown", cost: 3 }, 1_000],
+    [{ type: "sold", identifier: "banned" }],
+    [{ type: "sold", cost: { calls: 6 } }],
+    [{ type: "sold", cost: { images: 1 } }],
+    [{ type: "sold", cost: -1 }],
+    [{ limits: { requests: 0, period: "month" } }],
+  ];
+  for (const fallback of ["local", "deny"]) {
+    const client = await cachingClient(t, policies, { fallback, fallbackLimit: LIMIT });
+    for (const [fields, waitMs] of cases) {
+      const check = { identifier: "a", ...fields };
+      for (const result of [await client.reserve(check), await client.checkAll({ checks: [check] })]) {
+        const what = `${fallback}: ${JSON.stringify([fields, result])}`;
+        assert.deepEqual([result.allowed, result.retryAfter, result.retryAfterMs], [false, waitMs && 1, waitMs], what);
+        for (const part of [result, ...(result.results ?? [])].flatMap((one) => [one, ...(one.limits ?? [])])) {
+          assert.ok(part.resetTime <= nowMs + 1_000 && (part.retryAfterMs ?? 0) <= 1_000, what);
+        }
+      }
+    }
+  }
+  const client = await cachingClient(t, policies);
+  const turn = { identifier: "a", limits: { requests: 4, windowMs: 1_000, algorithm: "token-bucket", burst: 1 } };
+  await client.check(turn);
+  assert.equal((await client.check(turn)).retryAfterMs, 250);
+});
+
+test("the fallback rejects one number for metered limits that were reserved with different costs", async (t) => {
+  const client = await cachingClient(t, [{ type: "sold", limits: [monthly("tokens", 100), monthly("images", 100)] }]);
+  const { reservation } = await client.reserve({ identifier: "a", type: "sold", cost: { tokens: 100, images: 1 } });
+  await assert.rejects(reservation.commit(80), { status: 400, code: "invalid_field" });
+  await reservation.commit(0);
+  assert.equal((await client.check({ identifier: "a", type: "sold", cost: 0 })).remaining, 100);
 });

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { durableObjects, rateLimitBinding } from "tallykeep-client";
+import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
 
 const GOOD = { endpoints: ["http://127.0.0.1:7001"] };
 
@@ -58,7 +58,10 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ ...GOOD, token: "" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, token: "a\nb" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, fetch: 7 }, /fetch must be a function/],
-    [{ ...GOOD, scriptName: "" }, /scriptName must be a non-empty/],
+    [{ ...GOOD, scriptName: "" }, /scriptName must be a string/],
+    [{ ...GOOD, logBinding: "" }, /logBinding must be a string/],
+    [{ client: {} }, /client must be a Client/],
+    [{ client: new Client(GOOD), fallback: "deny" }, /unknown option fallback/],
     [{ ...GOOD, bindings: {} }, /bindings must be an object of at least one/],
     [{ ...GOOD, bindings: { A: { className: "Counter" } } }, /className of A must be RateLimiter or AuditLogger/],
     [{ ...GOOD, bindings: { A: { className: "RateLimiter", scriptName: 7 } } }, /scriptName must be/],
@@ -66,7 +69,7 @@ test("options out of bounds are TypeErrors that name them", () => {
   for (const [options, message] of cases) {
     assert.throws(() => durableObjects(options), { name: "TypeError", message }, JSON.stringify(options));
   }
-  const { RATE_LIMITER } = durableObjects(GOOD);
+  const client = new Client(GOOD);
   for (const options of [
     {},
     { namespaceId: "a" },
@@ -74,7 +77,7 @@ test("options out of bounds are TypeErrors that name them", () => {
     { namespaceId: "a", simple: { limit: -1, period: 1 } },
     { namespaceId: "a", simple: { limit: 1, period: 0 } },
   ]) {
-    assert.throws(() => rateLimitBinding(RATE_LIMITER, options), {
+    assert.throws(() => rateLimitBinding(client, options), {
       name: "TypeError",
       message: /namespaceId, and simple/,
     });

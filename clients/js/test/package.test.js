@@ -38,37 +38,23 @@ test("the package can be installed and imported by itself", async (t) => {
   );
   assert.ok(files.some(({ path }) => path === "LICENSE"));
   const { stdout } = await run(process.execPath, ["main.js"], { cwd: folder });
-  const names = [
-    "LimiterStub",
-    "Reservation",
-    "TallykeepError",
-    "changeTerms",
-    "chargeRateLimit",
+  const classes = ["Client", "LimiterStub", "TallykeepError"];
+  const functions = [
     "checkRateLimit",
-    "checkRateLimits",
     "durableObjects",
-    "exportAudit",
-    "flushAudit",
-    "flushUsage",
-    "getTerms",
-    "grantCredits",
-    "listGrants",
     "logAudit",
     "networkOf",
-    "queryAudit",
-    "queryUsage",
     "rateLimitBinding",
     "rateLimitHeaders",
-    "readAudit",
-    "readFeed",
-    "refundRateLimit",
-    "reserveRateLimit",
-    "resetRateLimit",
-    "revokeGrant",
-    "setToken",
   ];
   const both = ["TallykeepStore", "rateLimit"];
-  assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"]]);
+  assert.deepEqual(JSON.parse(stdout), [
+    [...classes, ...functions],
+    both,
+    ["tallykeepStore"],
+    both,
+    ["TallykeepStorage"],
+  ]);
 
   // Old settings of TypeScript know only `typesVersions`.
   await writeFile(

@@ -1,41 +1,37 @@
-/** checkRateLimit, its headers, and Cloudflare's form of it; charges and refunds. */
+/** Checks, their headers, and the guide's and Cloudflare's forms of them; charges and refunds. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import {
-  chargeRateLimit,
-  checkRateLimit,
-  durableObjects,
-  rateLimitBinding,
-  rateLimitHeaders,
-  refundRateLimit,
-  resetRateLimit,
-} from "tallykeep-client";
+import { checkRateLimit, Client, durableObjects, rateLimitBinding, rateLimitHeaders } from "tallykeep-client";
 
 import { errorLines } from "./support/console.js";
-import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, COUNTED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
 
-const CONFIG = { requests: 2, windowMs: 60_000 };
+const LIMIT = { requests: 2, windowMs: 60_000 };
 
 test("several limits and a cost are sent, and the result of each limit is returned", async (t) => {
-  const denied = { allowed: false, remaining: 2, resetTime: 1634567890000, retryAfter: 1 };
-  const limits = [
+  const denied = { allowed: false, remaining: 2, resetTime: 1634567890000, retryAfter: 1, retryAfterMs: 250 };
+  const results = [
     { name: null, limit: 5, ...ALLOWED },
     { name: "tokens", limit: 20, ...denied },
   ];
-  const node = await checkingNode(t, () => ({ ...denied, limits }));
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const config = [CONFIG, { ...CONFIG, algorithm: "token-bucket", burst: 20, name: "tokens" }];
-  assert.deepEqual(await checkRateLimit(env, "a", "login", config, { tokens: 18 }), { ...denied, limits });
-  await checkRateLimit(env, "a", "login", undefined, 0);
+  const node = await checkingNode(t, () => ({ ...denied, limits: results }));
+  const client = new Client({ endpoints: [node.endpoint] });
+  const limits = [LIMIT, { ...LIMIT, algorithm: "token-bucket", burst: 20, name: "tokens" }];
+  assert.deepEqual(await client.check({ identifier: "a", type: "login", limits, cost: { tokens: 18 } }), {
+    ...denied,
+    limits: results,
+    counted: true,
+  });
+  await client.check({ identifier: "a", type: "login", cost: 0 });
   assert.deepEqual(
     node.requests.map(({ body }) => JSON.parse(body)),
     [
-      { checks: [{ identifier: "a", type: "login", config, cost: { tokens: 18 } }] },
+      { checks: [{ identifier: "a", type: "login", config: limits, cost: { tokens: 18 } }] },
       { checks: [{ identifier: "a", type: "login", cost: 0 }] },
     ],
   );
@@ -43,21 +39,31 @@ test("several limits and a cost are sent, and the result of each limit is return
 
 test("a charge takes and returns what a check does, and a refund returns how many requests it gave back", async (t) => {
   const node = await fakeNode(t, (request, response) => {
-    json(response, 200, request.url.startsWith("/refund") ? { refunded: 2 } : ALLOWED);
+    json(
+      response,
+      200,
+      request.url.startsWith("/refund") ? { refunded: 2 } : { results: [{ status: 200, ...ALLOWED }] },
+    );
   });
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const tokens = { ...CONFIG, name: "tokens" };
-  assert.deepEqual(await chargeRateLimit(env, "a", "login", tokens, { tokens: 17.5 }), ALLOWED);
-  await chargeRateLimit(env, "a\n", "login");
-  assert.deepEqual(await refundRateLimit(env, "a", "login", 3), { refunded: 2 });
-  await refundRateLimit(env, "", "login", { tokens: 18 }, 7);
+  const client = new Client({ endpoints: [node.endpoint] });
+  const tokens = { ...LIMIT, name: "tokens" };
+  assert.deepEqual(
+    await client.charge({ identifier: "a", type: "login", limits: tokens, cost: { tokens: 17.5 } }),
+    COUNTED,
+  );
+  await client.charge({ identifier: "a\n", type: "login" });
+  assert.deepEqual(await client.refund({ identifier: "a", type: "login", amount: 3 }), { refunded: 2 });
+  await client.refund({ identifier: "b", type: "login", amount: { tokens: 18 }, time: 7 });
   assert.deepEqual(
     node.requests.map(({ path, body }) => [path, JSON.parse(body)]),
     [
-      ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }],
-      ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a\\u000a" }],
+      [
+        "/charge/batch?binding=RATE_LIMITER",
+        { charges: [{ type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }] },
+      ],
+      ["/charge/batch?binding=RATE_LIMITER", { charges: [{ type: "login", identifier: "a\\u000a" }] }],
       ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "a", amount: 3 }],
-      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 }, time: 7 }],
+      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "b", amount: { tokens: 18 }, time: 7 }],
     ],
   );
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);
@@ -66,14 +72,14 @@ test("a charge takes and returns what a check does, and a refund returns how man
 test("a charge, a refund or a reset without a result is an error, also in an outage", async (t) => {
   const lines = errorLines(t);
   const calls = [
-    ["charge", (env) => chargeRateLimit(env, "a", "login", CONFIG)],
-    ["refund", (env) => refundRateLimit(env, "a", "login", 1)],
-    ["reset", (env) => resetRateLimit(env, "a", "login")],
+    ["charge", (client) => client.charge({ identifier: "a", type: "login", limits: LIMIT })],
+    ["refund", (client) => client.refund({ identifier: "a", type: "login", amount: 1 })],
+    ["reset", (client) => client.reset({ identifier: "a", type: "login" })],
   ];
   for (const [name, call] of calls) {
     const answering = async (answer) => {
       const node = await fakeNode(t, answer);
-      return call(durableObjects({ endpoints: [node.endpoint] }));
+      return call(new Client({ endpoints: [node.endpoint] }));
     };
     const refused = answering((_, response) => problem(response, 400, "unknown_limit"));
     await assert.rejects(refused, {
@@ -84,16 +90,15 @@ test("a charge, a refund or a reset without a result is an error, also in an out
     await assert.rejects(foreign, { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
     const unavailable = answering((_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
     await assert.rejects(unavailable, { name: "TallykeepError", status: 503, code: "no_leader", retryable: true });
-    const dead = call(durableObjects({ endpoints: [await deadEndpoint()] }));
+    const dead = call(new Client({ endpoints: [await deadEndpoint()] }));
     await assert.rejects(dead, { name: "TallykeepError", status: undefined, retryable: true });
-    await assert.rejects(call({}), { name: "TypeError", message: /env has no RATE_LIMITER/ });
   }
   assert.deepEqual(lines(), []);
 });
 
-test("without a config the limit is the policy of the type", async (t) => {
-  const env = durableObjects({ url: cluster.url });
-  await assert.rejects(checkRateLimit(env, "1.2.3.4", "login"), {
+test("without limits, the limit is the policy of the type", async (t) => {
+  const client = new Client({ url: cluster.url });
+  await assert.rejects(client.check({ identifier: "1.2.3.4", type: "login" }), {
     name: "TallykeepError",
     message: /no policy is stored for the type "login"/,
     status: 400,
@@ -106,7 +111,7 @@ test("without a config the limit is the policy of the type", async (t) => {
   });
   assert.equal(stored.status, 200);
   const results = [];
-  for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "1.2.3.4", "login"));
+  for (let call = 0; call < 2; call++) results.push(await client.check({ identifier: "1.2.3.4", type: "login" }));
   assert.deepEqual(
     results.map(({ allowed, remaining }) => [allowed, remaining]),
     [
@@ -115,12 +120,12 @@ test("without a config the limit is the policy of the type", async (t) => {
     ],
   );
   assert.equal(rateLimitHeaders(results[0])["X-RateLimit-Limit"], "1");
-  // A check with its own config counts in the same limiter.
-  assert.equal((await checkRateLimit(env, "1.2.3.4", "login", CONFIG)).remaining, 0);
+  // A check with its own limits counts in the same limiter.
+  assert.equal((await client.check({ identifier: "1.2.3.4", type: "login", limits: LIMIT })).remaining, 0);
 });
 
 test("no value of JSON, as an identifier or a cost, is an error or disturbs its batch", async (t) => {
-  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   let deep = [];
   for (let level = 0; level < 100_000; level++) deep = [deep];
   for (const [index, identifier] of [
@@ -134,7 +139,9 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
     [{ toString: 1 }],
     deep,
   ].entries()) {
-    const results = await Promise.all([0, 1, 2].map(() => checkRateLimit(env, identifier, `odd${index}`, CONFIG)));
+    const results = await Promise.all(
+      [0, 1, 2].map(() => client.check({ identifier, type: `odd${index}`, limits: LIMIT })),
+    );
     assert.deepEqual(
       results.map(({ allowed }) => allowed),
       [true, true, false],
@@ -144,9 +151,9 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
   const many = Object.fromEntries(Array.from({ length: 100_000 }, (_, index) => [`name${index}`, 1]));
   const odd = [null, { "\ud800": 1 }, { ["x".repeat(2_000_000)]: 1 }, many, { tokens: { a: 1 } }];
   const results = await Promise.all([
-    ...odd.map((cost) => checkRateLimit(env, "a", "costs", { ...CONFIG, name: "tokens" }, cost)),
-    checkRateLimit(env, "a", "costs", CONFIG, { toString: 1 }),
-    checkRateLimit(env, "a", "costs", CONFIG),
+    ...odd.map((cost) => client.check({ identifier: "a", type: "costs", limits: { ...LIMIT, name: "tokens" }, cost })),
+    client.check({ identifier: "a", type: "costs", limits: LIMIT, cost: { toString: 1 } }),
+    client.check({ identifier: "a", type: "costs", limits: LIMIT }),
   ]);
   assert.deepEqual(
     results.map(({ allowed }) => allowed),
@@ -157,11 +164,11 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
 test("what is the program's own mistake is an error, and no open door", async (t) => {
   const answering = async (answer) => {
     const node = await fakeNode(t, answer);
-    return durableObjects({ endpoints: [node.endpoint] });
+    return new Client({ endpoints: [node.endpoint] });
   };
   const lines = errorLines(t);
   for (const env of [undefined, null, {}, { RATE_LIMITER: undefined }, process.env, { RATE_LIMITER: {} }]) {
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
+    await assert.rejects(checkRateLimit(env, "a", "login", LIMIT), {
       name: "TypeError",
       message: /env has no RATE_LIMITER/,
     });
@@ -172,8 +179,8 @@ test("what is the program's own mistake is an error, and no open door", async (t
     [403, "scope_missing"],
     [404, "not_found"],
   ]) {
-    const env = await answering((_, response) => problem(response, status, code));
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
+    const client = await answering((_, response) => problem(response, status, code));
+    await assert.rejects(client.check({ identifier: "a", type: "login", limits: LIMIT }), {
       name: "TallykeepError",
       message: `the check failed: ${status} detail of ${code}`,
       status,
@@ -189,19 +196,19 @@ test("what is the program's own mistake is an error, and no open door", async (t
     (_, response) => response.writeHead(404).end("Not Found"),
     (_, response) => response.writeHead(308, { Location: "https://elsewhere/" }).end(),
   ]) {
-    const env = await answering(answer);
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
+    const client = await answering(answer);
+    await assert.rejects(client.check({ identifier: "a", type: "login", limits: LIMIT }), {
       name: "TallykeepError",
       message: /is the endpoint a tallykeep node/,
     });
-    const limiter = rateLimitBinding(env.RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 60 } });
+    const limiter = rateLimitBinding(client, { namespaceId: "1001", simple: { limit: 1, period: 60 } });
     await assert.rejects(limiter.limit({ key: "a" }), { name: "TallykeepError" });
   }
   assert.deepEqual(lines(), []);
 });
 
-test("a config or a type out of bounds is the program's fault and thrown", async () => {
-  const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
+test("a limit or a type out of bounds is the program's fault and thrown", async () => {
+  const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   const configs = [
     [null, /requests/],
     [{}, /requests/],
@@ -216,36 +223,83 @@ test("a config or a type out of bounds is the program's fault and thrown", async
     [{ requests: 1, period: "decade" }, /period must be one of day, week, month/],
     [{ requests: 1, period: "week", anchorDay: 8 }, /anchorDay must be an integer from 1 to 7/],
     [{ requests: 1, period: "day", anchorDay: 1 }, /anchorDay is only for a week or a month/],
-    [{ ...CONFIG, algorithm: "leaky-bucket" }, /algorithm/],
-    [{ ...CONFIG, burst: 1 }, /burst/],
-    [{ ...CONFIG, name: "" }, /name/],
-    [{ ...CONFIG, name: "é".repeat(33) }, /name must be a string of 1 to 64 bytes/],
-    [{ ...CONFIG, algorithm: "token-bucket", burst: 0 }, /burst/],
-    [[CONFIG, {}], /requests/],
+    [{ ...LIMIT, algorithm: "leaky-bucket" }, /algorithm/],
+    [{ ...LIMIT, burst: 1 }, /burst/],
+    [{ ...LIMIT, name: "" }, /name/],
+    [{ ...LIMIT, name: "é".repeat(33) }, /name must be a string of 1 to 64 bytes/],
+    [{ ...LIMIT, algorithm: "token-bucket", burst: 0 }, /burst/],
+    [[LIMIT, {}], /requests/],
     [[], /1 to 8 limits/],
-    [Array(9).fill(CONFIG), /1 to 8 limits/],
-    [[CONFIG, CONFIG], /different names/],
+    [Array(9).fill(LIMIT), /1 to 8 limits/],
+    [[LIMIT, LIMIT], /different names/],
   ];
-  for (const [config, message] of configs) {
-    await assert.rejects(checkRateLimit(env, "a", "login", config), { name: "TypeError", message });
+  for (const [limits, message] of configs) {
+    await assert.rejects(client.check({ identifier: "a", type: "login", limits }), { name: "TypeError", message });
   }
   for (const cost of [null, -1, NaN, "1", { tokens: "1" }]) {
-    await assert.rejects(chargeRateLimit(env, "a", "login", CONFIG, cost), { name: "TypeError", message: /cost/ });
-    await assert.rejects(refundRateLimit(env, "a", "login", cost), { name: "TypeError", message: /amount/ });
+    await assert.rejects(client.charge({ identifier: "a", type: "login", limits: LIMIT, cost }), {
+      name: "TypeError",
+      message: /cost/,
+    });
+    await assert.rejects(client.refund({ identifier: "a", type: "login", amount: cost }), {
+      name: "TypeError",
+      message: /amount/,
+    });
   }
   for (const unresolved of [Promise.resolve(1), { then() {} }, () => 1]) {
-    await assert.rejects(checkRateLimit(env, unresolved, "login", CONFIG), {
+    await assert.rejects(client.check({ identifier: unresolved, type: "login", limits: LIMIT }), {
       name: "TypeError",
       message: /^identifier/,
     });
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG, unresolved), {
+    await assert.rejects(client.check({ identifier: "a", type: "login", limits: LIMIT, cost: unresolved }), {
       name: "TypeError",
       message: /^cost/,
     });
   }
-  for (const type of ["", undefined, "x".repeat(513), "a\n", "a\ud800"]) {
-    await assert.rejects(checkRateLimit(env, "a", type, CONFIG), { name: "TypeError", message: /type/ });
+  for (const type of ["", null, "x".repeat(513), "a\n", "a\ud800"]) {
+    await assert.rejects(client.check({ identifier: "a", type, limits: LIMIT }), {
+      name: "TypeError",
+      message: /type/,
+    });
   }
+});
+
+test("the guide's function returns the guide's result, and shares the batches and counts of its client", async (t) => {
+  errorLines(t);
+  const resetTime = Date.now() + 3_600_000;
+  t.mock.method(Date, "now", () => resetTime - 44_500);
+  const denied = { allowed: false, remaining: 0, resetTime };
+  const answers = {
+    allowed: { ...ALLOWED, limit: 2 },
+    denied: { ...denied, retryAfter: 3, retryAfterMs: 2_500 },
+    never: denied,
+    full: { status: 507, code: "objects_full" },
+  };
+  const node = await checkingNode(t, ({ identifier }) => answers[identifier]);
+  const client = new Client({ endpoints: [node.endpoint], limiterBinding: "LIMITS", timeoutMs: 60_000 });
+  const env = durableObjects({ client });
+  const [, ...results] = await Promise.all([
+    client.check({ identifier: "full", type: "api", limits: LIMIT }),
+    ...Object.keys(answers).map((identifier) => checkRateLimit(env, identifier, "api", LIMIT)),
+  ]);
+  assert.deepEqual(results, [
+    ALLOWED,
+    { ...denied, retryAfter: 3 },
+    { ...denied, retryAfter: 45 },
+    { allowed: true, remaining: 0, resetTime: Date.now() + LIMIT.windowMs, counted: false },
+  ]);
+  assert.deepEqual(
+    node.requests.map(({ path }) => path),
+    ["/check/batch?binding=LIMITS"],
+  );
+});
+
+test("limits without a type count by the identifier alone", async () => {
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
+  const check = async () => (await client.check({ identifier: "untyped", limits: LIMIT })).remaining;
+  assert.deepEqual([await check(), await check()], [1, 0]);
+  await client.reset({ identifier: "untyped" });
+  assert.equal(await check(), 1);
 });
 
 test("the headers are the guide's", () => {
@@ -257,8 +311,8 @@ test("the headers are the guide's", () => {
     "X-RateLimit-Reset": reset,
     "Retry-After": "45",
   });
-  assert.equal(rateLimitHeaders({ ...denied, retryAfter: undefined })["Retry-After"], "60");
-  assert.equal(rateLimitHeaders(ALLOWED, CONFIG)["X-RateLimit-Limit"], "2");
+  assert.equal(rateLimitHeaders({ ...denied, retryAfter: undefined })["Retry-After"], undefined);
+  assert.equal(rateLimitHeaders(ALLOWED, LIMIT)["X-RateLimit-Limit"], "2");
   const limits = [
     { name: null, limit: 5, ...ALLOWED },
     { name: "tokens", limit: 20, ...denied },
@@ -269,27 +323,27 @@ test("the headers are the guide's", () => {
 test("the headers of the IETF's draft name each limit, what is left of it, and for how long", async (t) => {
   const now = 1634567890000;
   t.mock.method(Date, "now", () => now);
-  const standard = (result, config, type = "api") => {
-    const headers = rateLimitHeaders(result, config, { standardHeaders: "draft-12", type });
+  const standard = (result, limits, type = "api") => {
+    const headers = rateLimitHeaders(result, limits, { standardHeaders: "draft-12", type });
     assert.equal(headers["X-RateLimit-Remaining"], String(result.remaining));
     return [headers["RateLimit-Policy"], headers.RateLimit];
   };
   const allowed = { allowed: true, remaining: 99, resetTime: now + 41_001 };
   const denied = { allowed: false, remaining: 0, resetTime: now + 60_000, retryAfter: 1 };
-  const CONFIG = { requests: 100, windowMs: 60_000 };
-  assert.deepEqual(standard(allowed, CONFIG), ['"api";q=100;w=60', '"api";a=99;w=42']);
-  assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, CONFIG));
-  assert.deepEqual(standard(denied, { ...CONFIG, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
+  const LIMIT = { requests: 100, windowMs: 60_000 };
+  assert.deepEqual(standard(allowed, LIMIT), ['"api";q=100;w=60', '"api";a=99;w=42']);
+  assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, LIMIT));
+  assert.deepEqual(standard(denied, { ...LIMIT, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
   // The policy is the cluster's own.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
   const limits = [
     { name: null, limit: 100, ...allowed },
     { name: "tokens", limit: 20, ...denied },
   ];
-  const [unnamed] = standard(allowed, [CONFIG, { requests: 900, windowMs: 3_600_000 }]);
+  const [unnamed] = standard(allowed, [LIMIT, { requests: 900, windowMs: 3_600_000 }]);
   assert.equal(unnamed, '"api";q=100;w=60, "api-2";q=900;w=3600');
   const bucket = { requests: 9_000, windowMs: 60_000, algorithm: "token-bucket", burst: 20, name: "tokens" };
-  assert.deepEqual(standard({ ...denied, limits }, [CONFIG, bucket]), [
+  assert.deepEqual(standard({ ...denied, limits }, [LIMIT, bucket]), [
     '"api";q=100;w=60, "tokens";q=9000;w=60',
     '"api";a=99;w=42, "tokens";a=0;w=1',
   ]);
@@ -306,21 +360,21 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   assert.equal(standard(allowed, { requests: 4, algorithm: "concurrency" })[0], '"api";q=4;qu="concurrent-requests"');
 
   assert.deepEqual(
-    Object.keys(rateLimitHeaders(allowed, CONFIG, { type: "api" })).filter((name) => !name.startsWith("X-")),
+    Object.keys(rateLimitHeaders(allowed, LIMIT, { type: "api" })).filter((name) => !name.startsWith("X-")),
     [],
   );
   const draft8 = { standardHeaders: "draft-8", type: "api" };
-  assert.throws(() => rateLimitHeaders(allowed, CONFIG, draft8), {
+  assert.throws(() => rateLimitHeaders(allowed, LIMIT, draft8), {
     name: "TypeError",
     message: /standardHeaders must be one of draft-12/,
   });
 });
 
 test("Cloudflare's rate limit binding", async (t) => {
-  const { RATE_LIMITER } = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const options = { namespaceId: "1001", simple: { limit: 2, period: 60 } };
-  const env = { MY_LIMITER: rateLimitBinding(RATE_LIMITER, options), SAME: rateLimitBinding(RATE_LIMITER, options) };
-  const other = rateLimitBinding(RATE_LIMITER, { ...options, namespaceId: "1002" });
+  const env = { MY_LIMITER: rateLimitBinding(client, options), SAME: rateLimitBinding(client, options) };
+  const other = rateLimitBinding(client, { ...options, namespaceId: "1002" });
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "user" }), { success: true });
   assert.deepEqual(await env.SAME.limit({ key: "user", delta: 1 }), { success: true });
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "user" }), { success: false });

@@ -5,9 +5,9 @@ import { execFile } from "node:child_process";
 import test from "node:test";
 import { promisify } from "node:util";
 
-import { checkRateLimit, durableObjects, flushUsage } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 
-import { getLimiter } from "../dist/limits/limiter.js";
+import { getLimiter } from "../dist/client.js";
 import { stopClock } from "./support/clock.js";
 import { errorLines } from "./support/console.js";
 import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
@@ -33,9 +33,9 @@ test("a report outlasts any outage, but has one key and five minutes once its ou
     advance(elapsedMs);
     fail(response, code);
   });
-  const env = durableObjects({ endpoints: [node.endpoint], fallback: "allow", timeoutMs: 60_000 });
-  await checkRateLimit(env, "perhaps applied", "t");
-  await checkRateLimit(env, "never sent", "t");
+  const client = new Client({ endpoints: [node.endpoint], fallback: "allow", timeoutMs: 60_000 });
+  await client.check({ identifier: "perhaps applied", type: "t" });
+  await client.check({ identifier: "never sent", type: "t" });
   await waitFor("the report is abandoned", () => lines.callCount() > 0);
   assert.deepEqual(
     lines.calls.map((call) => JSON.parse(call.arguments[0]).identifier),
@@ -54,12 +54,12 @@ test("charges are summed in bounded memory, and the excess and the rejected ones
   const node = await fakeNode(t, (_, response, body) => {
     json(response, 200, { results: JSON.parse(body).charges?.map(({ cost }) => ({ status: cost > 1 ? 400 : 200 })) });
   });
-  const env = durableObjects({ endpoints: [node.endpoint], fallback: "allow" });
+  const client = new Client({ endpoints: [node.endpoint], fallback: "allow" });
   // This many checks would take seconds.
-  const { reports } = getLimiter(env).fallback;
+  const { reports } = getLimiter(client).fallback;
   for (let index = 0; index <= 100_000; index++) reports.add({ type: "t", identifier: `${index}` }, 1, 5_000);
   reports.add({ type: "t", identifier: "7" }, 2, 5_999);
-  await flushUsage(env);
+  await client.flush();
   assert.deepEqual(
     lines.calls.map((call) => JSON.parse(call.arguments[0])),
     [
@@ -71,10 +71,10 @@ test("charges are summed in bounded memory, and the excess and the rejected ones
 
 test("waiting reports do not keep a program alive, and are logged at its exit", async () => {
   const program = `
-    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    import { Client } from "tallykeep-client";
     for (const options of [{}, { fetch }]) {
-      const env = durableObjects({ endpoints: ["${await deadEndpoint()}"], fallback: "allow", ...options });
-      await checkRateLimit(env, "a", "t");
+      const client = new Client({ endpoints: ["${await deadEndpoint()}"], fallback: "allow", ...options });
+      await client.check({ identifier: "a", type: "t" });
     }`;
   const options = { cwd: new URL(".", import.meta.url), timeout: 60_000 };
   const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], options);

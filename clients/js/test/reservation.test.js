@@ -3,49 +3,30 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import {
-  changeTerms,
-  chargeRateLimit,
-  checkRateLimit,
-  checkRateLimits,
-  durableObjects,
-  flushUsage,
-  getTerms,
-  grantCredits,
-  listGrants,
-  queryAudit,
-  queryUsage,
-  rateLimitHeaders,
-  readFeed,
-  refundRateLimit,
-  Reservation,
-  reserveRateLimit,
-  resetRateLimit,
-  revokeGrant,
-} from "tallykeep-client";
+import { Client, rateLimitHeaders } from "tallykeep-client";
 
-import { ALLOWED, deadEndpoint, fakeNode, json } from "./support/fake.js";
+import { ALLOWED, COUNTED, deadEndpoint, fakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { errorLines } from "./support/console.js";
 import { waitFor } from "./support/wait.js";
 
 const cluster = await installCluster(test);
 
-const CONFIG = { requests: 2, windowMs: 60_000 };
+const LIMIT = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000 };
 
 test("several checks are counted together, or none", async (t) => {
-  const env = durableObjects({ url: cluster.url });
-  const user = { identifier: "user", type: "api", config: CONFIG };
-  const company = { identifier: "company", type: "api", config: { requests: 3, windowMs: 60_000 } };
-  const both = await checkRateLimits(env, [user, company]);
+  const client = new Client({ url: cluster.url });
+  const user = { identifier: "user", type: "api", limits: LIMIT };
+  const company = { identifier: "company", type: "api", limits: { requests: 3, windowMs: 60_000 } };
+  const both = await client.checkAll({ checks: [user, company] });
   assert.deepEqual([both.allowed, both.remaining], [true, 1]);
   assert.deepEqual(
     both.results.map(({ remaining }) => remaining),
     [1, 2],
   );
-  const refused = await checkRateLimits(env, [company, { ...user, cost: 2 }]);
+  const refused = await client.checkAll({ checks: [company, { ...user, cost: 2 }] });
   assert.deepEqual([refused.allowed, refused.remaining, refused.retryAfter > 0], [false, 1, true]);
   assert.deepEqual(
     refused.results.map(({ allowed, remaining }) => [allowed, remaining]),
@@ -54,30 +35,32 @@ test("several checks are counted together, or none", async (t) => {
       [false, 1],
     ],
   );
-  // They are the limiters of checkRateLimit.
-  assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
-  for (const cost of [3, -1]) assert.equal((await checkRateLimits(env, [company, { ...user, cost }])).allowed, false);
-  const invalid = checkRateLimits(env, [user, { identifier: "user", type: "none" }]);
+  // They are the limiters of single checks.
+  assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
+  for (const cost of [3, -1])
+    assert.equal((await client.checkAll({ checks: [company, { ...user, cost }] })).allowed, false);
+  const invalid = client.checkAll({ checks: [user, { identifier: "user", type: "none" }] });
   await assert.rejects(invalid, { name: "TallykeepError", status: 400, code: "no_policy" });
 });
 
 test("a reservation counts an estimate, and then the real cost", async (t) => {
-  const env = durableObjects({ url: cluster.url });
-  const config = [
+  const client = new Client({ url: cluster.url });
+  const limits = [
     { requests: 10, period: "day", timeZone: "Europe/Berlin" },
     { requests: 100, windowMs: 60_000, name: "tokens" },
   ];
-  const check = { identifier: "a", type: "chat", config, cost: { tokens: 60 } };
-  const left = async () => (await checkRateLimit(env, "a", "chat", config, 0)).limits.map(({ remaining }) => remaining);
+  const check = { identifier: "a", type: "chat", limits, cost: { tokens: 60 } };
+  const left = async () =>
+    (await client.check({ identifier: "a", type: "chat", limits, cost: 0 })).limits.map(({ remaining }) => remaining);
 
-  const { allowed, reservation } = await reserveRateLimit(env, check);
+  const { allowed, reservation } = await client.reserve(check);
   assert.deepEqual([allowed, await left()], [true, [9, 40]]);
-  const refused = await reserveRateLimit(env, check);
+  const refused = await client.reserve(check);
   assert.deepEqual([refused.allowed, refused.reservation], [false, undefined]);
   await reservation.extend(120_000);
   await reservation.commit({ tokens: 25 });
   // Another process repeats it.
-  const same = new Reservation(env, reservation.id);
+  const same = client.reservation(reservation.id);
   await same.commit({ tokens: 25 });
   assert.deepEqual(await left(), [9, 75]);
   await assert.rejects(same.commit({ tokens: 26 }), {
@@ -87,33 +70,36 @@ test("a reservation counts an estimate, and then the real cost", async (t) => {
   });
   await assert.rejects(same.release(), { code: "reservation_settled" });
 
-  const second = await reserveRateLimit(env, [check, { ...check, identifier: "b" }]);
+  const second = await client.reserveAll({ checks: [check, { ...check, identifier: "b" }] });
   assert.deepEqual(
     second.results.map(({ allowed }) => allowed),
     [true, true],
   );
   await second.reservation.release();
   assert.deepEqual(await left(), [9, 75]);
-  await assert.rejects(new Reservation(env, ID).commit(), { status: 404, code: "unknown_reservation" });
+  await assert.rejects(client.reservation(ID).commit(), { status: 404, code: "unknown_reservation" });
 });
 
 test("requests at the same time are limited until their reservations end", async (t) => {
-  const env = durableObjects({ url: cluster.url });
-  const config = { requests: 1, algorithm: "concurrency" };
-  const check = { identifier: "a", type: "render", config };
-  const { reservation } = await reserveRateLimit(env, check);
-  assert.equal((await reserveRateLimit(env, check)).allowed, false);
+  const client = new Client({ url: cluster.url });
+  const limits = { requests: 1, algorithm: "concurrency" };
+  const check = { identifier: "a", type: "render", limits };
+  const { reservation } = await client.reserve(check);
+  assert.equal((await client.reserve(check)).allowed, false);
   await reservation.commit();
-  assert.equal((await reserveRateLimit(env, check, { ttlMs: 1 })).allowed, true);
-  await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "reservation_required" });
+  assert.equal((await client.reserve({ ...check, ttlMs: 1 })).allowed, true);
+  await assert.rejects(client.check({ identifier: "a", type: "render", limits }), {
+    status: 400,
+    code: "reservation_required",
+  });
 });
 
 test("a soft limit allows every request, sets no headers, and reports wouldDeny", async () => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const trial = { requests: 1, windowMs: 1_000_000, soft: true };
-  const check = async (config) => {
-    const result = await checkRateLimit(env, "a", "new", config);
-    const headers = rateLimitHeaders(result, config, { standardHeaders: "draft-12", type: "new" });
+  const check = async (limits) => {
+    const result = await client.check({ identifier: "a", type: "new", limits });
+    const headers = rateLimitHeaders(result, limits, { standardHeaders: "draft-12", type: "new" });
     return { ...result, headers };
   };
   const alone = await check(trial);
@@ -129,35 +115,33 @@ test("a soft limit allows every request, sets no headers, and reports wouldDeny"
 
 test("checks and reservations go to the cluster's own paths", async (t) => {
   const results = [{ status: 200, ...ALLOWED }];
-  const node = await fakeNode(t, (request, response) => {
-    json(
-      response,
-      200,
-      { check: { ...ALLOWED, results }, reserve: { ...ALLOWED, ...HELD } }[request.url.split(/[/?]/)[1]] ?? HELD,
-    );
+  const node = await fakeNode(t, ({ url }, response) => {
+    const held = { ...HELD, results: [{ status: 200, ...ALLOWED, ...HELD }] };
+    json(response, 200, url.startsWith("/check") ? { ...ALLOWED, results } : held);
   });
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  assert.deepEqual(await checkRateLimits(env, [{ identifier: "a\n", type: "login", cost: 2 }]), {
-    ...ALLOWED,
+  const client = new Client({ endpoints: [node.endpoint] });
+  assert.deepEqual(await client.checkAll({ checks: [{ identifier: "a\n", type: "login", cost: 2 }] }), {
+    ...COUNTED,
     results,
   });
-  const check = { identifier: "a", type: "login", config: CONFIG };
-  const { reservation, ...decision } = await reserveRateLimit(env, check, { ttlMs: 5_000, onExpiry: "charge" });
-  assert.deepEqual([decision, reservation.id], [ALLOWED, ID]);
-  await reserveRateLimit(env, [check]);
+  const check = { identifier: "a", type: "login", limits: LIMIT };
+  const { reservation, ...decision } = await client.reserve({ ...check, ttlMs: 5_000, onExpiry: "charge" });
+  assert.deepEqual([decision, reservation.id], [COUNTED, ID]);
+  await client.reserveAll({ checks: [check] });
   await reservation.commit();
   await reservation.commit(3);
   await reservation.release();
   await reservation.extend(7_000);
+  const sent = { identifier: "a", type: "login", config: LIMIT };
   assert.deepEqual(
     node.requests.map(({ path, body }) => [/^(.*)\?binding=RATE_LIMITER$/.exec(path)[1], JSON.parse(body)]),
     [
       ["/check/batch", { checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }],
-      ["/reserve", { ...check, ttlMs: 5_000, onExpiry: "charge" }],
-      ["/reserve", { checks: [check] }],
-      [`/reservations/${ID}/commit`, {}],
-      [`/reservations/${ID}/commit`, { cost: 3 }],
-      [`/reservations/${ID}/release`, {}],
+      ["/reserve/batch", { reservations: [{ ...sent, ttlMs: 5_000, onExpiry: "charge" }] }],
+      ["/reserve/batch", { reservations: [{ checks: [sent], ttlMs: 60_000 }] }],
+      ["/settle/batch", { settlements: [{ reservation: ID, action: "commit" }] }],
+      ["/settle/batch", { settlements: [{ reservation: ID, action: "commit", cost: 3 }] }],
+      ["/settle/batch", { settlements: [{ reservation: ID, action: "release" }] }],
       [`/reservations/${ID}/extend`, { ttlMs: 7_000 }],
     ],
   );
@@ -167,43 +151,55 @@ test("a commit and a release are tried even if all nodes refuse the connection",
   const dead = await deadEndpoint();
   for (const settle of ["commit", "release"]) {
     let attempts = 0;
-    const send = (url, init) => (attempts++ < 3 ? fetch(url, init) : Promise.resolve(Response.json(HELD)));
-    const env = durableObjects({ endpoints: [dead], timeoutMs: 60_000, fetch: send });
-    await new Reservation(env, ID)[settle]();
+    const settled = { results: [{ status: 200, ...HELD }] };
+    const send = async (url, init) => (attempts++ < 3 ? fetch(url, init) : Response.json(settled));
+    const client = new Client({ endpoints: [dead], timeoutMs: 60_000, fetch: send });
+    await client.reservation(ID)[settle]();
     // Other calls give up.
     attempts = 0;
-    await assert.rejects(new Reservation(env, ID).extend(1_000), { name: "TallykeepError", message: /ECONNREFUSED/ });
+    await assert.rejects(client.reservation(ID).extend(1_000), { name: "TallykeepError", message: /ECONNREFUSED/ });
   }
 });
 
 test("arguments out of bounds are the program's fault and thrown", async () => {
   const endpoints = ["http://127.0.0.1:1"];
-  const env = durableObjects({ endpoints });
-  const check = { identifier: "a", type: "login", config: CONFIG };
-  const foreign = { idFromName: () => "a", get: () => ({ fetch }) };
+  const client = new Client({ endpoints });
+  const check = { identifier: "a", type: "login", limits: LIMIT };
   for (const [call, message] of [
-    [() => checkRateLimits(env, []), /1 to 16 checks/],
-    [() => checkRateLimits(env, check), /1 to 16 checks/],
-    [() => reserveRateLimit(env, Array(17).fill(check)), /1 to 16 checks/],
-    [() => reserveRateLimit(env, { ...check, type: "" }), /type/],
-    [() => reserveRateLimit(env, check, { ttlMs: 0 }), /ttlMs/],
-    [() => reserveRateLimit(env, check, { ttl: 1 }), /unknown option ttl/],
-    [() => reserveRateLimit(env, check, { onExpiry: "keep" }), /onExpiry must be one of release, charge/],
-    [async () => new Reservation(env, ID).commit(-1), /cost/],
-    [async () => new Reservation(env, ID).extend(86_400_001), /ttlMs/],
-    [async () => new Reservation({}, ID), /env has no RATE_LIMITER/],
-    [() => reserveRateLimit({ RATE_LIMITER: foreign }, check), /of durableObjects/],
+    [() => client.checkAll({ checks: [] }), /1 to 16 checks/],
+    [() => client.checkAll({ checks: check }), /1 to 16 checks/],
+    [() => client.reserveAll({ checks: Array(17).fill(check) }), /1 to 16 checks/],
+    [() => client.reserve({ ...check, type: "" }), /type/],
+    [() => client.reserve({ ...check, ttlMs: 0 }), /ttlMs/],
+    [() => client.reserve({ ...check, ttl: 1 }), /unknown option ttl/],
+    [() => client.reserve({ ...check, onExpiry: "keep" }), /onExpiry must be one of release, charge/],
+    [async () => client.reservation(ID).commit(-1), /cost/],
+    [async () => client.reservation(ID).extend(86_400_001), /ttlMs/],
+    [async () => client.reservation(ID).record(), /cost/],
+    [async () => client.reservation(undefined), /id must be/],
+    [() => client.check({ identifier: "a" }), /needs a type, or limits/],
+    [() => client.check({ identifier: "a", type: "login", config: LIMIT }), /unknown option config/],
+    [() => client.checkAll({ checks: [{ ...check, waitMs: 1 }] }), /unknown option waitMs/],
+    [() => client.check("a"), /must be an object/],
+    [() => client.check({ ...check, waitMs: -1 }), /waitMs must be/],
+    [() => client.reserve({ ...check, waitMs: 1, idempotencyKey: "a" }), /cannot be combined/],
+    [() => client.check({ ...check, idempotencyKey: "é" }), /idempotencyKey must be/],
+    [() => client.checkAll({ checks: [check], idempotencyKey: "" }), /idempotencyKey must be/],
+    [() => client.charge({ ...check, time: 1 }), /must not have limits/],
+    ...["grant", "revokeGrant", "listGrants", "getTerms", "changeTerms", "refund", "queryUsage"].flatMap((name) =>
+      ["", null, undefined].map((identifier) => [() => client[name]({ identifier, type: "a" }), /must not be empty/]),
+    ),
   ]) {
     await assert.rejects(call(), { name: "TypeError", message });
   }
 });
 
 /** Returns the billed total of each limit. It reads pages of one period, so that it needs the cursor. */
-async function readTotals(env, identifier, type) {
+async function readTotals(client, identifier, type) {
   const totals = {};
   let cursor;
   do {
-    const page = await queryUsage(env, { type, identifier, limit: 1, cursor });
+    const page = await client.queryUsage({ type, identifier, limit: 1, cursor });
     for (const { limit, total } of page.periods) totals[limit] = (totals[limit] ?? 0) + total;
     cursor = page.cursor;
   } while (cursor !== undefined);
@@ -213,45 +209,44 @@ async function readTotals(env, identifier, type) {
 test("credits are granted once, used, listed and revoked, and a reset keeps the bill", async () => {
   await cluster.run("policy", "put", "prepaid", "tokens=0/year,metered", "burst=1/1h");
   const url = await cluster.createToken(["check", "billing"], "--connection-string");
-  const env = durableObjects({ url, timeoutMs: 60_000 });
-  const customer = [env, "a +&\n", "prepaid"];
-  const use = (tokens) => checkRateLimit(...customer, undefined, { tokens });
+  const client = new Client({ url, timeoutMs: 60_000 });
+  const customer = { identifier: "a +&\n", type: "prepaid" };
+  const use = (tokens) => client.check({ ...customer, cost: { tokens } });
   const grant = { id: "payment", limit: "tokens", amount: 100 };
-  assert.deepEqual(await grantCredits(...customer, grant), await grantCredits(...customer, grant));
-  await assert.rejects(grantCredits(...customer, { ...grant, amount: 1 }), { code: "grant_exists" });
+  assert.deepEqual(await client.grant({ ...customer, ...grant }), await client.grant({ ...customer, ...grant }));
+  await assert.rejects(client.grant({ ...customer, ...grant, amount: 1 }), { code: "grant_exists" });
   assert.equal((await use(30)).balance, 70);
-  await assert.rejects(resetRateLimit(...customer, "tokens"), { status: 400 });
+  await assert.rejects(client.reset({ ...customer, limit: "tokens" }), { status: 400 });
   assert.equal((await use(30)).allowed, false);
-  await resetRateLimit(...customer, "burst");
-  await chargeRateLimit(...customer, undefined, { tokens: 5 }, Date.now());
+  await client.reset({ ...customer, limit: "burst" });
+  await client.charge({ ...customer, cost: { tokens: 5 }, time: Date.now() });
   assert.equal((await use(30)).balance, 35);
-  assert.equal((await listGrants(...customer)).grants[0].balance, 35);
-  const { amount, removed, balance } = await revokeGrant(...customer, "payment", 90);
+  assert.equal((await client.listGrants(customer)).grants[0].balance, 35);
+  const { amount, removed, balance } = await client.revokeGrant({ ...customer, id: "payment", amount: 90 });
   assert.deepEqual([amount, removed, balance], [90, 10, 25]);
-  assert.equal((await revokeGrant(...customer, "payment")).state, "revoked");
-  const { metered } = await refundRateLimit(...customer, { tokens: 4 }, Date.now());
+  assert.equal((await client.revokeGrant({ ...customer, id: "payment" })).state, "revoked");
+  const { metered } = await client.refund({ ...customer, amount: { tokens: 4 }, time: Date.now() });
   assert.deepEqual(metered, { tokens: { allowance: 0, credits: 4, overage: 0 } });
-  assert.deepEqual(await listGrants(...customer), { grants: [], returned: { tokens: 4 } });
-  assert.deepEqual(await readTotals(...customer), { tokens: 61 });
+  assert.deepEqual(await client.listGrants(customer), { grants: [], returned: { tokens: 4 } });
+  assert.deepEqual(await readTotals(client, customer.identifier, customer.type), { tokens: 61 });
   const anchorTime = (Math.floor(Date.now() / 1000) + 3_600) * 1000;
-  assert.equal((await checkRateLimit(...customer, { requests: 1, period: "year", anchorTime })).resetTime, anchorTime);
+  assert.equal(
+    (await client.check({ ...customer, limits: { requests: 1, period: "year", anchorTime } })).resetTime,
+    anchorTime,
+  );
 });
 
 test("a billing token changes terms, and reads the usage log", async () => {
   await cluster.run("policy", "put", "sold", "tokens=10/year,metered");
   await cluster.run("plans", "put", "sold", "pro", "tokens=50");
   const url = await cluster.createToken(["billing"], "--connection-string");
-  const customer = [durableObjects({ url, timeoutMs: 60_000 }), "a +&", "sold"];
-  const terms = await changeTerms(...customer, { plan: "pro", pendingPlan: {} });
+  const client = new Client({ url, timeoutMs: 60_000, logBinding: "tallykeep.usage" });
+  const customer = { identifier: "a +&", type: "sold" };
+  const terms = await client.changeTerms({ ...customer, plan: "pro", pendingPlan: {} });
   assert.deepEqual([terms.plan, terms.pendingPlan.atPeriodEnd, terms.limits[0].requests], ["pro", true, 50]);
-  assert.deepEqual(await getTerms(...customer), terms);
-  assert.equal((await changeTerms(...customer, { remove: ["pendingPlan"] })).pendingPlan, null);
-  const logs = durableObjects({
-    url,
-    timeoutMs: 60_000,
-    bindings: { "tallykeep.usage": { className: "AuditLogger" } },
-  });
-  const { entries } = await queryAudit({ AUDIT_LOGGER: logs["tallykeep.usage"] }, { type: "sold", order: "asc" });
+  assert.deepEqual(await client.getTerms(customer), terms);
+  assert.equal((await client.changeTerms({ ...customer, remove: ["pendingPlan"] })).pendingPlan, null);
+  const { entries } = await client.query({ type: "sold", order: "asc" });
   assert.deepEqual(
     entries.map(({ action, details }) => [action, details.before.plan]),
     [
@@ -263,13 +258,13 @@ test("a billing token changes terms, and reads the usage log", async () => {
 
 test("a billing token follows the usage log", async () => {
   await cluster.run("policy", "put", "followed", "tokens=10/year,metered");
-  const options = { url: await cluster.createToken(["billing"], "--connection-string"), timeoutMs: 60_000 };
-  const logs = durableObjects({ ...options, bindings: { "tallykeep.usage": { className: "AuditLogger" } } });
+  const url = await cluster.createToken(["billing"], "--connection-string");
+  const client = new Client({ url, timeoutMs: 60_000, logBinding: "tallykeep.usage" });
   let cursor;
   for (const name of ["first", "second"]) {
     const [page] = await Promise.all([
-      readFeed({ AUDIT_LOGGER: logs["tallykeep.usage"] }, { type: "followed", cursor, waitMs: 30_000 }),
-      grantCredits(durableObjects(options), name, "followed", { id: "payment", limit: "tokens", amount: 1 }),
+      client.readFeed({ type: "followed", cursor, waitMs: 30_000 }),
+      client.grant({ identifier: name, type: "followed", id: "payment", limit: "tokens", amount: 1 }),
     ]);
     const events = page.entries.map(({ entry }) => [entry.action, entry.userId]);
     assert.deepEqual(events, [["grant", name]]);
@@ -279,9 +274,9 @@ test("a billing token follows the usage log", async () => {
 
 test("a long poll outlasts the timeout, and is not hedged", async (t) => {
   const silent = [await fakeNode(t, () => {}), await fakeNode(t, () => {})];
-  const env = durableObjects({ endpoints: silent.map(({ endpoint }) => endpoint), timeoutMs: 100 });
+  const client = new Client({ endpoints: silent.map(({ endpoint }) => endpoint), timeoutMs: 100 });
   const startMs = performance.now();
-  await assert.rejects(readFeed(env, { waitMs: 2_200 }), { retryable: true });
+  await assert.rejects(client.readFeed({ waitMs: 2_200 }), { retryable: true });
   assert.ok(performance.now() - startMs >= 2_200);
   assert.deepEqual([silent[0].requests.length, silent[1].requests.length], [1, 0]);
 });
@@ -291,15 +286,15 @@ test("the statement includes what the fallback served while all nodes were down"
   await cluster.run("policy", "put", "plan", "small=20/year,metered", "large=100/year,metered");
   await cluster.run("plans", "put", "plan", "payg", "small=soft");
   await cluster.run("terms", "plan", "plan", "b", "payg");
-  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
-  await checkRateLimit(env, "b", "plan", undefined, 0);
-  const use = async (cost) => (await checkRateLimit(env, "a", "plan", undefined, cost)).allowed;
-  const reserve = async (cost, from = env) =>
-    (await reserveRateLimit(from, { identifier: "a", type: "plan", cost })).reservation;
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
+  await client.check({ identifier: "b", type: "plan", cost: 0 });
+  const use = async (cost) => (await client.check({ identifier: "a", type: "plan", cost })).allowed;
+  const reserve = async (cost, from = client) =>
+    (await from.reserve({ identifier: "a", type: "plan", cost })).reservation;
   await use(1);
   const { id } = await reserve({ large: 30 });
   await cluster.signal(1, "SIGKILL");
-  const running = new Reservation(durableObjects({ url: cluster.url, timeoutMs: 1_000 }), id);
+  const running = new Client({ url: cluster.url, timeoutMs: 1_000 }).reservation(id);
   await assert.rejects(running.commit({ large: 1_000 }));
   // The first check may be written to a connection that is already closed.
   await use(0);
@@ -313,9 +308,11 @@ test("the statement includes what the fallback served while all nodes were down"
     { identifier: "b", type: "plan", cost: { small: 0, large: 1 } },
     { identifier: "c", type: "plan", cost: { large: 1 } },
   ];
-  await (await reserveRateLimit(env, parts)).reservation.commit(3);
-  await (await reserveRateLimit(env, parts)).reservation.commit({ small: 2 });
-  assert.equal((await checkRateLimit(env, "b", "plan", undefined, { small: 500 })).allowed, true);
+  const uneven = (await client.reserveAll({ checks: parts })).reservation;
+  await assert.rejects(uneven.commit(3), { code: "invalid_field" });
+  await uneven.commit({ small: 3, large: 3 });
+  await (await client.reserveAll({ checks: parts })).reservation.commit({ small: 2 });
+  assert.equal((await client.check({ identifier: "b", type: "plan", cost: { small: 500 } })).allowed, true);
   await (await reserve(3)).release();
   const admitted = [];
   for (const cost of [
@@ -330,18 +327,21 @@ test("the statement includes what the fallback served while all nodes were down"
     admitted.push(await use(cost));
   }
   assert.deepEqual(admitted, [true, true, false, false, true, true, false]);
-  await assert.rejects(resetRateLimit(env, "a", "plan"));
+  await assert.rejects(client.reset({ identifier: "a", type: "plan" }));
   assert.equal(await use({ small: 1 }), false);
-  await checkRateLimit(env, "a", "plan", CONFIG);
+  await client.check({ identifier: "a", type: "plan", limits: LIMIT });
   await reserve({ large: 9 });
   // This client has never seen the policy.
-  const fresh = durableObjects({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
+  const fresh = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
   await (await reserve(undefined, fresh)).commit({ large: 300 });
   await cluster.start(1);
-  await waitFor("reports arrive without further checks", async () => (await readTotals(env, "a", "plan")).small > 2);
-  await waitFor("the commit is resent", async () => (await readTotals(env, "a", "plan")).large > 1_000);
-  await Promise.all([flushUsage(env), flushUsage(fresh)]);
-  assert.deepEqual(await readTotals(env, "a", "plan"), { small: 1 + 4 + 16 + 1, large: 1 + 2 + 7 + 10 + 300 + 1_000 });
-  assert.deepEqual(await readTotals(env, "b", "plan"), { small: 3 + 2 + 500, large: 3 + 1 });
-  assert.deepEqual(await readTotals(env, "c", "plan"), { large: 3 + 1 });
+  await waitFor("reports arrive without further checks", async () => (await readTotals(client, "a", "plan")).small > 2);
+  await waitFor("the commit is resent", async () => (await readTotals(client, "a", "plan")).large > 1_000);
+  await Promise.all([client.flush(), fresh.flush()]);
+  assert.deepEqual(await readTotals(client, "a", "plan"), {
+    small: 1 + 4 + 16 + 1,
+    large: 1 + 2 + 7 + 10 + 300 + 1_000,
+  });
+  assert.deepEqual(await readTotals(client, "b", "plan"), { small: 3 + 2 + 500, large: 3 + 1 });
+  assert.deepEqual(await readTotals(client, "c", "plan"), { large: 3 + 1 });
 });

@@ -9,7 +9,7 @@ import { promisify } from "node:util";
 import v8 from "node:v8";
 import vm from "node:vm";
 
-import { durableObjects, queryAudit, TallykeepError } from "tallykeep-client";
+import { Client, durableObjects, TallykeepError } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
 import { ALLOWED, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
@@ -445,9 +445,10 @@ test("a response without an end is not read beyond a bound", async (t) => {
     await waitFor("it was given up, and asked again", () => endless.requests.length >= 3);
     json(response, 200, { entries: [] });
   });
-  const env = durableObjects({ endpoints: [endless.endpoint, node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [endless.endpoint, node.endpoint], timeoutMs: 60_000 });
+  const env = durableObjects({ client });
   // One call for each transport. A node is asked again only after its attempt has ended.
-  await Promise.all([queryAudit(env), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
+  await Promise.all([client.query(), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
 });
 
 test("a compressed response is given plain, and does not say otherwise", async (t) => {
@@ -478,8 +479,8 @@ test("a request or a response that was cut in transit is sent again", async (t) 
   for (const options of [{}, { fetch }]) {
     const answers = [broken, cut('{"entr'), cut(""), (_, response) => json(response, 200, { entries: [] })];
     const node = await fakeNode(t, (...args) => answers.shift()(...args));
-    const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
-    assert.deepEqual((await queryAudit(env, {})).entries, []);
+    const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
+    assert.deepEqual((await client.query()).entries, []);
   }
 });
 

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import test from "node:test";
 
-import { checkRateLimit, durableObjects, logAudit, networkOf, queryAudit } from "tallykeep-client";
+import { Client, networkOf } from "tallykeep-client";
 
 import { retryAfterMs } from "../dist/transport/retry-after.js";
 import { errorLines } from "./support/console.js";
@@ -51,18 +51,18 @@ test("every part of the file has a test here", () => {
 
 test("names", async (t) => {
   const node = await checkingNode(t, () => ALLOWED);
-  const env = durableObjects({ endpoints: [node.endpoint] });
+  const client = new Client({ endpoints: [node.endpoint] });
   for (const { text, identifier } of vectors.names.cases) {
-    await checkRateLimit(env, text, "login");
+    await client.check({ identifier: text, type: "login" });
     assert.equal(JSON.parse(node.requests.at(-1).body).checks[0].identifier, identifier);
   }
 });
 
 test("stored entries", async (t) => {
-  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const { cases } = vectors.stored_entries;
-  const results = await Promise.all(cases.map(({ sent }) => logAudit(env, sent)));
-  const { entries } = await queryAudit(env);
+  const results = await Promise.all(cases.map(({ sent }) => client.logInBackground(sent)));
+  const { entries } = await client.query();
   for (const [index, { name, stored }] of cases.entries()) {
     const { id, timestamp, writtenBy, ...found } = entries.find(({ id }) => id === results[index].id);
     assert.deepEqual(found, stored, name);
@@ -71,9 +71,9 @@ test("stored entries", async (t) => {
 
 test("shortened entries", async (t) => {
   const node = await fakeNode(t, (_, response) => json(response, 200, { results: [{ status: 200, id: "a" }] }));
-  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   for (const { name, entry, sent } of vectors.shortened_entries.cases) {
-    await logAudit(env, entry);
+    await client.logInBackground(entry);
     assert.deepEqual(JSON.parse(node.requests.at(-1).body), { entries: [sent] }, name);
   }
 });
@@ -98,28 +98,47 @@ test("costs", async (t) => {
     [dead, "local"],
     [dead, "allow"],
   ]) {
-    const env = durableObjects({ ...connection, fallback, timeoutMs: 60_000 });
+    const client = new Client({ ...connection, fallback, timeoutMs: 60_000 });
     for (const [index, { cost, counts }] of cases.entries()) {
       const what = `${fallback}: ${JSON.stringify(cost)}`;
-      assert.equal((await checkRateLimit(env, `${index}`, "api", limit, cost)).allowed, counts !== null, what);
-      const { remaining } = await checkRateLimit(env, `${index}`, "api", limit, 0);
+      assert.equal(
+        (await client.check({ identifier: `${index}`, type: "api", limits: limit, cost })).allowed,
+        counts !== null,
+        what,
+      );
+      const { remaining } = await client.check({ identifier: `${index}`, type: "api", limits: limit, cost: 0 });
       if (fallback !== "allow") assert.equal(remaining, limit.requests - (counts ?? 0), what);
     }
   }
 });
 
+/** The file states the wait of the count itself. A denial by the fallback claims at most a second of it. */
+function inOutage({ allowed, time_ms, reset_ms }, limits) {
+  if (allowed || reset_ms === undefined) return {};
+  if (limits.some(({ requests }) => requests === 0)) return { reset_ms: time_ms, retry_after_s: null };
+  return { reset_ms: Math.min(reset_ms, time_ms + 1_000), retry_after_s: 1 };
+}
+
 for (const { name, limits, steps } of vectors.fallback.cases) {
   test(`fallback: ${name}`, async (t) => {
     errorLines(t);
-    const env = durableObjects({ endpoints: [await deadEndpoint()] });
+    const client = new Client({ endpoints: [await deadEndpoint()] });
     const startMs = 1_800_000_000_000;
     for (const step of steps) {
       t.mock.method(Date, "now", () => startMs + step.time_ms);
-      const result = await checkRateLimit(env, step.identifier, "api", step.limits ?? limits, step.cost);
+      const result = await client.check({
+        identifier: step.identifier,
+        type: "api",
+        limits: step.limits ?? limits,
+        cost: step.cost,
+      });
       Date.now.mock.restore();
       const { allowed, remaining, resetTime, retryAfter = null, counted } = result;
       const state = "remaining" in step ? { remaining, reset_ms: resetTime - startMs, retry_after_s: retryAfter } : {};
-      assert.deepEqual({ ...step, allowed, ...state, counted }, { ...step, counted: false });
+      assert.deepEqual(
+        { ...step, allowed, ...state, counted },
+        { ...step, ...inOutage(step, step.limits ?? limits), counted: false },
+      );
     }
   });
 }

@@ -8,7 +8,7 @@ import { connect } from "node:http2";
 import { createInterface } from "node:readline";
 
 import Redis from "ioredis";
-import { checkRateLimit, durableObjects } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 
 const [client, ...addresses] = process.argv.slice(2);
 const LIMIT = { requests: 1_000_000_000, windowMs: 60_000 };
@@ -17,10 +17,10 @@ const IDENTIFIERS = Array.from({ length: 10_000 }, (_, number) => `user-${number
 // Each gives a function that makes a caller: a function that resolves with whether the server has admitted an identifier.
 const CLIENTS = {
   tallykeep() {
-    const env = durableObjects({ endpoints: addresses, token: process.env.TALLYKEEP_TOKEN });
+    const tallykeep = new Client({ endpoints: addresses, token: process.env.TALLYKEEP_TOKEN });
     return () => async (identifier) => {
-      const result = await checkRateLimit(env, identifier, "bench", LIMIT);
-      return result.allowed && result.counted !== false;
+      const result = await tallykeep.check({ identifier, type: "bench", limits: LIMIT });
+      return result.allowed && result.counted;
     };
   },
 

@@ -1,13 +1,12 @@
-/** Implements the guide's `logAudit`. Callers need not wait for entries, and no entry is lost silently. */
+/** Logs entries in the background. Callers need not wait for entries, and no entry is lost silently. */
 
 import { serializeEntry } from "./entry.js";
-import type { BindingRoute } from "../transport/cluster.js";
-import { type AuditLoggerEnv, type FetchNamespace, requireNamespace, postToObject, type WaitUntil } from "../env.js";
+import { BindingRoute } from "../transport/cluster.js";
+import { type FetchNamespace, postToObject, type WaitUntil } from "../env.js";
 import { batchItem, replyError, type Reply, parseReply, TallykeepError, timeoutError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
-import { ObjectNamespace } from "../durable-objects/namespace.js";
 import { DEFAULT_TIMEOUT_MS } from "../options.js";
-import { IS_WORKERS, runAtExit } from "../util/platform.js";
+import { IS_WORKERS, runAtExit, sleep } from "../util/platform.js";
 import { Backlog, RESEND_MS, RESEND_PAUSE_MS } from "../transport/backlog.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
 
@@ -29,53 +28,24 @@ export interface AuditEntry {
 }
 
 /**
- * The result of {@link logAudit}. If `success` is false, the entry was written to the console, unless it is `pending`:
- * then the client is still resending it, and you must not log it again.
+ * The result of logging in the background. If `success` is false, the entry was written to the console, unless it is
+ * `pending`: then the client is still resending it, and you must not log it again.
  */
 export type AuditResult = { success: true; id: string } | { success: false; pending?: true };
 
-/** Interval at which {@link flushAudit} polls for pending entries. */
+/** Interval at which a flush polls for pending entries. */
 const FLUSH_POLL_MS = 5;
 /** Maximum memory of the entries that this process keeps for resending. */
 const BACKLOG_BYTES_MAX = 32 * 1024 * 1024;
 /** The approximate memory of a kept entry and its request, besides their text. */
 const ENTRY_OVERHEAD_BYTES = 1_024;
 
-/**
- * Logs an entry in today's object (guide, "Audit Logger" and "Naming Strategies"), batched with other concurrent
- * entries. Resolves when the entry is durable, and at the latest after the timeout. Never rejects (guide, "Graceful
- * Degradation"), so callers need not wait for it. During an outage, the entry is resent for up to five minutes, and is
- * then written to the console.
- *
- * In a Worker, pass `ctx`. Its `waitUntil` then keeps the request alive while the entry is resent, for up to 25 s.
- * Without `ctx`, a Worker does not resend.
- *
- * @throws {TypeError} synchronously, if `env` lacks `AUDIT_LOGGER`, or the entry lacks `type` or `action`.
- */
-export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
-  const log = getAuditLog(env);
+/** @throws {TypeError} if the entry lacks `type` or `action`. */
+export function validateEntry(entry: AuditEntry): void {
   for (const name of ["type", "action"]) {
     const value: unknown = entry?.[name];
     if (typeof value === "string" && value !== "") continue;
     throw new TypeError(`an audit entry needs ${name}: a non-empty string`);
-  }
-  return new Promise((resolve) => log.add(entry, resolve, ctx));
-}
-
-/**
- * Waits until all entries logged so far are durable or were written to the console. Call it before the program exits.
- * If the cluster acknowledges nothing for a timeout, the entries of all callers are written to the console.
- */
-export async function flushAudit(env: AuditLoggerEnv): Promise<void> {
-  const log = getAuditLog(env);
-  let progressAtMs = performance.now();
-  // Poll, because a Worker must not await the promises of other requests.
-  for (const pending of [...inFlight].filter((one) => one.log === log)) {
-    progressAtMs = Math.max(progressAtMs, log.acknowledgedAtMs);
-    while (inFlight.has(pending) && performance.now() < progressAtMs + RESEND_PAUSE_MS + log.timeoutMs) {
-      await new Promise((resolve) => setTimeout(resolve, FLUSH_POLL_MS));
-    }
-    log.abandon(pending, timeoutError());
   }
 }
 
@@ -94,36 +64,53 @@ interface PendingEntry {
 
 /** The pending entries of all logs, oldest first. */
 const inFlight = new Set<PendingEntry>();
-const logs = new WeakMap<FetchNamespace, AuditLog>();
+const logs = new WeakMap<BindingRoute, AuditLog>();
 let backlogBytes = 0;
 
-function getAuditLog(env: AuditLoggerEnv): AuditLog {
-  const namespace = requireNamespace(env, "AUDIT_LOGGER");
-  if (!logs.has(namespace)) logs.set(namespace, new AuditLog(namespace));
-  return logs.get(namespace)!;
+/** Returns the log of a binding, and creates it on first use. */
+export function getRouteLog(route: BindingRoute): AuditLog {
+  if (!logs.has(route)) logs.set(route, new AuditLog(route));
+  return logs.get(route)!;
 }
 
-/** Sends audit entries to one namespace. */
-class AuditLog {
-  readonly #namespace: FetchNamespace;
+/** Sends audit entries to one binding. */
+export class AuditLog {
   readonly timeoutMs: number;
   /** When the cluster last acknowledged an entry, on the `performance.now()` clock. */
-  acknowledgedAtMs = 0;
+  #acknowledgedAtMs = 0;
   /** Undefined for a namespace that this package did not create, to which entries are sent individually. */
   readonly #queue: Queue<PendingEntry> | undefined;
   readonly #failures = new FailureLog("an entry was not logged", "entries were not logged");
   readonly #delays = new FailureLog("a batch of entries must be resent", "batches of entries had to be resent");
   readonly #backlog = new Backlog();
 
-  constructor(namespace: FetchNamespace) {
-    const route = ObjectNamespace.getRoute(namespace);
-    this.#namespace = namespace;
+  constructor(private readonly target: BindingRoute | FetchNamespace) {
+    const route = target instanceof BindingRoute ? target : undefined;
     this.timeoutMs = route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
     this.#queue = route && new Queue(BATCHES, this.timeoutMs, (...batch) => this.#sendBatch(route, ...batch));
     runAtExit(abandonAtExit);
   }
 
-  add(entry: AuditEntry, resolve: PendingEntry["resolve"], ctx?: WaitUntil): void {
+  /** @throws {TypeError} synchronously, if the entry is invalid. The promise is never rejected. */
+  add(entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
+    validateEntry(entry);
+    return new Promise((resolve) => this.#enqueue(entry, resolve, ctx));
+  }
+
+  /** Waits for the entries so far, or abandons them once the cluster has acknowledged nothing for a timeout. */
+  async flush(): Promise<void> {
+    let progressAtMs = performance.now();
+    // Poll, because a Worker must not await the promises of other requests.
+    for (const pending of [...inFlight].filter(({ log }) => log === this)) {
+      progressAtMs = Math.max(progressAtMs, this.#acknowledgedAtMs);
+      while (inFlight.has(pending) && performance.now() < progressAtMs + RESEND_PAUSE_MS + this.timeoutMs) {
+        await sleep(FLUSH_POLL_MS);
+      }
+      this.abandon(pending, timeoutError());
+    }
+  }
+
+  #enqueue(entry: AuditEntry, resolve: PendingEntry["resolve"], ctx?: WaitUntil): void {
     let json: string;
     try {
       json = serializeEntry(entry);
@@ -152,9 +139,9 @@ class AuditLog {
   }
 
   async #sendBatch(route: BindingRoute, batch: PendingEntry[], firstDeadlineMs: number): Promise<void> {
-    const body = `{"entries":[${batch.map(({ json }) => json).join(",")}]}`;
+    const entries = batch.map(({ json }) => json).join(",");
     const canResend = !IS_WORKERS || batch.some(({ release }) => release !== undefined);
-    const request = route.buildPost("/log/batch", body, Math.max(RESEND_MS, this.timeoutMs));
+    const request = route.buildBatch("entries", entries, { retryMs: Math.max(RESEND_MS, this.timeoutMs) });
     const endMs = canResend ? batch[0]!.addedAtMs + RESEND_MS : 0;
     let failure: unknown;
     /** Returns false if the batch should be sent again. */
@@ -186,7 +173,7 @@ class AuditLog {
   #sendUnbatched(pending: PendingEntry): void {
     // Guide, "Naming Strategies": one object per day.
     const day = new Date().toISOString().slice(0, 10);
-    postToObject(this.#namespace, day, "https://audit-logger/log", pending.json).then(
+    postToObject(this.target as FetchNamespace, day, "https://audit-logger/log", pending.json).then(
       (reply) => this.#settle(pending, reply),
       (error) => this.abandon(pending, error),
     );
@@ -196,7 +183,7 @@ class AuditLog {
     const { id } = Object(reply.body) as { id?: unknown };
     if (reply.status !== 200 || typeof id !== "string") return this.abandon(pending, replyError("entry", reply));
     this.#failures.recordSuccess();
-    this.acknowledgedAtMs = performance.now();
+    this.#acknowledgedAtMs = performance.now();
     finish(pending, { success: true, id });
   }
 }

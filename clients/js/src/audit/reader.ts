@@ -2,11 +2,9 @@
 
 import type { AuditEntry } from "./log.js";
 import type { BindingRoute } from "../transport/cluster.js";
-import type { AuditLoggerEnv } from "../env.js";
 import { replyError, parseReply } from "../error.js";
 import { parseExactly } from "./exact-json.js";
 import { normalizeName } from "../util/name.js";
-import { ObjectNamespace } from "../durable-objects/namespace.js";
 
 /** A single value, or 1 to 100 alternatives of which an entry must match one. */
 type AnyOf<T> = T | readonly T[];
@@ -80,20 +78,14 @@ export interface FeedPage {
   more: boolean;
 }
 
-/** The file format of an export. `json` is one object, `{"entries":[…],"count":n}`. `ndjson` is one entry per line. */
-export type ExportFormat = "json" | "ndjson" | "csv";
+/** The entries to export, and their format. */
+export interface ExportQuery extends AuditFilter {
+  /** `json`, the default, is one object, `{"entries":[…],"count":n}`. `ndjson` is one entry per line. */
+  format?: "json" | "ndjson" | "csv" | undefined;
+}
 
-/** Number of entries that {@link readAudit} requests per page. */
-const PAGE_ENTRIES = 1_000;
-
-/**
- * Returns one page of the audit entries that match the query.
- *
- * @throws {TypeError} if `env` was not created by `durableObjects`.
- * @throws {TallykeepError} if no node responds in time, or the cluster rejects the query.
- */
-export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
-  const reply = parseReply(await requireRoute(env).post("/query", JSON.stringify(query)), parseExactly);
+export async function queryEntries(route: BindingRoute, query: AuditQuery): Promise<AuditPage> {
+  const reply = parseReply(await route.post("/query", JSON.stringify(query)), parseExactly);
   const { entries, cursor, archivedUntil } = (reply.body ?? {}) as AuditPage;
   if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("query", reply);
   return {
@@ -103,30 +95,7 @@ export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): P
   };
 }
 
-/**
- * Iterates over all matching entries: `for await (const entry of readAudit(env, { type: "login" }))`.
- * @throws in the same cases as {@link queryAudit}.
- */
-export async function* readAudit(
-  env: AuditLoggerEnv,
-  filter: AuditFilter = {},
-): AsyncGenerator<LoggedEntry, void, undefined> {
-  let cursor: string | undefined;
-  do {
-    const page = await queryAudit(env, { ...filter, limit: PAGE_ENTRIES, cursor });
-    yield* page.entries;
-    cursor = page.cursor;
-  } while (cursor !== undefined);
-}
-
-/**
- * Returns the next entries that match the query, in commit order.
- *
- * @throws in the same cases as {@link queryAudit}. The code is `cursor_expired` or `foreign_cursor` if the feed cannot
- * continue at the cursor.
- */
-export async function readFeed(env: AuditLoggerEnv, query: FeedQuery = {}): Promise<FeedPage> {
-  const route = requireRoute(env);
+export async function readFeedPage(route: BindingRoute, query: FeedQuery): Promise<FeedPage> {
   const request = { ...route.buildPost("/feed", JSON.stringify(query)), waitMs: Number(query.waitMs ?? 0) };
   const reply = parseReply(await route.cluster.send(request), parseExactly);
   const { entries, cursor, more } = (reply.body ?? {}) as FeedPage;
@@ -134,20 +103,13 @@ export async function readFeed(env: AuditLoggerEnv, query: FeedQuery = {}): Prom
   return { entries, cursor, more };
 }
 
-/**
- * Streams all matching entries from one snapshot of the log. Numbers keep the form in which they were logged. If the
- * export is interrupted, the stream fails with an error.
- *
- * @throws {TypeError} in the same cases as {@link queryAudit}, and for a filter that is null or an empty array.
- * @throws {TallykeepError} in the same cases as {@link queryAudit}.
- */
-export async function exportAudit(
-  env: AuditLoggerEnv,
-  format: ExportFormat,
-  filter: AuditFilter = {},
-): Promise<ReadableStream<Uint8Array>> {
+/** @throws {TypeError} for a filter that is null or an empty array. */
+export async function exportEntries(route: BindingRoute, query: ExportQuery): Promise<ReadableStream<Uint8Array>> {
+  // The spread of a string would have no filter, and so export every entry.
+  if (typeof query !== "object") throw new TypeError('export takes an object: { format: "csv" }');
+  const { format = "json", ...filter } = query;
   const parameters = new URLSearchParams({ format });
-  for (const [name, value] of Object.entries(filter)) {
+  for (const [name, value] of Object.entries(filter as AuditFilter)) {
     if (value === undefined) continue;
     const values = name === "details" ? [JSON.stringify(value)] : [value].flat();
     // A URL cannot express these values, and omitting the filter would export every entry.
@@ -158,13 +120,7 @@ export async function exportAudit(
     const isName = name !== "details" && name !== "contains";
     for (const one of values) parameters.append(name, isName ? normalizeName(String(one)) : one);
   }
-  const reply = await requireRoute(env).get("/export", parameters, true);
+  const reply = await route.get("/export", parameters, true);
   if (reply.status !== 200 || !reply.response?.body) throw replyError("export", parseReply(reply));
   return reply.response.body;
-}
-
-function requireRoute(env: AuditLoggerEnv): BindingRoute {
-  const route = ObjectNamespace.getRoute(env?.AUDIT_LOGGER);
-  if (route === undefined) throw new TypeError("env.AUDIT_LOGGER must be a binding of durableObjects(…)");
-  return route;
 }

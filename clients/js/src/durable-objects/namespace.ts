@@ -1,10 +1,14 @@
 /** Object namespaces, such as `env.RATE_LIMITER`. */
 
-import { BindingRoute, type Cluster } from "../transport/cluster.js";
+import type { BindingRoute } from "../transport/cluster.js";
 import { type DurableObjectId, IdFactory, ObjectId, argumentTypeError, setClassName } from "./id.js";
-import type { Binding, StubClass } from "../options.js";
 import { objectPath } from "./path.js";
-import type { DurableObjectStub } from "./stub.js";
+import type { DurableObjectStub, ObjectStub } from "./stub.js";
+
+/** The constructor of a binding's stubs. */
+export type StubClass<Stub extends ObjectStub = ObjectStub> = new (
+  ...args: ConstructorParameters<typeof ObjectStub>
+) => Stub;
 
 /** Options of `get` and `getByName`. They are accepted for compatibility, and have no effect. */
 export interface GetDurableObjectOptions {
@@ -58,10 +62,11 @@ export class ObjectNamespace implements DurableObjectNamespace {
   readonly #route: BindingRoute;
   readonly #Stub: StubClass;
 
-  constructor({ name, uniqueKey, scriptName, stub }: Binding, cluster: Cluster) {
+  /** @param uniqueKey The key from which object ids are derived: `{script_name}-{class_name}`. */
+  constructor(name: string, uniqueKey: string, route: BindingRoute, stub: StubClass) {
     this.#binding = name;
     this.#ids = new IdFactory(uniqueKey);
-    this.#route = new BindingRoute(cluster, name, scriptName);
+    this.#route = route;
     this.#Stub = stub;
   }
 

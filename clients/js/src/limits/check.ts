@@ -24,7 +24,7 @@ interface LimitFields {
   anchorTime?: number | undefined;
   /**
    * How requests are counted: `fixed-window` by default. `concurrency` limits simultaneous requests. It requires
-   * `reserveRateLimit`, because a request counts until its reservation ends.
+   * a reservation, because a request counts until its reservation ends.
    */
   algorithm?: "fixed-window" | "sliding-window" | "token-bucket" | "concurrency" | undefined;
   /** Maximum number of requests that a `token-bucket` allows at once: 1 to 2^53-1. The default is `requests`. */
@@ -45,8 +45,8 @@ export type Limits = RateLimitConfig | readonly RateLimitConfig[];
 /** The number of requests that a check counts as: one number for all limits, or a number per limit name. */
 export type Cost = number | Readonly<Record<string, number>>;
 
-/** The response to the guide's `POST /check`, and to `POST /charge`. */
-export interface RateLimitResult {
+/** The result of the guide's `checkRateLimit`. */
+export interface GuideResult {
   allowed: boolean;
   /** Number of additional requests that would be allowed now. */
   remaining: number;
@@ -54,6 +54,16 @@ export interface RateLimitResult {
   resetTime: number;
   /** Whole seconds to wait before the next attempt, at least 1. Absent if the request is allowed. */
   retryAfter?: number;
+  /** `false` if the `fallback` option decided the check. Otherwise absent. */
+  counted?: boolean;
+}
+
+/** The result of a check, a reservation or a charge. */
+export interface RateLimitResult extends GuideResult {
+  /** `retryAfterMs` in whole seconds, rounded up. */
+  retryAfter?: number;
+  /** How long to wait before the next attempt. Absent if the request is allowed, or if waiting cannot help. */
+  retryAfterMs?: number;
   /** Maximum number of requests allowed at once. Absent if the response does not include it. */
   limit?: number;
   /** The unused prepaid credits of a metered calendar limit, or the smallest balance of several. */
@@ -67,18 +77,21 @@ export interface RateLimitResult {
    * The result of each check, in order, if several were counted atomically. The top-level fields then describe the
    * check with the longest wait or, if all are allowed, the check with the fewest remaining requests.
    */
-  results?: RateLimitResult[];
+  results?: CheckResult[];
   /** `true` if the request was allowed only because an unmetered limit is soft. Otherwise absent. */
   wouldDeny?: true;
   /**
    * `false` if the `fallback` option decided the check, or if no limit could ever allow the cost. In that case,
-   * `remaining` and `resetTime` do not come from the cluster. Otherwise absent.
+   * `remaining` and `resetTime` do not come from the cluster.
    */
-  counted?: false;
+  counted: boolean;
 }
 
+/** The result for one of several checks. */
+export type CheckResult = Omit<RateLimitResult, "results" | "counted">;
+
 /** The result for one limit of a check. */
-export interface LimitResult extends Pick<RateLimitResult, "allowed" | "remaining" | "resetTime" | "retryAfter"> {
+export interface LimitResult extends Omit<CheckResult, "limits"> {
   /** The name of the limit, or `null` if it has no name. */
   name: string | null;
   /** Maximum number of requests allowed at once. */
@@ -96,7 +109,7 @@ export type Limit = Omit<LimitFields, "window"> & { metered?: boolean };
 
 /** A validated check, in the format that the cluster accepts. */
 export interface Check {
-  readonly type: string;
+  readonly type: string | undefined;
   readonly identifier: string;
   /** The limits to apply. If undefined, the policy of the type applies. */
   readonly config: Limit | Limit[] | undefined;
@@ -122,8 +135,8 @@ const LIMIT_NAME_BYTES_MAX = 64;
  * value causes an error there.
  * @throws {TypeError} if `type` or `config` is invalid, or if the identifier or the cost is a promise or a function.
  */
-export function buildCheck(identifier: unknown, type: string, config?: Limits, cost?: unknown): Check {
-  validateName("type", type);
+export function buildCheck(identifier: unknown, type: string | undefined, config?: Limits, cost?: unknown): Check {
+  if (type !== undefined) validateName("type", type);
   const limits = config === undefined ? undefined : validateConfig(config);
   return { type, identifier: normalizeIdentifier(identifier), config: limits, cost: normalizeCost(cost, limits) };
 }
@@ -212,34 +225,34 @@ export function validateConfig(config: Limits): Limit | Limit[] {
   if (!Array.isArray(config)) return validateLimit(config as RateLimitConfig);
   const limits = config.map(validateLimit);
   if (limits.length === 0 || limits.length > LIMITS_MAX) {
-    throw new TypeError(`config must have 1 to ${LIMITS_MAX} limits`);
+    throw new TypeError(`there must be 1 to ${LIMITS_MAX} limits`);
   }
   const keys = limits.map((limit) => limit.name ?? `\0${windowKey(limit)}`);
   if (new Set(keys).size < limits.length) {
-    throw new TypeError("the limits of config must have different names, or without names different windows");
+    throw new TypeError("the limits must have different names, or without names different windows");
   }
   return limits.length === 1 ? limits[0]! : limits;
 }
 
 function validateLimit(limit: RateLimitConfig): Limit {
   const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name } = limit ?? {};
-  validateInteger("config.requests", requests, 0);
+  validateInteger("limit.requests", requests, 0);
   const { anchorTime, soft } = limit;
-  if (period !== undefined) validateChoice("config.period", period, PERIODS);
-  else if (algorithm !== "concurrency") validateInteger("config.windowMs", windowMs as number, 1, WINDOW_MS_MAX);
-  if (timeZone !== undefined) validateName("config.timeZone", timeZone);
+  if (period !== undefined) validateChoice("limit.period", period, PERIODS);
+  else if (algorithm !== "concurrency") validateInteger("limit.windowMs", windowMs as number, 1, WINDOW_MS_MAX);
+  if (timeZone !== undefined) validateName("limit.timeZone", timeZone);
   if (anchorDay !== undefined) {
-    if (period !== "week" && period !== "month") throw new TypeError("config.anchorDay is only for a week or a month");
-    validateInteger("config.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
+    if (period !== "week" && period !== "month") throw new TypeError("limit.anchorDay is only for a week or a month");
+    validateInteger("limit.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
   }
-  if (anchorTime !== undefined) validateInteger("config.anchorTime", anchorTime, 0);
-  if (algorithm !== undefined) validateChoice("config.algorithm", algorithm, ALGORITHMS);
-  if (burst !== undefined) validateInteger("config.burst", burst, 1);
+  if (anchorTime !== undefined) validateInteger("limit.anchorTime", anchorTime, 0);
+  if (algorithm !== undefined) validateChoice("limit.algorithm", algorithm, ALGORITHMS);
+  if (burst !== undefined) validateInteger("limit.burst", burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
-    throw new TypeError("config.burst is only for a token-bucket");
+    throw new TypeError("limit.burst is only for a token-bucket");
   }
-  if (name !== undefined) validateName("config.name", name, LIMIT_NAME_BYTES_MAX);
-  if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("config.soft must be a boolean");
+  if (name !== undefined) validateName("limit.name", name, LIMIT_NAME_BYTES_MAX);
+  if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("limit.soft must be a boolean");
   return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
 }
 
@@ -281,8 +294,12 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
       return uncountedDenial();
     throw replyError(operation, reply);
   }
-  const result: RateLimitResult = { allowed, remaining, resetTime };
-  if (!allowed) result.retryAfter = body.retryAfter ?? 60;
+  const result: RateLimitResult = { allowed, remaining, resetTime, counted: true };
+  if (!allowed && body.retryAfter !== undefined) {
+    result.retryAfter = body.retryAfter;
+    // The guide's form of a response has only seconds.
+    result.retryAfterMs = body.retryAfterMs ?? body.retryAfter * 1000;
+  }
   if (body.limit !== undefined) result.limit = body.limit;
   if (body.balance !== undefined) result.balance = body.balance;
   if (body.limits !== undefined) result.limits = body.limits;
@@ -291,7 +308,7 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
   return result;
 }
 
-/** Returns the result of a check that is denied without consulting a counter. */
+/** Returns the result of a check that is denied without consulting a counter, and for which waiting cannot help. */
 export function uncountedDenial(): RateLimitResult {
-  return { allowed: false, remaining: 0, resetTime: Date.now() + 1_000, retryAfter: 1, counted: false };
+  return { allowed: false, remaining: 0, resetTime: Date.now(), counted: false };
 }

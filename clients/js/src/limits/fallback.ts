@@ -1,9 +1,9 @@
 /** Decides checks locally when the cluster returns no decision (docs/guide/clients.md, "If no decision arrives"). */
 
-import type { Check, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
+import type { Check, CheckResult, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
 import { costForLimit, hasUnknownName, listAmounts, mapCost, selectConsulted, uncountedDenial } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { batchItem, type Reply, TallykeepError } from "../error.js";
+import { type Reply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
 import type { Settings } from "../options.js";
@@ -13,6 +13,8 @@ import type { BindingRoute } from "../transport/cluster.js";
 /** Maximum number of cached policies and plans, and of cached identifiers with terms. */
 const CACHED_MAX = 10_000;
 export const DEFAULT_TTL_MS = 60_000;
+/** The longest wait that a denial states, because the cluster may be back at any moment. */
+export const RETRY_MS_MAX = 1_000;
 
 /** An element of a response's `policies`: the limits of a type, of a plan, or of one stage of an identifier's terms. */
 interface Policy {
@@ -33,10 +35,8 @@ interface DecideOptions {
   ctx?: WaitUntil | undefined;
 }
 
-export interface Decision {
+interface Decision {
   readonly result: RateLimitResult;
-  /** The id of the reservation, if the cluster has made one. */
-  readonly id?: string | undefined;
   /** Corrects the local counters to the real cost, and reports it. Set only if the checks were counted locally. */
   readonly settle?: Settle;
 }
@@ -57,15 +57,15 @@ export class Fallback {
     this.reports = route && new UsageReports(route);
   }
 
-  /** Caches the policies, plans and terms that the cluster applied to these checks. */
-  cachePolicies(checks: readonly Check[], reply: Reply): void {
+  /**
+   * Caches the policies, plans and terms that a response lists.
+   * @param listDecided Returns the checks that the response has decided.
+   */
+  cachePolicies(reply: Reply, listDecided: () => readonly Check[]): void {
     const { policies } = Object(reply.body) as { policies?: Policy[] };
     if (!Array.isArray(policies)) return;
-    if (this.#stages.size > 0) {
-      checks.forEach((check, index) => {
-        const isDecided = "allowed" in Object(batchItem(reply, index).body);
-        if (check.config === undefined && isDecided) this.#stages.delete(toKey(check.type, check.identifier));
-      });
+    for (const { type, identifier, config } of this.#stages.size > 0 ? listDecided() : []) {
+      if (config === undefined) this.#stages.delete(toKey(type, identifier));
     }
     const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
@@ -87,9 +87,11 @@ export class Fallback {
     // Terms change neither the names of a policy's limits, nor which of them are metered.
     const defined = checks.map(({ type, config }) => (config ? [config].flat() : this.#plans.get(toKey(type))?.limits));
     const known = checks.map((check) => this.#findLimits(check, nowMs));
-    const isNeverAllowed = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
-    if (mode === "deny" || isNeverAllowed || (mode === "local" && known.includes(undefined))) {
-      return { result: uncountedDenial() };
+    const isInvalid = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
+    const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
+    if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial() };
+    if (mode === "deny" || isInvalid || (mode === "local" && known.includes(undefined))) {
+      return { result: capWait({ ...uncountedDenial(), resetTime: Infinity }, nowMs) };
     }
     const limited = checks.map((check, index) => {
       const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
@@ -98,7 +100,7 @@ export class Fallback {
     const { results: byLimit, settle: correctCounts } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
     // `allow` returns the result in the guide's section "Error Handling".
     const remaining = mode === "allow" ? 0 : Number.MAX_SAFE_INTEGER;
-    const unenforced: RateLimitResult = { allowed: true, remaining, resetTime: nowMs + 60_000 };
+    const unenforced: CheckResult = { allowed: true, remaining, resetTime: nowMs + 60_000 };
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
@@ -109,17 +111,28 @@ export class Fallback {
         for (const cost of computeCharges(check.cost ?? 1, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
       }
     };
-    if (summary.allowed && ttlMs === undefined) report();
+    const result = { ...summary, ...details, counted: false };
+    if (!result.allowed) return { result: capWait(result, nowMs) };
+    if (ttlMs === undefined) report();
     const settle: Settle = (cost, atMs) => {
-      const reserved = checks.flatMap((check, index) => selectReserved(defined[index] ?? [], check.cost ?? 1));
-      if (!defined.includes(undefined) && hasUnknownName(cost, reserved)) {
-        const details = { status: 400, code: "unknown_limit", retryable: false };
-        throw new TallykeepError("the cost names a limit that was not reserved", details);
-      }
+      validateCommit(cost, checks, defined);
       correctCounts(cost, atMs);
       report(cost);
     };
-    return { result: { ...summary, ...details, counted: false }, settle };
+    return { result, settle };
+  }
+
+  /**
+   * Returns true if the cluster is known to deny the check at any time. The `fallbackLimit` is no evidence of that.
+   * @param defined The limits of the check or of its policy, if they are known.
+   */
+  #isHopeless(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
+    if (defined === undefined) return false;
+    // A block is cached as a limit of 0.
+    const isImpossible = (limit: Limit) =>
+      !limit.metered && !limit.soft && (limit.requests === 0 || exceedsCapacity(check.cost, limit));
+    const stages = [applied, this.#findLimits(check, Number.MAX_SAFE_INTEGER)];
+    return hasUnknownName(check.cost, defined) || stages.every((limits) => limits?.some(isImpossible));
   }
 
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
@@ -138,6 +151,36 @@ export class Fallback {
  */
 function isCostInvalid({ cost }: Check, applied: Limit[] | undefined, defined = applied): boolean {
   return applied !== undefined && (applied.some((one) => exceedsCapacity(cost, one)) || hasUnknownName(cost, defined!));
+}
+
+/** Limits all times in a denial and its parts to {@link RETRY_MS_MAX} from now. */
+function capWait<Result extends Omit<RateLimitResult, "counted">>(result: Result, nowMs: number): Result {
+  const { allowed, resetTime, retryAfterMs = RETRY_MS_MAX, limits, results } = result;
+  return {
+    ...result,
+    resetTime: Math.min(resetTime, nowMs + RETRY_MS_MAX),
+    ...(!allowed && { retryAfter: 1, retryAfterMs: Math.min(retryAfterMs, RETRY_MS_MAX) }),
+    ...(limits && { limits: limits.map((one) => capWait(one, nowMs)) }),
+    ...(results && { results: results.map((one) => capWait(one, nowMs)) }),
+  };
+}
+
+/**
+ * Rejects the cost of a commit as the cluster would (docs/reference/counting.md, rule 13).
+ * @param defined The limits of each check, where they are known.
+ */
+function validateCommit(cost: Cost | undefined, checks: readonly Check[], defined: (Limit[] | undefined)[]): void {
+  const reserved = checks.map((check, index) => selectReserved(defined[index] ?? [], check.cost ?? 1));
+  const rejection = (code: string, why: string) => new TallykeepError(why, { status: 400, code, retryable: false });
+  if (!defined.includes(undefined) && hasUnknownName(cost, reserved.flat())) {
+    throw rejection("unknown_limit", "the cost names a limit that was not reserved");
+  }
+  const amounts = checks.flatMap((check, index) =>
+    reserved[index]!.filter(({ metered }) => metered).map((limit) => costForLimit(limit, check.cost, 1)),
+  );
+  if (typeof cost === "number" && cost > 0 && new Set(amounts).size > 1) {
+    throw rejection("invalid_field", "the cost must name its limits, because they were reserved with different costs");
+  }
 }
 
 /** Returns the limits that a reservation with this cost includes, if only with 0. */
@@ -166,7 +209,7 @@ function putBounded<Value>(cache: Map<string, Value>, key: string, value: Value)
 }
 
 /** Returns the key of a plan or an identifier. Without a name, it is the key of the type's own policy. */
-function toKey(type: string, name = ""): string {
+function toKey(type: string | undefined, name = ""): string {
   return `${type}\0${name}`;
 }
 
@@ -183,7 +226,7 @@ function exceedsCapacity(cost: Check["cost"], limit: Limit): boolean {
   return costForLimit(limit, cost, 1) > Math.max(1, capacityOf(limit));
 }
 
-function combineLimitResults(limits: LimitResult[]): RateLimitResult {
+function combineLimitResults(limits: LimitResult[]): CheckResult {
   const { name, ...result } = strictest(limits);
   return limits.length === 1 ? result : { ...result, limits };
 }
@@ -192,8 +235,8 @@ function combineLimitResults(limits: LimitResult[]): RateLimitResult {
  * Returns the denial with the longest wait or, if all results are allowed, the result with the fewest remaining
  * requests.
  */
-function strictest<Result extends RateLimitResult>(results: readonly Result[]): Result {
+function strictest<Result extends CheckResult>(results: readonly Result[]): Result {
   const denials = results.filter(({ allowed }) => !allowed);
-  if (denials.length > 0) return denials.reduce((a, b) => (b.retryAfter! >= a.retryAfter! ? b : a));
+  if (denials.length > 0) return denials.reduce((a, b) => (b.retryAfterMs! >= a.retryAfterMs! ? b : a));
   return results.reduce((a, b) => (b.remaining < a.remaining ? b : a));
 }

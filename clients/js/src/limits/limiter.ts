@@ -2,165 +2,121 @@
 
 import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
-import { type FetchNamespace, requireNamespace, postToObject, type RateLimiterEnv, type WaitUntil } from "../env.js";
-import { isUndecided, batchItem, type Reply, parseReply, TallykeepError, timeoutError } from "../error.js";
-import { type Decision, DEFAULT_TTL_MS, Fallback } from "./fallback.js";
-import { ObjectNamespace } from "../durable-objects/namespace.js";
-import { DEFAULT_TIMEOUT_MS } from "../options.js";
+import type { WaitUntil } from "../env.js";
+import { isUndecided, batchItem, type Reply, parseReply, TallykeepError } from "../error.js";
+import { Fallback } from "./fallback.js";
+import type { Settle } from "./local-counts.js";
+import { Settlements } from "./settlements.js";
+import { Batcher, type BatchItem } from "../transport/batcher.js";
 import { IS_WORKERS } from "../util/platform.js";
-import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
-import type { WireRequest } from "../transport/transport.js";
+import type { WireRequest, WireResponse } from "../transport/transport.js";
 
 /** How long checks bypass the cluster after a request got no decision. */
 const OUTAGE_MS = 5_000;
 /** Minimum interval between two probes, which test whether an outage has ended. */
 const PROBE_PAUSE_MS = 100;
-/** Created once, so that a flood of calls does not pay for a stack trace each. */
-const TOO_MANY_CALLS = tooManyCalls();
 
-/** A check that is waiting for its batch to be sent. */
-interface PendingCheck {
-  readonly check: Check;
+/** The request body of a check, of an atomic batch, or of a reservation, which is the only one with a `ttlMs`. */
+export type DecisionBody = (Check | { checks: Check[]; atomic?: true }) & { ttlMs?: number; onExpiry?: unknown };
+
+type SendOptions = { readonly ctx?: WaitUntil | undefined; readonly idempotencyKey?: string | undefined };
+
+/** Receives a result. A reservation also gets its id in the cluster, or the function that settles it in this process. */
+type Resolve = (result: RateLimitResult, held?: string | Settle) => void;
+
+/** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
+export class PendingDecision implements BatchItem {
   readonly json: string;
-  readonly ctx: WaitUntil | undefined;
-  readonly resolve: (result: RateLimitResult) => void;
-  readonly reject: (error: unknown) => void;
-}
 
-/** The request body of an atomic batch of checks, or of a reservation. */
-type AtomicBody = (Check | { checks: Check[] }) & { atomic?: true; ttlMs?: number | undefined; onExpiry?: unknown };
-
-const limiters = new WeakMap<FetchNamespace, Limiter>();
-
-/**
- * Returns the limiter for `env.RATE_LIMITER`, and creates it on first use.
- * @throws {TypeError} if `env` or the binding is missing.
- */
-export function getLimiter(env: RateLimiterEnv): Limiter {
-  let limiter = limiters.get(env?.RATE_LIMITER);
-  if (limiter === undefined) {
-    limiter = new Limiter(requireNamespace(env, "RATE_LIMITER"));
-    limiters.set(env.RATE_LIMITER, limiter);
+  constructor(
+    private readonly fallback: Fallback,
+    readonly body: DecisionBody,
+    private readonly options: SendOptions,
+    private readonly resolve: Resolve,
+    private readonly reject: (error: unknown) => void,
+  ) {
+    this.json = JSON.stringify(body);
   }
-  return limiter;
+
+  get checks(): readonly Check[] {
+    return "checks" in this.body ? this.body.checks : [this.body];
+  }
+
+  onReply(reply: Reply, request?: WireRequest): void {
+    try {
+      this.resolve(parseResult("check", reply), (reply.body as { reservation?: string }).reservation);
+      this.fallback.failures.recordSuccess();
+    } catch (error) {
+      this.onError(error, request);
+    }
+  }
+
+  onError(error: unknown, request?: WireRequest): void {
+    const { ctx, idempotencyKey } = this.options;
+    // The first response was lost, and its reservation ended before the retry. A caller that repeats its own key may
+    // have used that reservation, and must not get a second one.
+    const isLost = error instanceof TallykeepError && error.code === "reservation_expired" && !idempotencyKey;
+    if (!isLost && !isUndecided(error)) return this.reject(error);
+    const { ttlMs, onExpiry } = this.body;
+    // Nobody can commit a reservation whose response was lost, so the cluster bills it only through its expiry.
+    const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
+    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, ctx };
+    const { result, settle } = this.fallback.decide(this.checks, error, options);
+    this.resolve(result, settle);
+  }
 }
 
 export class Limiter {
   readonly fallback: Fallback;
-  readonly #namespace: FetchNamespace;
-  /** Undefined for a namespace that this package did not create, to which checks are sent individually. */
-  readonly #route: BindingRoute | undefined;
-  readonly #timeoutMs: number;
-  readonly #queue: Queue<PendingCheck>;
+  readonly charges: Batcher;
+  readonly settlements: Settlements;
+  readonly #checks: Batcher<PendingDecision>;
+  readonly #reservations: Batcher<PendingDecision>;
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
   #outage: { error: unknown; untilMs: number } | undefined;
   #nextProbeMs = 0;
 
-  constructor(namespace: FetchNamespace) {
-    this.#namespace = namespace;
-    this.#route = ObjectNamespace.getRoute(namespace);
-    this.#timeoutMs = this.#route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
-    this.#queue = new Queue(BATCHES, this.#timeoutMs, (batch, deadlineMs) => this.#sendBatch(batch, deadlineMs));
-    this.fallback = new Fallback(this.#route);
+  constructor(readonly route: BindingRoute) {
+    this.fallback = new Fallback(route);
+    this.charges = new Batcher(route, "charges");
+    this.settlements = new Settlements(route);
+    this.#checks = new Batcher(route, "checks", this.#exchange);
+    this.#reservations = new Batcher(route, "reservations", this.#exchange);
   }
 
-  /** @throws {TypeError} if this package did not create the namespace. */
-  get route(): BindingRoute {
-    if (this.#route === undefined) throw new TypeError("env.RATE_LIMITER must be a binding of durableObjects(…)");
-    return this.#route;
+  /** Decides a check, an atomic batch or a reservation, and calls `resolve` or `reject` once. */
+  decide(body: DecisionBody, options: SendOptions, resolve: Resolve, reject: (error: unknown) => void): void {
+    const isList = "checks" in body;
+    if (isList ? body.checks.some(({ cost }) => cost === null) : body.cost === null) return resolve(uncountedDenial());
+    const pending = new PendingDecision(this.fallback, body, options, resolve, reject);
+    const { ctx, idempotencyKey } = options;
+    if (this.#shouldBypassCluster(isList ? body.checks[0]! : body, ctx)) pending.onError(this.#outage?.error);
+    else if (body.ttlMs !== undefined) this.#reservations.add(pending, idempotencyKey);
+    else if (isList) this.#sendAtomic(pending, idempotencyKey);
+    else this.#checks.add(pending, idempotencyKey);
   }
 
-  /** Decides one check. The promise is rejected only for programming or configuration errors. */
-  check(check: Check, ctx?: WaitUntil): Promise<RateLimitResult> {
-    return new Promise((resolve, reject) => {
-      if (check.cost === null) return resolve(uncountedDenial());
-      const pending = { check, json: JSON.stringify(check), ctx, resolve, reject };
-      if (this.#shouldBypassCluster(check, ctx)) return this.#fail(pending, this.#outage?.error);
-      if (this.#route === undefined) {
-        // The failure of one Cloudflare object implies nothing about other objects, so it does not start an outage.
-        this.post("check", check).then(
-          (reply) => this.#settle(pending, reply),
-          (error) => this.#fail(pending, error),
-        );
-      } else if (!this.#queue.add(pending, pending.json.length)) {
-        this.#fail(pending, TOO_MANY_CALLS);
-      }
-    });
+  #sendAtomic(pending: PendingDecision, idempotencyKey: string | undefined): void {
+    const request = this.route.buildPost("/check/batch", pending.json, { idempotencyKey });
+    this.#exchange(() => this.route.cluster.send(request), [pending]).then(
+      (reply) => pending.onReply(reply, request),
+      (error) => pending.onError(error, request),
+    );
   }
 
-  /**
-   * Decides an atomic batch of checks, or a reservation. The promise is rejected only for programming or configuration
-   * errors.
-   */
-  async checkAll(path: "/check/batch" | "/reserve", body: AtomicBody, ctx?: WaitUntil): Promise<Decision> {
-    const { route } = this;
-    const checks = "checks" in body ? body.checks : [body];
-    const ttlMs = path === "/reserve" ? (body.ttlMs ?? DEFAULT_TTL_MS) : undefined;
-    const options = { listsResults: "checks" in body, ttlMs, ctx };
-    if (checks.some(({ cost }) => cost === null)) return { result: uncountedDenial() };
-    if (this.#shouldBypassCluster(checks[0]!, ctx)) return this.fallback.decide(checks, this.#outage?.error, options);
-    const request = route.buildPost(path, JSON.stringify(body));
-    try {
-      const reply = await this.#observe(route.cluster.send(request));
-      const result = parseResult("check", reply);
-      this.fallback.cachePolicies(checks, reply);
-      return { result, id: (reply.body as { reservation?: string }).reservation };
-    } catch (error) {
-      // The first response was lost, and its reservation ended before the retry.
-      const isLost = error instanceof TallykeepError && error.code === "reservation_expired";
-      if (!isLost && !isUndecided(error)) throw error;
-      // Nobody can commit a reservation whose response was lost, so the cluster bills it only through its expiry.
-      const mayBeBilled = request.mayBeApplied && (path !== "/reserve" || body.onExpiry === "charge");
-      return this.fallback.decide(checks, error, { ...options, mayBeBilled });
-    }
-  }
-
-  /** Sends a single request for one limiter, without batching or fallback. */
-  async post(endpoint: "check" | "charge" | "refund" | "reset", body: Check): Promise<Reply> {
-    const json = JSON.stringify(body);
-    if (this.#route === undefined) {
-      return postToObject(this.#namespace, `${body.type}:${body.identifier}`, `https://rate-limiter/${endpoint}`, json);
-    }
-    return parseReply(await this.#route.post(`/${endpoint}`, json));
-  }
-
-  async #sendBatch(batch: PendingCheck[], deadlineMs: number): Promise<void> {
-    const request = this.#buildBatch(batch.map(({ json }) => json).join(","));
-    try {
-      // The batch expired in the queue, perhaps because the process was busy. This does not indicate an outage.
-      if (performance.now() >= deadlineMs) throw timeoutError();
-      // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
-      // probe.
-      if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
-      const reply = await this.#observe(this.route.cluster.sendNow(request, deadlineMs));
-      const checks = batch.map(({ check }) => check);
-      this.fallback.cachePolicies(checks, reply);
-      batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index), request));
-    } catch (error) {
-      for (const pending of batch) this.#fail(pending, error, request);
-    }
-  }
-
-  #buildBatch(checks: string): WireRequest {
-    return this.route.buildPost("/check/batch", `{"checks":[${checks}]}`);
-  }
-
-  #settle(pending: PendingCheck, reply: Reply, request?: WireRequest): void {
-    try {
-      pending.resolve(parseResult("check", reply));
-      this.fallback.failures.recordSuccess();
-    } catch (error) {
-      this.#fail(pending, error, request);
-    }
-  }
-
-  #fail({ check, ctx, resolve, reject }: PendingCheck, error: unknown, request?: WireRequest): void {
-    if (!isUndecided(error)) reject(error);
-    else resolve(this.fallback.decide([check], error, { ctx, mayBeBilled: request?.mayBeApplied }).result);
-  }
+  readonly #exchange = async (send: () => Promise<WireResponse>, batch: readonly PendingDecision[]) => {
+    // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
+    // probe.
+    if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
+    const reply = await this.#observe(send());
+    this.fallback.cachePolicies(reply, () =>
+      batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
+    );
+    return reply;
+  };
 
   /** Awaits a response, and records whether the request starts or ends an outage. */
-  async #observe(response: Promise<{ status: number; text: string }>): Promise<Reply> {
+  async #observe(response: Promise<WireResponse>): Promise<Reply> {
     try {
       const reply = parseReply(await response);
       this.#outage = undefined;
@@ -184,7 +140,7 @@ export class Limiter {
     const nowMs = performance.now();
     if (nowMs < this.#nextProbeMs) return true;
     // Use timestamps rather than a flag, because a Worker may drop the probe without a result.
-    const deadlineMs = nowMs + this.#timeoutMs;
+    const deadlineMs = nowMs + this.route.cluster.settings.timeoutMs;
     this.#nextProbeMs = deadlineMs + PROBE_PAUSE_MS;
     this.#outage!.untilMs = Math.max(this.#outage!.untilMs, this.#nextProbeMs);
     // Without `ctx`, a Worker drops background work once it has responded, so the check itself serves as the probe.
@@ -192,9 +148,17 @@ export class Limiter {
     const pause = () => {
       this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS;
     };
-    const probe = this.#buildBatch(JSON.stringify({ type, identifier, ...PROBE }));
+    const probe = this.route.buildBatch("checks", JSON.stringify({ type, identifier, ...PROBE }));
     const probed = this.#observe(this.route.cluster.sendNow(probe, deadlineMs)).then(pause, pause);
     ctx?.waitUntil(probed);
     return true;
   }
+}
+
+const limiters = new WeakMap<BindingRoute, Limiter>();
+
+/** Returns the limiter of a binding, and creates it on first use. */
+export function getRouteLimiter(route: BindingRoute): Limiter {
+  if (!limiters.has(route)) limiters.set(route, new Limiter(route));
+  return limiters.get(route)!;
 }

@@ -138,7 +138,7 @@ export class LocalCounts {
     const takesOneSlot = isConcurrency && typeof check.cost === "number" && check.cost > 0;
     const cost = takesOneSlot ? 1 : costForLimit(limit, check.cost, 1);
     const hash = this.#hashIdentifier(check);
-    const limitId = this.#hash(`${check.type}\0${limit.name ?? ""}\0${windowKey(limit)}`);
+    const limitId = this.#hash(`${check.type ?? ""}\0${limit.name ?? ""}\0${windowKey(limit)}`);
     let count = this.#own.find(hash, limitId);
     if (count === undefined) {
       const slot = hash % SHARED_COUNTS;
@@ -169,7 +169,7 @@ export class LocalCounts {
   }
 
   #hashIdentifier({ type, identifier }: Check): number {
-    return this.#hash(`${type}\0${identifier}`);
+    return this.#hash(`${type ?? ""}\0${identifier}`);
   }
 
   /** Returns a 52-bit hash. The random seeds keep attackers from choosing identifiers that share a counter. */
@@ -247,5 +247,5 @@ function toLimitResult(claim: Claim, waitMs: number, nowMs: number): LimitResult
   const unusedMs = isBucket(limit) ? nowMs : nowMs + windowMs;
   const resetTime = count !== undefined && nowMs < count.endMs ? count.endMs : unusedMs;
   const result = { name: limit.name ?? null, limit: capacity, allowed: waitMs === 0, remaining, resetTime };
-  return waitMs === 0 ? result : { ...result, retryAfter: Math.ceil(waitMs / 1000) };
+  return waitMs === 0 ? result : { ...result, retryAfterMs: waitMs };
 }

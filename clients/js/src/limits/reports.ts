@@ -6,7 +6,7 @@ import { Backlog, RESEND_MS, RESEND_PAUSE_MS } from "../transport/backlog.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import type { WireRequest } from "../transport/transport.js";
 import { FailureLog } from "../util/failure-log.js";
-import { IS_WORKERS, runAtExit } from "../util/platform.js";
+import { IS_WORKERS, runAtExit, sleep } from "../util/platform.js";
 import { type Check, type Cost, costForLimit, listAmounts, mapCost, PROBE } from "./check.js";
 
 const SUMS_MAX = 100_000;
@@ -14,7 +14,7 @@ const SUMS_MAX = 100_000;
 const BATCH_CHARGES_MAX = 250;
 const FLUSH_POLL_MS = 50;
 
-type Charge = { type: string; identifier: string; cost: Cost; time: number };
+type Charge = { type: string | undefined; identifier: string; cost: Cost; time: number };
 
 const failures = new FailureLog("a charge was not reported", "charges were not reported");
 
@@ -47,7 +47,7 @@ export class UsageReports {
   async flush(patienceMs = RESEND_PAUSE_MS + this.route.cluster.settings.timeoutMs): Promise<void> {
     const startMs = performance.now();
     while (this.#cancelExitHook && performance.now() < Math.max(startMs, this.#acknowledgedMs) + patienceMs) {
-      await new Promise((resolve) => setTimeout(resolve, FLUSH_POLL_MS));
+      await sleep(FLUSH_POLL_MS);
     }
     this.#abandonAll(timeoutError());
   }
@@ -104,7 +104,7 @@ export class UsageReports {
       this.#sums.delete(key);
     }
     this.#createdMs = performance.now();
-    return this.route.buildPost("/charge/batch", JSON.stringify({ charges: this.#batch }), RESEND_MS);
+    return this.route.buildPost("/charge/batch", JSON.stringify({ charges: this.#batch }), { retryMs: RESEND_MS });
   }
 
   #abandonAll(error: unknown): void {

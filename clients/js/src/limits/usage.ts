@@ -1,17 +1,27 @@
 /**
- * Usage statements, prepaid credits and terms. docs/reference/api.md describes the fields. Times are in milliseconds
- * since the Unix epoch. Every function throws a `TallykeepError` if no node responds in time, or if the cluster rejects
- * the request.
+ * The types of usage statements, prepaid credits and terms. docs/reference/api.md describes the fields. Times are in
+ * milliseconds since the Unix epoch.
  */
 
-import type { RateLimiterEnv } from "../env.js";
-import { expectField, parseReply } from "../error.js";
-import { buildCheck, type Limit, normalizeIdentifier } from "./check.js";
-import { getLimiter } from "./limiter.js";
+import type { Limit } from "./check.js";
+
+/** A customer of a metered policy. The identifier must not be empty. */
+export type Account = { identifier: string; type: string };
+
+/** The result of a refund. */
+export interface RefundResult {
+  /** The number of refunded requests, or the largest such number if there are several limits. */
+  refunded: number;
+  /** The limit names in `amount` that had no effect. Absent if there are none. */
+  unmatched?: string[];
+  /** What each metered limit has returned, by its name. Absent if no metered limit was refunded. */
+  metered?: Record<string, Record<"allowance" | "credits" | "overage", number>>;
+}
 
 /** Selects periods. `limit` is the size of the page. A date, such as `2027-01-31`, refers to a period's last day. */
-export type UsageQuery = { [Name in UsageText]?: string | undefined } & { [Name in UsageNumber]?: number | undefined };
-type UsageText = "type" | "identifier" | "status" | "startDate" | "endDate" | "cursor";
+export type UsageQuery = Optional<UsageText, string> & Optional<UsageNumber, number> & { identifier?: string };
+type Optional<Names extends string, Value> = { [Name in Names]?: Value | undefined };
+type UsageText = "type" | "status" | "startDate" | "endDate" | "cursor";
 type UsageNumber = "startTime" | "endTime" | "minPercent" | "limit";
 
 /** The usage of one metered limit by one identifier in one period. */
@@ -72,52 +82,4 @@ export interface TermsChange {
   remove?: readonly ("plan" | "pendingPlan" | "billingPeriod")[] | undefined;
   /** Allows a change of the billing period that ends an open metered period. */
   confirm?: boolean | undefined;
-}
-
-/** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
-export async function queryUsage(env: RateLimiterEnv, query: UsageQuery = {}): Promise<UsagePage> {
-  const identifier = query.identifier === undefined ? undefined : normalizeIdentifier(query.identifier);
-  return expectField("usage query", await get(env, "/usage", { ...query, identifier }), "periods");
-}
-
-/** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
-export async function grantCredits(env: RateLimiterEnv, identifier: string, type: string, grant: NewGrant) {
-  const body = JSON.stringify({ ...grant, ...buildCheck(identifier, type) });
-  return expectField<Grant>("grant", parseReply(await getLimiter(env).route.post("/grants", body)), "id");
-}
-
-/** Lowers a grant to `amount`. It can be repeated. The token needs the scope `billing`. */
-export async function revokeGrant(env: RateLimiterEnv, identifier: string, type: string, id: string, amount = 0) {
-  const body = JSON.stringify({ id, amount, ...buildCheck(identifier, type) });
-  return expectField<Grant>("revocation", parseReply(await getLimiter(env).route.post("/grants/revoke", body)), "id");
-}
-
-/** Returns the credits that an identifier has left. The token needs the scope `read` or `billing`. */
-export async function listGrants(env: RateLimiterEnv, identifier: string, type: string): Promise<Grants> {
-  return expectField("grant query", await get(env, "/grants", buildCheck(identifier, type)), "grants");
-}
-
-/** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
-export async function getTerms(env: RateLimiterEnv, identifier: string, type: string): Promise<Terms> {
-  return expectField("query of terms", await get(env, "/terms", buildCheck(identifier, type)), "limits");
-}
-
-/** Changes terms atomically, and returns all of them. It can be repeated. The token needs the scope `billing`. */
-export async function changeTerms(env: RateLimiterEnv, identifier: string, type: string, change: TermsChange) {
-  const body = JSON.stringify({ ...change, ...buildCheck(identifier, type) });
-  return expectField<Terms>("change of terms", parseReply(await getLimiter(env).route.post("/terms", body)), "limits");
-}
-
-/**
- * Waits until the usage that the fallback has allowed is reported. Call it before the program exits. If the cluster
- * acknowledges nothing for a timeout, the remaining charges are written to the console.
- */
-export async function flushUsage(env: RateLimiterEnv): Promise<void> {
-  await getLimiter(env).fallback.reports?.flush();
-}
-
-async function get(env: RateLimiterEnv, path: string, query: object) {
-  const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== undefined));
-  const { status, text, response } = await getLimiter(env).route.get(path, parameters);
-  return parseReply({ status, text: (await response?.text()) ?? text });
 }

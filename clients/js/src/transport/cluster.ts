@@ -21,6 +21,23 @@ const KEY_TTL_MARGIN_S = 60;
 /** Maximum number of members that are read from a response. */
 const MEMBERS_MAX = 16;
 
+/** The batch routes, by the field of the body that contains the items. */
+const BATCH_PATHS = {
+  checks: "/check/batch",
+  reservations: "/reserve/batch",
+  settlements: "/settle/batch",
+  charges: "/charge/batch",
+  entries: "/log/batch",
+};
+export type BatchKind = keyof typeof BATCH_PATHS;
+
+interface PostOptions {
+  /** The caller's key. By default, the request gets a new one. */
+  idempotencyKey?: string | undefined;
+  /** How long a request with a new key may be retried. The default is the timeout. */
+  retryMs?: number;
+}
+
 export class Cluster {
   readonly settings: Settings;
   /** The API token for new requests. */
@@ -34,6 +51,7 @@ export class Cluster {
   readonly #unbatched: Queue<(deadlineMs: number) => Promise<void>>;
   /** Index of the node to try first. This is the leader, once the leader has responded. */
   #first = 0;
+  readonly #routes = new Map<string, BindingRoute>();
 
   constructor(settings: Settings) {
     this.settings = settings;
@@ -42,6 +60,13 @@ export class Cluster {
     this.#configured = settings.endpoints.map((endpoint) => this.#createNode(endpoint, true));
     this.#nodes = this.#configured;
     this.#unbatched = new Queue(UNBATCHED, settings.timeoutMs, ([send], deadlineMs) => send!(deadlineMs));
+  }
+
+  /** Returns the route of a binding. Its users share it, and with it their queues and the counters of the fallback. */
+  getRoute(name: string, scriptName: string | undefined): BindingRoute {
+    const key = `${name}\0${scriptName ?? ""}`;
+    if (!this.#routes.has(key)) this.#routes.set(key, new BindingRoute(this, name, scriptName));
+    return this.#routes.get(key)!;
   }
 
   /**
@@ -147,10 +172,19 @@ export class BindingRoute {
     return headers;
   }
 
-  /** Builds a POST request with a JSON body and a new `Idempotency-Key`, which may be retried for `retryMs`. */
-  buildPost(path: string, body: string, retryMs?: number): WireRequest {
-    const own = { "content-type": "application/json", "idempotency-key": this.cluster.newIdempotencyKey(retryMs) };
+  /**
+   * Builds a POST request with a JSON body and an `Idempotency-Key`.
+   * @throws {TypeError} if the caller's key is invalid.
+   */
+  buildPost(path: string, body: string, { idempotencyKey, retryMs }: PostOptions = {}): WireRequest {
+    const key = idempotencyKey === undefined ? this.cluster.newIdempotencyKey(retryMs) : quoteKey(idempotencyKey);
+    const own = { "content-type": "application/json", "idempotency-key": key };
     return { method: "POST", path: path + this.query, headers: this.buildHeaders(own), body };
+  }
+
+  /** Builds the request of a batch from the comma-separated JSON of its items. */
+  buildBatch(kind: BatchKind, items: string, options?: PostOptions): WireRequest {
+    return this.buildPost(BATCH_PATHS[kind], `{"${kind}":[${items}]}`, options);
   }
 
   /** Sends a single GET request. See {@link Cluster.send}. */
@@ -160,7 +194,13 @@ export class BindingRoute {
   }
 
   /** Sends a single POST request. See {@link Cluster.send}. */
-  post(path: string, body: string): Promise<WireResponse> {
-    return this.cluster.send(this.buildPost(path, body));
+  post(path: string, body: string, options?: PostOptions): Promise<WireResponse> {
+    return this.cluster.send(this.buildPost(path, body, options));
   }
+}
+
+/** Formats a key as an RFC 9651 string. For printable ASCII, its escapes are those of JSON. */
+function quoteKey(key: string): string {
+  if (typeof key === "string" && /^[ -~]{1,255}$/.test(key)) return JSON.stringify(key);
+  throw new TypeError("idempotencyKey must be a string of 1 to 255 printable ASCII characters");
 }

@@ -15,11 +15,11 @@ const BACKOFF_MS_MAX = 1_000;
 const HEDGE_MS = 200;
 const SLOW_HEDGE_MS = 2_000;
 /** Paths to which a healthy node responds immediately. Queries and exports may take longer. */
-const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|commit|release|extend)(\/batch)?(\?|$)/;
+const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend)(\/batch)?(\?|$)/;
 /**
  * Paths that are retried even if all nodes refuse the connection, because losing them leaves the real cost uncounted.
  */
-const SETTLE_PATHS = /\/(commit|release)(\?|$)/;
+const SETTLE_PATHS = /\/(settle\/batch|commit|release)(\?|$)/;
 /** How long a node is tried last after it failed, or after a hedged attempt finished before its own. */
 const AVOID_MS = 5_000;
 /**

@@ -12,7 +12,7 @@ export interface QueueBounds {
   readonly waitingMax: number;
 }
 
-/** Queue bounds for checks and for audit entries. */
+/** Queue bounds for all calls that are sent in batches. */
 export const BATCHES: QueueBounds = { itemsMax: 1_000, inFlightMax: 4, waitingMax: 100 };
 
 /**

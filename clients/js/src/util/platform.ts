@@ -20,12 +20,15 @@ export function runAtExit(hook: () => void): () => void {
   return () => exitHooks.delete(hook);
 }
 
+/** Inside `Deno.serve`, Deno 2.8.0 does not wake up for the callbacks of `setImmediate` (denoland/deno#34369). */
+const HAS_IMMEDIATE = HAS_NODE_APIS && !("Deno" in globalThis);
+
 /**
  * Calls `callback` after the work that is currently ready. Node.js first reads all readable sockets, so concurrent
  * incoming requests are handled before the callback.
  */
 export function whenIdle(callback: () => void): void {
-  if (HAS_NODE_APIS) setImmediate(callback);
+  if (HAS_IMMEDIATE) setImmediate(callback);
   else queueMicrotask(callback);
 }
 
@@ -40,4 +43,30 @@ export function startTimer(callback: () => void, delayMs: number): () => void {
     timer = setTimeout(callback, 0);
   }, Math.round(delayMs));
   return () => clearTimeout(timer);
+}
+
+/** Resolves after `delayMs`, or rejects with the signal's reason as soon as it is aborted. */
+export function sleep(delayMs: number, signal?: AbortSignal): Promise<void> {
+  let timer: ReturnType<typeof setTimeout>;
+  const elapsed = new Promise<void>((resolve) => (timer = setTimeout(resolve, Math.ceil(delayMs))));
+  return raceAbort(elapsed, signal, () => clearTimeout(timer));
+}
+
+/** Returns the outcome of `promise`, unless the signal is aborted first: then calls `onAbort`, and throws its reason. */
+export function raceAbort<Value>(promise: Promise<Value>, signal: AbortSignal | undefined, onAbort: () => void) {
+  if (signal === undefined) return promise;
+  return new Promise<Value>((resolve, reject) => {
+    const abort = () => {
+      reject(signal.reason);
+      onAbort();
+    };
+    // The listener is removed first, so that a value is either returned or abandoned, and never both.
+    const end = (settle: typeof reject) => (outcome: unknown) => {
+      signal.removeEventListener("abort", abort);
+      settle(outcome);
+    };
+    promise.then(end(resolve), end(reject));
+    if (signal.aborted) abort();
+    else signal.addEventListener("abort", abort, { once: true });
+  });
 }

@@ -73,3 +73,5 @@ export function checkingNode(context, decide, more = () => ({})) {
 
 /** An answer to `POST /check`. */
 export const ALLOWED = { allowed: true, remaining: 95, resetTime: 1634567890000 };
+/** The result that a client returns for {@link ALLOWED}. */
+export const COUNTED = { ...ALLOWED, counted: true };

@@ -1,8 +1,9 @@
 /** The package in a browser. Compiled, and not run. */
 
-import { durableObjects, rateLimitBinding } from "tallykeep-client";
+import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
 
-const { RATE_LIMITER } = durableObjects({ endpoints: [location.origin], fetch: window.fetch.bind(window) });
+const client = new Client({ endpoints: [location.origin], fetch: window.fetch.bind(window) });
+const { RATE_LIMITER } = durableObjects({ client });
 
 export async function remaining(): Promise<string | null> {
   const request = new Request("https://rate-limiter/check", { method: "POST", body: new FormData() });
@@ -10,6 +11,6 @@ export async function remaining(): Promise<string | null> {
   return response.headers.get("X-RateLimit-Remaining");
 }
 
-export const limiter = rateLimitBinding(RATE_LIMITER, { namespaceId: "a", simple: { limit: 1, period: 1 } });
+export const limiter = rateLimitBinding(client, { namespaceId: "a", simple: { limit: 1, period: 1 } });
 // @ts-expect-error
 RATE_LIMITER.getByName("a").fetch({ url: "https://rate-limiter/check" });

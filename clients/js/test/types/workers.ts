@@ -3,6 +3,7 @@
 import { Hono } from "hono";
 import {
   checkRateLimit,
+  Client,
   durableObjects,
   type DurableObjectNamespace as OurNamespace,
   LimiterStub,
@@ -33,8 +34,9 @@ async function existing(env: Env, ctx: ExecutionContext, request: Request): Prom
 }
 
 // It accepts this package's bindings.
-const objects = durableObjects({ endpoints: ["http://127.0.0.1:7001"], token: "secret" });
-const MY_LIMITER = rateLimitBinding(objects.RATE_LIMITER, { namespaceId: "1", simple: { limit: 1, period: 10 } });
+const client = new Client({ endpoints: ["http://127.0.0.1:7001"], token: "secret" });
+const objects = durableObjects({ client });
+const MY_LIMITER = rateLimitBinding(client, { namespaceId: "1", simple: { limit: 1, period: 10 } });
 const env: Env = { ...objects, MY_LIMITER };
 export const answer = (ctx: ExecutionContext, request: Request) => existing(env, ctx, request);
 
@@ -45,11 +47,11 @@ const ours: OurNamespace = objects.AUDIT_LOGGER;
 const oursToo: OurRateLimit = MY_LIMITER;
 export const both = [ours, oursToo];
 
-// This package's helpers accept Cloudflare's own bindings, and a Worker's context.
+// The guide's functions accept Cloudflare's own bindings, and a Worker's context.
 export async function helpers(real: Env, ctx: ExecutionContext): Promise<number> {
   const result = await checkRateLimit(real, "1.2.3.4", "login", { requests: 100, windowMs: 60_000 });
   await logAudit(real, { type: "t", action: "a", userId: undefined, details: { a: [1] }, more: 1 }, ctx);
-  rateLimitBinding(real.RATE_LIMITER, { namespaceId: "1", simple: { limit: 1, period: 10 } });
+  await client.reserve({ identifier: "a", type: "model", signal: AbortSignal.timeout(100), ctx });
   return result.retryAfter ?? result.remaining;
 }
 
@@ -90,25 +92,26 @@ const own = durableObjects({
 });
 export async function passes(ip: string): Promise<boolean> {
   const { ok } = await own.LIMITS.getByName(ip).attempt("login");
-  return ok && (await own.LIMITS.getByName(ip).hit(30, 60_000)) && objects.RATE_LIMITER.getByName(ip).hit(30, 60_000);
+  return ok && (await objects.RATE_LIMITER.getByName(ip).count({ requests: 30, windowMs: 60_000 })).allowed;
 }
 // @ts-expect-error
-own.LOG.getByName("a").hit(30, 60_000);
+own.LOG.getByName("a").count({ requests: 30, windowMs: 60_000 });
 // @ts-expect-error
 objects.RATE_LIMITER.getByName("a").attempt("login");
 
 // Hono's own types.
 const app = new Hono<{ Bindings: Env; Variables: { user: string } }>();
-app.use(rateLimit({ type: "user", identifier: (c) => c.get("user") }));
-app.use("/path/*", rateLimit({ type: "path", identifier: (c) => c.req.path }));
+app.use(rateLimit({ client, type: "user", identifier: (c) => c.get("user") }));
+app.use("/path/*", rateLimit({ client: () => client, type: "path", identifier: (c) => c.req.path }));
 app.use(
   rateLimit({
+    client,
     type: "api",
-    config: { requests: 100, windowMs: 60_000 },
+    limits: { requests: 100, windowMs: 60_000 },
     identifier: (c) => c.req.header("CF-Connecting-IP"),
   }),
 );
-app.use("/api/*", rateLimit({ env: objects, type: "login", config: { requests: 1, windowMs: 1 }, identifier: () => "a" }));
+app.use("/api/*", rateLimit({ client, type: "login", limits: { requests: 1, windowMs: 1 }, identifier: () => "a" }));
 // @ts-expect-error
-rateLimit({ type: "login", config: { requests: 1, windowMs: 1 } });
+rateLimit({ client, type: "login", limits: { requests: 1, windowMs: 1 } });
 export default app;

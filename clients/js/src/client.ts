@@ -1,0 +1,349 @@
+/** The client: rate limits, credits and the audit log of one cluster (docs/guide/clients.md). */
+
+import { serializeEntry } from "./audit/entry.js";
+import { type AuditEntry, type AuditLog, type AuditResult, getRouteLog, validateEntry } from "./audit/log.js";
+import type { AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQuery } from "./audit/reader.js";
+import { exportEntries, queryEntries, readFeedPage } from "./audit/reader.js";
+import type { WaitUntil } from "./env.js";
+import { expectField, parseReply, type Reply } from "./error.js";
+import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
+import { buildCheck, parseResult, validateChoice, validateCost, validateInteger } from "./limits/check.js";
+import { normalizeIdentifier, validateName } from "./limits/check.js";
+import { DEFAULT_TTL_MS } from "./limits/fallback.js";
+import { type DecisionBody, getRouteLimiter, type Limiter } from "./limits/limiter.js";
+import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
+import type { Account, Grant, Grants, NewGrant, RefundResult, Terms, TermsChange } from "./limits/usage.js";
+import type { UsagePage, UsageQuery } from "./limits/usage.js";
+import { waitForTurn, type WaitOptions } from "./limits/waiting.js";
+import { type ClientOptions, parseOptions, rejectUnknownOptions, validateToken } from "./options.js";
+import { Batcher } from "./transport/batcher.js";
+import { type BindingRoute, Cluster } from "./transport/cluster.js";
+
+/** Whose count a call refers to. */
+export interface Subject {
+  /**
+   * The user, address or key. It may be untrusted input: one that is not a valid name (over 512 bytes, or with control
+   * characters) is counted under a name derived from it, and an empty one as `-`.
+   */
+  identifier: string;
+  /** A name that you choose. Calls with the same type and identifier share their counts. It is optional with `limits`. */
+  type?: string | undefined;
+}
+
+/** A request to count. */
+export interface RateLimitCheck extends Subject {
+  /**
+   * A limit, or 1 to 8 limits with different names or windows: the request is counted in all of them, or in none. By
+   * default, the cluster applies its stored policy for `type` (`tallykeep policy`).
+   */
+  limits?: Limits | undefined;
+  /**
+   * The number of requests to count, 1 by default, or a number for each limit name, such as `{ tokens: 1800 }`. Limits
+   * that the object omits count 1, unless they are metered: those are skipped. A cost of 0 only tests whether a request
+   * would be allowed. The cost may be untrusted input: a fraction is rounded up, and a check is denied if its cost is
+   * negative, not a number, over the limit, or names an unknown limit.
+   */
+  cost?: Cost | undefined;
+}
+
+export interface KeyOption {
+  /** A key of 1 to 255 printable ASCII characters. The cluster applies all calls with the same key once. */
+  idempotencyKey?: string | undefined;
+}
+
+export interface ContextOption {
+  /** In a Worker, the handler's `ctx`. It lets the client finish its background work after the response. */
+  ctx?: WaitUntil | undefined;
+}
+
+/** The options of all calls that decide a request. */
+export interface DecisionOptions extends WaitOptions, KeyOption, ContextOption {}
+
+export interface ReserveOptions extends DecisionOptions {
+  /** Lifetime of the reservation: 1 to 86,400,000 (a day), 60,000 by default. It may expire up to an eighth later. */
+  ttlMs?: number | undefined;
+  /** What happens on expiry: `release`, the default, refunds the requests, and `charge` leaves them counted. */
+  onExpiry?: "release" | "charge" | undefined;
+}
+
+export interface TimeOption {
+  /** A time up to 35 days back, in milliseconds since the Unix epoch. Only metered limits change, in that period. */
+  time?: number | undefined;
+}
+
+/** Maximum number of checks in an atomic batch. */
+const CHECKS_MAX = 16;
+const CHECK_FIELDS = ["identifier", "type", "limits", "cost"];
+const DECISION_FIELDS = ["waitMs", "signal", "idempotencyKey", "ctx"];
+const ONE_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
+const ALL_FIELDS = ["checks", ...DECISION_FIELDS];
+const RESERVE_ONE_FIELDS = [...ONE_FIELDS, "ttlMs", "onExpiry"];
+const RESERVE_ALL_FIELDS = [...ALL_FIELDS, "ttlMs", "onExpiry"];
+const CHARGE_FIELDS = [...CHECK_FIELDS, "time", "idempotencyKey"];
+
+const limiters = new WeakMap<Client, Limiter>();
+
+/**
+ * Returns the limiter of a client, for the integrations of this package.
+ * @throws {TypeError} if `client` is not a {@link Client}.
+ */
+export function getLimiter(client: Client): Limiter {
+  const limiter = limiters.get(client);
+  if (limiter === undefined) throw new TypeError("client must be a Client");
+  return limiter;
+}
+
+/**
+ * A client of a tallykeep cluster. Create it once: it keeps the connections, the state of the nodes, and the counters
+ * of the `fallback`. Concurrent calls are sent in batches.
+ *
+ * All calls throw a `TypeError` for an invalid argument, and a `TallykeepError` if the cluster rejects the call or, as
+ * with an invalid token or an untrusted certificate, the client is misconfigured. During an outage, the `fallback`
+ * option decides checks and reservations. All other calls throw then, although they may have been applied: retry them
+ * with an `idempotencyKey`.
+ */
+export class Client {
+  readonly #limiter: Limiter;
+  readonly #logRoute: BindingRoute;
+  readonly #log: AuditLog;
+  readonly #entries: Batcher;
+
+  /**
+   * Does no I/O.
+   * @throws {TypeError} that names the invalid option.
+   */
+  constructor(options: ClientOptions = {}) {
+    const cluster = new Cluster(parseOptions(options));
+    const { limiterBinding, logBinding, scriptName } = cluster.settings;
+    this.#limiter = getRouteLimiter(cluster.getRoute(limiterBinding, scriptName));
+    this.#logRoute = cluster.getRoute(logBinding, scriptName);
+    this.#log = getRouteLog(this.#logRoute);
+    this.#entries = new Batcher(this.#logRoute, "entries");
+    limiters.set(this, this.#limiter);
+  }
+
+  /**
+   * Counts a request if it is within its limits. If the fallback decides, the result has `counted: false`, and metered
+   * usage is reported to the cluster later. A Worker must pass `ctx` for that.
+   */
+  check(options: RateLimitCheck & DecisionOptions): Promise<RateLimitResult> {
+    try {
+      return this.#decide(parseCheck(options, ONE_FIELDS), options);
+    } catch (error) {
+      // This method is not async, because that would allocate a second promise for each check.
+      return Promise.reject(error);
+    }
+  }
+
+  /** Counts 1 to 16 checks atomically, such as those of a user and a company: all of them, or none if any is denied. */
+  async checkAll(options: { checks: readonly RateLimitCheck[] } & DecisionOptions): Promise<RateLimitResult> {
+    return this.#decide({ checks: parseChecks(options, ALL_FIELDS), atomic: true }, options);
+  }
+
+  /** Like {@link check}, but `cost` is an estimate. Commit the real cost with the result's `reservation`. */
+  async reserve(options: RateLimitCheck & ReserveOptions): Promise<ReservationResult> {
+    const check = parseCheck(options, RESERVE_ONE_FIELDS);
+    return await this.#reserve(check, [check], options);
+  }
+
+  /** Like {@link checkAll}, but the checks share one reservation. */
+  async reserveAll(options: { checks: readonly RateLimitCheck[] } & ReserveOptions): Promise<ReservationResult> {
+    const checks = parseChecks(options, RESERVE_ALL_FIELDS);
+    return await this.#reserve({ checks }, checks, options);
+  }
+
+  /** Returns a handle for a reservation, which another process may have made. It does not know the reserved cost. */
+  reservation(id: string, { ctx }: ContextOption = {}): Reservation {
+    validateName("id", id);
+    return new Reservation(this.#limiter, id, [], ctx);
+  }
+
+  /**
+   * Counts the whole `cost`, even beyond the limit, so `allowed` is always true. Use it for a cost that is known only
+   * afterwards. A cost that is negative or not a number is an invalid argument.
+   */
+  async charge(options: RateLimitCheck & TimeOption & KeyOption): Promise<RateLimitResult> {
+    const check = parseCheck(options, CHARGE_FIELDS);
+    const { cost, time, idempotencyKey } = options;
+    // The cluster would ignore the time, like any unknown field of a request with its own limits.
+    if (time !== undefined && check.config) throw new TypeError("a charge with a time must not have limits");
+    if (time !== undefined) validateInteger("time", time, 0);
+    const json = JSON.stringify({ ...check, cost: validateCost("cost", cost), time });
+    return parseResult("charge", await this.#limiter.charges.call(json, idempotencyKey));
+  }
+
+  /**
+   * Refunds requests, but never more than were counted. Windows do not change. `amount` is a number for all limits, or
+   * a number for each limit name. Metered limits are refunded only with the scope `billing`.
+   */
+  async refund(options: Subject & { amount: Cost } & TimeOption & KeyOption): Promise<RefundResult> {
+    rejectUnknownOptions(options, ["identifier", "type", "amount", "time", "idempotencyKey"]);
+    const { amount, time } = options;
+    if (time !== undefined) validateInteger("time", time, 0);
+    const body = { ...parseAccount(options), amount: validateCost("amount", amount), time };
+    return expectField("refund", await this.#post("/refund", body, options), "refunded");
+  }
+
+  /** Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. */
+  async reset(options: Subject & { limit?: string | undefined } & KeyOption): Promise<void> {
+    rejectUnknownOptions(options, ["identifier", "type", "limit", "idempotencyKey"]);
+    const check = { ...buildCheck(options.identifier, options.type), limit: options.limit };
+    this.#limiter.fallback.counts.reset(check, options.limit);
+    expectField("reset", await this.#post("/reset", check, options), "success");
+  }
+
+  /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
+  async queryUsage(query: UsageQuery = {}): Promise<UsagePage> {
+    // An identifier that is undefined by mistake must not select all customers.
+    const account = "identifier" in query ? parseAccount(query as Subject) : {};
+    return expectField("usage query", await this.#get("/usage", { ...query, ...account }), "periods");
+  }
+
+  /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
+  async grant(grant: Account & NewGrant): Promise<Grant> {
+    return expectField("grant", await this.#post("/grants", { ...grant, ...parseAccount(grant) }), "id");
+  }
+
+  /** Lowers a grant to `amount`, 0 by default. It can be repeated. The token needs the scope `billing`. */
+  async revokeGrant(grant: Account & { id: string; amount?: number | undefined }): Promise<Grant> {
+    const body = { ...grant, ...parseAccount(grant), amount: grant.amount ?? 0 };
+    return expectField("revocation", await this.#post("/grants/revoke", body), "id");
+  }
+
+  /** Returns the credits that an identifier has left. The token needs the scope `read` or `billing`. */
+  async listGrants(account: Account): Promise<Grants> {
+    return expectField("grant query", await this.#get("/grants", parseAccount(account)), "grants");
+  }
+
+  /** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
+  async getTerms(account: Account): Promise<Terms> {
+    return expectField("query of terms", await this.#get("/terms", parseAccount(account)), "limits");
+  }
+
+  /** Changes terms atomically, and returns all of them. The token needs the scope `billing`. */
+  async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
+    const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
+    return expectField("change of terms", await this.#post("/terms", body, change), "limits");
+  }
+
+  /** Logs an entry, and returns its id once it is durable. */
+  async log(entry: AuditEntry, options: KeyOption = {}): Promise<string> {
+    rejectUnknownOptions(options, ["idempotencyKey"]);
+    validateEntry(entry);
+    const reply = await this.#entries.call(serializeEntry(entry), options.idempotencyKey);
+    return expectField<{ id: string }>("entry", reply, "id").id;
+  }
+
+  /**
+   * Logs an entry that the caller need not wait for. Resolves when the entry is durable, and at the latest after the
+   * timeout. Never rejects. During an outage, the entry is resent for up to five minutes, and is then written to the
+   * console. A Worker resends it only with `ctx`, for up to 25 s.
+   *
+   * @throws {TypeError} synchronously, if the entry lacks `type` or `action`.
+   */
+  logInBackground(entry: AuditEntry, { ctx }: ContextOption = {}): Promise<AuditResult> {
+    return this.#log.add(entry, ctx);
+  }
+
+  /** Returns one page of the audit entries that match the query. The token needs the scope `read`. */
+  query(query: AuditQuery = {}): Promise<AuditPage> {
+    return queryEntries(this.#logRoute, query);
+  }
+
+  /**
+   * Returns the next entries that match the query, in commit order. The error's code is `cursor_expired` or
+   * `foreign_cursor` if the feed cannot continue at the cursor.
+   */
+  readFeed(query: FeedQuery = {}): Promise<FeedPage> {
+    return readFeedPage(this.#logRoute, query);
+  }
+
+  /**
+   * Streams all matching entries from one snapshot of the log. Numbers keep the form in which they were logged. If the
+   * export is interrupted, the stream fails with an error.
+   */
+  export(query: ExportQuery = {}): Promise<ReadableStream<Uint8Array>> {
+    return exportEntries(this.#logRoute, query);
+  }
+
+  /** Replaces the API token. A request that was already sent keeps the old token. */
+  setToken(token: string): void {
+    validateToken(token);
+    this.#logRoute.cluster.token = token;
+  }
+
+  /**
+   * Waits for the commits, releases, background entries and reports of the fallback's usage so far. Call it before the
+   * program exits. If the cluster acknowledges nothing for a timeout, the rest is written to the console.
+   */
+  async flush(): Promise<void> {
+    const { settlements, fallback } = this.#limiter;
+    await Promise.all([settlements.flush(), fallback.reports?.flush(), this.#log.flush()]);
+  }
+
+  #decide(body: DecisionBody, options: DecisionOptions): Promise<RateLimitResult> {
+    if (options.waitMs === undefined && options.signal === undefined) return this.#attempt(body, options);
+    return waitForTurn(options, this.#attempt.bind(this, body, options));
+  }
+
+  #attempt(body: DecisionBody, options: DecisionOptions): Promise<RateLimitResult> {
+    return new Promise((resolve, reject) => this.#limiter.decide(body, options, resolve, reject));
+  }
+
+  #reserve(subject: DecisionBody, checks: readonly Check[], options: ReserveOptions): Promise<ReservationResult> {
+    const { ttlMs = DEFAULT_TTL_MS, onExpiry, ctx } = options;
+    validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
+    if (onExpiry !== undefined) validateChoice("onExpiry", onExpiry, ["release", "charge"]);
+    const body = { ttlMs, onExpiry, ...subject };
+    const limiter = this.#limiter;
+    const attempt = () =>
+      new Promise<ReservationResult>((resolve, reject) => {
+        limiter.decide(
+          body,
+          options,
+          (result: RateLimitResult & { reservation?: Reservation }, held) => {
+            if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx);
+            resolve(result as ReservationResult);
+          },
+          reject,
+        );
+      });
+    if (options.waitMs === undefined && options.signal === undefined) return attempt();
+    const release = async (late: Promise<ReservationResult>) => (await late).reservation?.release();
+    return waitForTurn(options, attempt, (late) => limiter.settlements.expect(release(late), ctx));
+  }
+
+  async #post(path: string, body: object, { idempotencyKey }: KeyOption = {}): Promise<Reply> {
+    return parseReply(await this.#limiter.route.post(path, JSON.stringify(body), { idempotencyKey }));
+  }
+
+  async #get(path: string, query: object): Promise<Reply> {
+    const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== undefined));
+    const { status, text, response } = await this.#limiter.route.get(path, parameters);
+    return parseReply({ status, text: (await response?.text()) ?? text });
+  }
+}
+
+/** @param fields The fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
+function parseCheck(check: RateLimitCheck & KeyOption, fields: readonly string[]): Check {
+  rejectUnknownOptions(check, fields);
+  const { identifier, type, limits, cost } = check;
+  if (type === undefined && limits === undefined) throw new TypeError("a check needs a type, or limits");
+  return buildCheck(identifier, type, limits, cost);
+}
+
+function parseChecks(options: { checks: readonly RateLimitCheck[] }, fields: readonly string[]): Check[] {
+  rejectUnknownOptions(options, fields);
+  const { checks } = options;
+  if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
+    throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
+  }
+  return checks.map((check) => parseCheck(check, CHECK_FIELDS));
+}
+
+/** @throws {TypeError} for an empty identifier, which would otherwise address the wallet of all anonymous requests. */
+function parseAccount({ identifier, type }: Subject): Subject {
+  if ((identifier ?? "") === "") throw new TypeError("identifier must not be empty");
+  if (type !== undefined) validateName("type", type);
+  return { type, identifier: normalizeIdentifier(identifier) };
+}

@@ -1,0 +1,62 @@
+/** The two functions of the Durable Objects guide. They share the queues and the fallback of their bindings' client. */
+
+import { type AuditEntry, AuditLog, type AuditResult, getRouteLog } from "./audit/log.js";
+import { ObjectNamespace } from "./durable-objects/namespace.js";
+import { type AuditLoggerEnv, postToObject, type RateLimiterEnv, requireNamespace, type WaitUntil } from "./env.js";
+import { buildCheck, type GuideResult, type Limits, type RateLimitResult } from "./limits/check.js";
+import { Fallback } from "./limits/fallback.js";
+import { getRouteLimiter, PendingDecision } from "./limits/limiter.js";
+
+/** The state for namespaces that this package did not create, such as Cloudflare's own. */
+const fallbacks = new WeakMap<object, Fallback>();
+const logs = new WeakMap<object, AuditLog>();
+
+/**
+ * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
+ * It is `client.check({ identifier, type, limits: config })` with the guide's result, including the fallback.
+ *
+ * @throws {TypeError} if `env` lacks `RATE_LIMITER`, and otherwise in the same cases as `client.check`.
+ */
+export function checkRateLimit(
+  env: RateLimiterEnv,
+  identifier: string,
+  type: string,
+  config: Limits,
+): Promise<GuideResult> {
+  return new Promise((settle, reject) => {
+    const resolve = (result: RateLimitResult) => settle(toGuideResult(result));
+    const namespace = requireNamespace(env, "RATE_LIMITER");
+    const check = buildCheck(identifier, type ?? "", config);
+    const route = ObjectNamespace.getRoute(namespace);
+    if (route !== undefined) return getRouteLimiter(route).decide(check, {}, resolve, reject);
+    // The failure of one Cloudflare object implies nothing about other objects, so it does not start an outage.
+    if (!fallbacks.has(namespace)) fallbacks.set(namespace, new Fallback(undefined));
+    const pending = new PendingDecision(fallbacks.get(namespace)!, check, {}, resolve, reject);
+    postToObject(namespace, `${type}:${check.identifier}`, "https://rate-limiter/check", pending.json).then(
+      (reply) => pending.onReply(reply),
+      (error) => pending.onError(error),
+    );
+  });
+}
+
+function toGuideResult({ allowed, remaining, resetTime, retryAfter, counted }: RateLimitResult): GuideResult {
+  const result: GuideResult = { allowed, remaining, resetTime };
+  // In the guide, even a limit of 0 waits for the end of its window.
+  if (!allowed) result.retryAfter = retryAfter ?? Math.max(1, Math.ceil((resetTime - Date.now()) / 1000));
+  if (!counted) result.counted = false;
+  return result;
+}
+
+/**
+ * Logs an entry in today's object (guide, "Audit Logger" and "Naming Strategies"). It is
+ * `client.logInBackground(entry, { ctx })`, and so never rejects (guide, "Graceful Degradation").
+ *
+ * @throws {TypeError} synchronously, if `env` lacks `AUDIT_LOGGER`, or the entry lacks `type` or `action`.
+ */
+export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
+  const namespace = requireNamespace(env, "AUDIT_LOGGER");
+  const route = ObjectNamespace.getRoute(namespace);
+  if (route !== undefined) return getRouteLog(route).add(entry, ctx);
+  if (!logs.has(namespace)) logs.set(namespace, new AuditLog(namespace));
+  return logs.get(namespace)!.add(entry, ctx);
+}

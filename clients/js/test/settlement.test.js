@@ -1,0 +1,195 @@
+/** How reservations end, and how their calls travel. scenarios.test.js checks the resulting bills. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import test from "node:test";
+import { promisify } from "node:util";
+
+import { Client } from "tallykeep-client";
+
+import { stopClock } from "./support/clock.js";
+import { errorLines } from "./support/console.js";
+import { ALLOWED, fakeNode, json, problem } from "./support/fake.js";
+
+const CHECK = { identifier: "a", type: "model" };
+const FAILURE = new RangeError("mine");
+const times = (length, call) => Array.from({ length }, (_, index) => call(index));
+const commitOf = (cost) => ({ reservation: "a", action: "commit", ...(cost !== undefined && { cost }) });
+
+/**
+ * Starts a node that accepts every item of every batch, and names each reservation after its identifier. Before it
+ * responds, it awaits `intercept(kind, response)`, which may respond instead.
+ */
+async function setUp(t, intercept = () => {}) {
+  const batches = [];
+  const node = await fakeNode(t, async ({ headers }, response, body) => {
+    const [[kind, items]] = Object.entries(JSON.parse(body));
+    batches.push({ kind, items, key: headers["idempotency-key"] });
+    await intercept(kind, response);
+    const accept = (item) => ({ status: 200, ...ALLOWED, reservation: item.identifier ?? "a", state: "any", id: "id" });
+    if (!response.headersSent) json(response, 200, { results: items.map(accept) });
+  });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const listSettlements = () => batches.filter(({ kind }) => kind === "settlements").flatMap(({ items }) => items);
+  return { node, client, batches, listSettlements };
+}
+
+test("concurrent reservations, settlements and charges each share a batch", async (t) => {
+  const { client, batches, listSettlements } = await setUp(t);
+  const results = await Promise.all(times(50, (index) => client.reserve({ ...CHECK, identifier: `${index}` })));
+  await Promise.all([
+    ...results.map(({ reservation }, index) => (index % 2 ? reservation.release() : reservation.commit(index))),
+    ...times(50, () => client.charge(CHECK)),
+  ]);
+  const sizes = batches.map(({ kind, items }) => `${items.length} ${kind}`);
+  assert.deepEqual(sizes.sort(), ["50 charges", "50 reservations", "50 settlements"]);
+  assert.deepEqual(listSettlements().slice(2, 4), [
+    { reservation: "2", action: "commit", cost: 2 },
+    { reservation: "3", action: "release" },
+  ]);
+});
+
+test("a call with the caller's key travels alone", async (t) => {
+  const { client, batches } = await setUp(t);
+  const calls = {
+    checks: (options) => client.check({ ...CHECK, ...options }),
+    reservations: (options) => client.reserve({ ...CHECK, ...options }),
+    charges: (options) => client.charge({ ...CHECK, ...options }),
+    entries: (options) => client.log({ type: "t", action: "a" }, options),
+  };
+  for (const [kind, call] of Object.entries(calls)) {
+    await Promise.all([call({}), call({ idempotencyKey: 'a "b"' }), call({}), call({ idempotencyKey: "c" })]);
+    const sent = batches.splice(0).map((one) => `${one.items.length} ${one.kind} ${one.key.replace(/.*ttl.*/, "new")}`);
+    assert.deepEqual(sent.sort(), [`1 ${kind} "a \\"b\\""`, `1 ${kind} "c"`, `2 ${kind} new`]);
+  }
+});
+
+test("a flood of checks neither drops nor delays a commit", async (t) => {
+  errorLines(t);
+  let unblock;
+  const blocked = new Promise((resolve) => (unblock = resolve));
+  const { client, batches } = await setUp(t, (kind) => kind === "checks" && blocked);
+  // Long checks fill the queue with fewer calls.
+  const limits = times(8, (index) => ({ requests: 1, windowMs: 1_000, name: `${index}`.repeat(64) }));
+  const check = { identifier: "a".repeat(512), type: "t".repeat(512), limits };
+  const flood = times(20_000, () => client.check(check));
+  const committed = client.reservation("a").commit(7);
+  assert.equal((await flood.at(-1)).counted, false);
+  await committed;
+  assert.ok(batches.length <= 5);
+  unblock();
+  await Promise.all(flood);
+});
+
+test("a scope commits the recorded cost, which after a failure is 0 for the named limits", async (t) => {
+  const { client, listSettlements } = await setUp(t);
+  const named = { tokens: 500, images: 2 };
+  for (const [reserved, records, finished, failed] of [
+    [undefined, [], undefined, undefined],
+    [5, [], undefined, undefined],
+    [5, [1, 2.5], 3, 3],
+    [5, [{ tokens: 1 }], { tokens: 1 }, { tokens: 1 }],
+    [named, [], undefined, { tokens: 0, images: 0 }],
+    [named, [{ tokens: 10 }, { tokens: 40 }], { tokens: 40 }, { tokens: 40, images: 0 }],
+    [named, [{ tokens: 10 }, { images: 1 }], { tokens: 10, images: 1 }, { tokens: 10, images: 1 }],
+  ]) {
+    const run = async (end) =>
+      (await client.reserve({ ...CHECK, cost: reserved })).reservation.run(async (reservation) => {
+        for (const cost of records) reservation.record(cost);
+        return end();
+      });
+    assert.equal(await run(() => "value"), "value");
+    await assert.rejects(
+      run(() => Promise.reject(FAILURE)),
+      FAILURE,
+    );
+    assert.deepEqual(listSettlements().slice(-2), [commitOf(finished), commitOf(failed)]);
+  }
+  const checks = [{ ...CHECK, cost: { tokens: 5 } }, CHECK, { ...CHECK, cost: { images: 1 } }];
+  const { reservation } = await client.reserveAll({ checks });
+  await assert.rejects(reservation.run(() => Promise.reject(FAILURE)));
+  assert.deepEqual(listSettlements().at(-1), commitOf({ tokens: 0, images: 0 }));
+});
+
+test("a scope settles only what is still open, and never masks its error", async (t) => {
+  const lines = errorLines(t);
+  let isRejecting = false;
+  const { client, listSettlements } = await setUp(t, (kind, response) => {
+    if (isRejecting && kind === "settlements") problem(response, 400, "unknown_limit");
+  });
+  const run = async (work) => (await client.reserve({ ...CHECK, cost: { tokens: 5 } })).reservation.run(work);
+  await run((reservation) => void reservation.release());
+  await client.flush();
+  isRejecting = true;
+  await assert.rejects(
+    run((reservation) => reservation.commit({ typo: 1 }).catch(() => Promise.reject(FAILURE))),
+    FAILURE,
+  );
+  const released = { reservation: "a", action: "release" };
+  assert.deepEqual(listSettlements(), [released, commitOf({ typo: 1 }), commitOf({ tokens: 0 })]);
+  assert.match(lines().join(), /a reservation was not settled: the commit failed: 400/);
+});
+
+test("a commit is sent although its caller has cancelled, and ctx and a flush wait for it", async (t) => {
+  const { client, listSettlements } = await setUp(t);
+  const promises = [];
+  const ctx = { waitUntil: (promise) => promises.push(promise) };
+  for (const wait of [() => Promise.all(promises), () => client.flush()]) {
+    const abort = new AbortController();
+    const { reservation } = await client.reserve({ ...CHECK, signal: abort.signal, ctx });
+    const before = listSettlements().length;
+    reservation.record(3);
+    void reservation.commit();
+    abort.abort();
+    await wait();
+    assert.deepEqual(listSettlements().slice(before), [commitOf(3)]);
+  }
+});
+
+test("a reservation that arrives after its caller has cancelled is released", async (t) => {
+  const abort = new AbortController();
+  const { client, listSettlements } = await setUp(t, () => abort.abort(FAILURE));
+  await assert.rejects(client.reserve({ ...CHECK, signal: abort.signal }), FAILURE);
+  await client.flush();
+  assert.deepEqual(listSettlements(), [{ reservation: "a", action: "release" }]);
+});
+
+test("after an outage the first settlement is resent, until a flush gives up and logs it", async (t) => {
+  errorLines(t);
+  const lines = t.mock.method(console, "log", () => {}).mock;
+  const advance = stopClock(t);
+  let isDown = true;
+  const { client, batches, listSettlements } = await setUp(t, (_, response) => {
+    if (isDown) problem(response, 503, "no_leader", { "Retry-After": "600" });
+  });
+  const reservation = client.reservation("a");
+  await assert.rejects(reservation.commit(7), { retryable: true });
+  await assert.rejects(reservation.release(), { retryable: true });
+  isDown = false;
+  batches.length = 0;
+  await client.flush();
+  assert.deepEqual([listSettlements(), lines.callCount()], [[commitOf(7)], 0]);
+
+  isDown = true;
+  await assert.rejects(client.reservation("a").commit(8), { retryable: true });
+  const flushed = client.flush();
+  advance(61_000);
+  await flushed;
+  assert.deepEqual(
+    lines.calls.map((call) => JSON.parse(call.arguments[0])),
+    [commitOf(8)],
+  );
+});
+
+test("a program sends its last commit before it ends, or logs it if it exits", async (t) => {
+  const { node, listSettlements } = await setUp(t);
+  const run = async (end) => {
+    const program = `
+      import { Client } from "tallykeep-client";
+      new Client({ endpoints: ["${node.endpoint}"], timeoutMs: 60_000 }).reservation("a").commit(7); ${end}`;
+    const options = { cwd: new URL(".", import.meta.url) };
+    return (await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], options)).stdout;
+  };
+  assert.deepEqual(await Promise.all([run(""), run("process.exit();")]), ["", `${JSON.stringify(commitOf(7))}\n`]);
+  assert.deepEqual(listSettlements(), [commitOf(7)]);
+});

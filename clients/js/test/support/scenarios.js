@@ -1,0 +1,76 @@
+/** Runs a scenario of tests/scenarios.json. It imports nothing, because it also runs in workerd, Deno and Bun. */
+
+/** The calls that take `ctx`. */
+const DECISIONS = ["check", "checkAll", "reserve", "reserveAll"];
+/** The error by which the step `fail` leaves a reservation's scope. */
+const FAILURE = new Error("the work failed");
+
+/**
+ * Runs the steps with a new identifier, and throws on the first mismatch.
+ * @param killLeader An async function. Only the step `loseLeader` calls it.
+ * @param ctx The `ctx` of a Worker's handler.
+ */
+export function runScenario(client, steps, { killLeader, ctx } = {}) {
+  return runSteps(steps, { client, killLeader, ctx, identifier: crypto.randomUUID(), reservations: {} });
+}
+
+async function runSteps(steps, run) {
+  for (const step of steps) {
+    for (let time = 0; time < (step.times ?? 1); time++) await runStep(step, run);
+  }
+}
+
+async function runStep(step, run) {
+  const mismatch = (what, cause) => new Error(`${JSON.stringify(step)}: ${what}`, { cause });
+  let result;
+  try {
+    result = await perform(step, run);
+  } catch (error) {
+    if (step.error !== undefined && step.error === (error instanceof TypeError ? "argument" : error.code)) return;
+    throw mismatch(`threw ${error}`, error);
+  }
+  if (step.error !== undefined) throw mismatch("did not throw");
+  if (step.expect !== undefined && !matches(result, step.expect)) throw mismatch(`returned ${JSON.stringify(result)}`);
+  if (step.as !== undefined) run.reservations[step.as] = result.reservation;
+}
+
+async function perform({ call, on, args = {}, steps }, run) {
+  const { client, identifier, ctx } = run;
+  if (on !== undefined) return useReservation(run.reservations[on], call, args);
+  if (call === "loseLeader") return loseLeader(args, steps, run);
+  const { idempotencyKey, checks, ...fields } = args;
+  const key = idempotencyKey === undefined ? {} : { idempotencyKey: identifier + idempotencyKey };
+  if (call === "log") return client.log({ userId: identifier, ...fields }, key);
+  if (call === "query") return client.query({ userId: identifier, ...fields });
+  const subject = checks === undefined ? { identifier } : { checks: checks.map((check) => ({ identifier, ...check })) };
+  return client[call]({ ...subject, ...fields, ...key, ...(DECISIONS.includes(call) && { ctx }) });
+}
+
+async function useReservation(reservation, call, { cost }) {
+  if (call === "finish") return reservation.run(() => {});
+  if (call !== "fail") return reservation[call](cost);
+  const thrown = await reservation.run(() => Promise.reject(FAILURE)).catch((error) => error);
+  if (thrown !== FAILURE) throw new Error(`the scope did not rethrow its error, but ended with ${thrown}`);
+}
+
+async function loseLeader({ callers, rounds }, steps, run) {
+  let killed;
+  const call = async () => {
+    for (let round = 0; round < rounds; round++) {
+      // The rounds are faster than the kill, so the last one waits for it.
+      if (round === rounds - 1) await killed;
+      await runSteps(steps, { ...run, reservations: {} });
+      killed ??= run.killLeader();
+    }
+  };
+  await Promise.all(Array.from({ length: callers }, call));
+  await killed;
+}
+
+function matches(actual, expected) {
+  if (expected === null) return actual === undefined || actual === null;
+  if (typeof expected !== "object") return actual === expected;
+  if (Array.isArray(expected) && actual?.length !== expected.length) return false;
+  if ("min" in expected) return typeof actual === "number" && expected.min <= actual && actual <= expected.max;
+  return Object.entries(expected).every(([name, one]) => matches(actual?.[name], one));
+}

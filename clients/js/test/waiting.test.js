@@ -1,0 +1,98 @@
+/** Callers that wait for their turn, and callers that cancel. */
+
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { createInterface } from "node:readline";
+import test from "node:test";
+
+import { Client } from "tallykeep-client";
+
+import { ALLOWED, checkingNode, fakeNode, json } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+import { start, stop } from "./support/processes.js";
+import { waitFor } from "./support/wait.js";
+
+const CHECK = { identifier: "a", type: "api" };
+const DENIED = { ...ALLOWED, allowed: false, remaining: 0 };
+const denyFor = (retryAfterMs) => ({ ...DENIED, retryAfter: Math.ceil(retryAfterMs / 1000), retryAfterMs });
+
+test("a denied check is repeated after its retry time, with a new key", async (t) => {
+  const timesMs = [];
+  const node = await checkingNode(t, () => (timesMs.push(performance.now()) < 3 ? denyFor(50) : ALLOWED));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const { signal } = new AbortController();
+  assert.equal((await client.check({ ...CHECK, waitMs: 60_000, signal })).allowed, true);
+  // A timer may fire a millisecond early.
+  assert.ok(timesMs[2] - timesMs[0] >= 98);
+  assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 3);
+  assert.deepEqual(getEventListeners(signal, "abort"), []);
+});
+
+test("a denial is returned at once if waiting cannot help before the deadline", async (t) => {
+  for (const denial of [DENIED, denyFor(3_600_001)]) {
+    const node = await checkingNode(t, () => denial);
+    const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+    assert.deepEqual(await client.check({ ...CHECK, waitMs: 3_600_000 }), { ...denial, counted: true });
+    assert.equal(node.requests.length, 1);
+  }
+});
+
+test("a signal ends a call before it is sent, in flight, and in its sleep", async (t) => {
+  const reason = new RangeError("mine");
+  const held = [];
+  const silent = await fakeNode(t, (_, response) => held.push(response));
+  const unanswered = new Client({ endpoints: [silent.endpoint], timeoutMs: 60_000 });
+  await assert.rejects(unanswered.reserve({ ...CHECK, signal: AbortSignal.abort(reason) }), reason);
+  const inFlight = new AbortController();
+  const sent = unanswered.checkAll({ checks: [CHECK], signal: inFlight.signal });
+  await waitFor("the check has arrived", () => silent.requests.length > 0);
+  inFlight.abort(reason);
+  await assert.rejects(sent, reason);
+  assert.deepEqual(
+    silent.requests.map(({ path }) => path),
+    ["/check/batch?binding=RATE_LIMITER"],
+  );
+  json(held[0], 200, ALLOWED);
+
+  const node = await checkingNode(t, () => denyFor(3_000_000));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const asleep = new AbortController();
+  const waiting = client.check({ ...CHECK, waitMs: 3_600_000, signal: asleep.signal });
+  // Both checks are in one batch, so the first is asleep after this turn of the event loop.
+  await client.check(CHECK);
+  await new Promise(setImmediate);
+  asleep.abort(reason);
+  await assert.rejects(waiting, reason);
+});
+
+test("three processes use a shared token bucket fully and evenly", async (t) => {
+  // A short run on a busy machine can only show that nobody starves, and that nobody waits for whole seconds.
+  const [seconds, totalMin, eachMin] = process.env.LONG_TESTS ? [30, 270, 50] : [4, 24, 1];
+  const cluster = await installCluster(t);
+  const limits = { requests: 10, windowMs: 1_000, algorithm: "token-bucket", burst: 2 };
+  const program = `
+    import { once } from "node:events";
+    import { Client } from "tallykeep-client";
+    const client = new Client({ timeoutMs: 60_000, fallback: "deny" });
+    const check = { identifier: "shared", limits: ${JSON.stringify(limits)} };
+    await client.check({ ...check, cost: 0 });
+    console.log("ready");
+    const endMs = Number((await once(process.stdin, "data"))[0]);
+    let turns = 0;
+    while (Date.now() < endMs && (await client.check({ ...check, waitMs: Math.max(0, endMs - Date.now()) })).allowed) turns++;
+    console.log(turns);`;
+  const options = { cwd: new URL(".", import.meta.url), env: { ...process.env, TALLYKEEP_URL: cluster.url } };
+  const children = [1, 2, 3].map(() => {
+    const child = start(process.execPath, ["--input-type=module", "-e", program], options);
+    t.after(() => stop(child));
+    child.stderr.pipe(process.stderr);
+    return { child, lines: createInterface({ input: child.stdout })[Symbol.asyncIterator]() };
+  });
+  const readLines = () => Promise.all(children.map(async ({ lines }) => (await lines.next()).value));
+  assert.deepEqual(await readLines(), ["ready", "ready", "ready"]);
+  const endMs = Date.now() + seconds * 1000;
+  for (const { child } of children) child.stdin.end(`${endMs}`);
+  const turns = (await readLines()).map(Number);
+  t.diagnostic(`turns: ${turns}`);
+  assert.ok(turns[0] + turns[1] + turns[2] >= totalMin && Math.min(...turns) >= eachMin, `${turns}`);
+});
