@@ -8,13 +8,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from decimal import Decimal
-from functools import partial
 from ipaddress import ip_address
 from typing import Any
 from uuid import UUID
 
 import pytest
 
+from conftest import Connect
+from support.ports import dead_endpoint
 from tallykeep import (
     Check,
     Client,
@@ -25,6 +26,7 @@ from tallykeep import (
     RequestError,
     ServerError,
     _api,
+    network_of,
 )
 from tallykeep._checks import ValidCheck, validate_checks
 from tallykeep._http import Response
@@ -48,7 +50,7 @@ def checked(*arguments: Any) -> Any:
 
 def decision(answer: Response) -> Decision:
     """What the answer to a whole request decides."""
-    return _api.parse_single(answer, is_reserved=False)[0]
+    return _api.check_atomically(_api.check_all([]), None).read(answer)[0]
 
 
 def test_a_check_names_its_limiter_and_its_limit() -> None:
@@ -110,12 +112,13 @@ def test_limits_may_differ_only_in_their_anchor_day() -> None:
 
 def test_a_charge_sends_and_gives_what_a_check_does() -> None:
     check = valid("i", "login", 5, 1, None, 1800)
-    charge = _api.charge(check, None, None)
-    assert (charge.request.path, charge.request.body) == ("/charge", check.json)
-    charged = answer({"allowed": True, "remaining": 0, "resetTime": 7})
-    assert charge.read(charged) == Decision(True, 0, 7)
+    charge = _api.charge_batch([_api.charge(check, None)])
+    body = b'{"charges":[%s]}' % check.json
+    assert (charge.request.path, charge.request.body) == ("/charge/batch", body)
+    charged = {"status": 200, "limit": 5, "allowed": True, "remaining": 0, "resetTime": 7}
+    assert charge.read(answer({"results": [charged]})) == [Decision(True, 0, 7, limit=5)]
     with pytest.raises(ValueError, match="cost must be a number from 0"):
-        _api.charge(valid("i", "login", cost=-1), None, None)
+        _api.charge(valid("i", "login", cost=-1), None)
 
 
 def test_a_refund_names_its_limiter_and_its_amount() -> None:
@@ -127,8 +130,8 @@ def test_a_refund_names_its_limiter_and_its_amount() -> None:
     assert refund.read(answer({"refunded": 2})) == {"refunded": 2}
     with pytest.raises(ProtocolError, match="has no refunded"):
         refund.read(answer({}))
-    alone = _api.refund("", None, 1, None, None).request.body
-    assert json.loads(alone) == {"identifier": "-", "amount": 1}
+    alone = _api.refund(0, None, 1, None, None).request.body
+    assert json.loads(alone) == {"identifier": "0", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
             _api.refund("i", None, amount, None, None)  # type: ignore[arg-type]
@@ -243,12 +246,14 @@ def test_a_wrong_argument_is_named(
 def test_decisions_are_read() -> None:
     allowed = answer({"allowed": True, "remaining": 95, "resetTime": 7})
     assert decision(allowed) == Decision(True, 95, 7, None)
-    denied = answer({"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 45}, 429)
+    denied = answer({"allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 45}, 429)
     assert decision(denied) == Decision(False, 0, 7, 45)
+    waits_s = [Decision(False, 0, 7, one).retry_after_s for one in (None, 1, 1_000, 1_001)]
+    assert waits_s == [None, 1, 1, 2]
 
 
 def test_the_decision_of_each_limit_is_read() -> None:
-    denied = {"allowed": False, "remaining": 2, "resetTime": 9, "retryAfter": 1}
+    denied = {"allowed": False, "remaining": 2, "resetTime": 9, "retryAfterMs": 1}
     limits = [
         {"name": None, "limit": 5, "allowed": True, "remaining": 4, "resetTime": 7},
         {"name": "tokens", "limit": 5, **denied},
@@ -265,7 +270,8 @@ def test_a_decision_says_what_a_soft_limit_would_deny() -> None:
 
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:
-    request = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)], None)
+    atomic = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)])
+    request = _api.check_atomically(atomic, None).request
     assert (request.path, json.loads(request.body)) == (
         "/check/batch",
         {
@@ -276,7 +282,7 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
             "atomic": True,
         },
     )
-    denied = {"allowed": False, "remaining": 1, "resetTime": 7, "retryAfter": 3}
+    denied = {"allowed": False, "remaining": 1, "resetTime": 7, "retryAfterMs": 3}
     other = {"status": 200, "allowed": True, "remaining": 4, "resetTime": 9}
     each = (Decision(False, 1, 7, 3), Decision(True, 4, 9))
     results = [{"status": 429, **denied}, other]
@@ -289,39 +295,45 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
 
 
 def test_a_reservation_is_of_one_check_or_of_several() -> None:
-    one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge", None)
+    one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
+    several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge")
+    request = _api.reserve_batch([one, several], None)
     holding = {"ttlMs": 30_000, "onExpiry": "charge"}
-    assert (one.path, json.loads(one.body)) == (
-        "/reserve",
-        {"identifier": "i", "type": "llm", "cost": {"tokens": 4000}, **holding},
-    )
-    several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge", None)
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
-    assert json.loads(several.body) == {"checks": checks, **holding}
-    allowed = {"allowed": True, "remaining": 1, "resetTime": 7}
+    assert request.path == "/reserve/batch"
+    assert json.loads(request.body)["reservations"] == [
+        {"identifier": "i", "type": "llm", "cost": {"tokens": 4000}, **holding},
+        {"checks": checks, **holding},
+    ]
+    allowed = {"status": 200, "allowed": True, "remaining": 1, "resetTime": 7}
     held = {**allowed, "reservation": "r-1", "state": "open", "expiresTime": 9}
-    read = partial(_api.parse_single, is_reserved=True)
-    assert read(answer(held)) == (Decision(True, 1, 7), "r-1", None)
-    denied = {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 1}
-    assert read(answer(denied, 429)) == (Decision(False, 0, 7, 1), None, None)
-    with pytest.raises(ProtocolError, match="has no reservation"):
-        read(answer(allowed))
+    denied = {"status": 429, "allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 1}
+    response = answer({"results": [held, denied, allowed]})
+    *decided, invalid = _api.parse_decisions(response, 3, _api.parse_reserved)[0]
+    assert decided == [(Decision(True, 1, 7), "r-1"), (Decision(False, 0, 7, 1), None)]
+    assert isinstance(invalid, ProtocolError)
 
 
 def test_a_reservation_is_settled_by_its_id() -> None:
-    for operation, action, body, state in (
-        (_api.commit("r/1", None)[0], "commit", {}, "committed"),
-        (_api.commit("r/1", 1799.5)[0], "commit", {"cost": 1800}, "committed"),
-        (_api.commit("r/1", {"tokens": 0})[0], "commit", {"cost": {"tokens": 0}}, "committed"),
-        (_api.release("r/1"), "release", {}, "released"),
-        (_api.extend("r/1", 5), "extend", {"ttlMs": 5}, "open"),
-    ):
-        request = operation.request
-        assert request.path == f"/reservations/r%2F1/{action}"
-        assert (json.loads(request.body), request.settles) == (body, True)
-        operation.read(answer({"reservation": "r/1", "state": state}))
-        with pytest.raises(ProtocolError, match="has no state"):
-            operation.read(answer({}))
+    commits = [_api.settle('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
+    batch = _api.settle_batch([*commits, _api.settle("r", "release")])
+    commit = {"reservation": 'r"1', "action": "commit"}
+    assert (batch.request.path, batch.request.settles) == ("/settle/batch", True)
+    assert json.loads(batch.request.body)["settlements"] == [
+        commit,
+        {**commit, "cost": 1800},
+        {**commit, "cost": {"tokens": 0}},
+        {"reservation": "r", "action": "release"},
+    ]
+    settled = {"status": 200, "state": "committed"}
+    results = [settled, settled, {"status": 409, "code": "reservation_settled"}, {"status": 200}]
+    kinds = [type(one) for one in batch.read(answer({"results": results}))]
+    assert kinds == [str, str, RequestError, ProtocolError]
+    extend = _api.extend("r/1", 5)
+    request = extend.request
+    assert (request.path, request.body) == ("/reservations/r%2F1/extend", b'{"ttlMs":5}')
+    with pytest.raises(ProtocolError, match="has no state"):
+        extend.read(answer({}))
 
 
 # As a program without types calls it.
@@ -334,15 +346,20 @@ untyped: Any = _api
         (lambda: validate_checks([]), ValueError, "checks must have 1 to 16 checks"),
         (lambda: validate_checks([Check("i", "t")] * 17), ValueError, "checks must have 1"),
         (lambda: validate_checks([untyped]), TypeError, "checks must be a list of Check"),
-        (lambda: _api.reserve(valid("i", "t"), 0, "release", None), ValueError, "ttl_ms must be"),
+        (lambda: _api.reserve(valid("i", "t"), 0, "release"), ValueError, "ttl_ms must be"),
         (
-            lambda: untyped.reserve(valid("i", "t"), 1, "keep", None),
+            lambda: untyped.reserve(valid("i", "t"), 1, "keep"),
             ValueError,
             "on_expiry must be one of release, charge",
         ),
-        (lambda: untyped.commit(None, None), TypeError, "id must be a string, not NoneType"),
-        (lambda: _api.commit("", None), ValueError, "id must have 1 to 512 bytes"),
-        (lambda: _api.commit("r", -1), ValueError, "cost must be a number from 0"),
+        (
+            lambda: make_client([GOOD]).reservation(None),
+            TypeError,
+            "id must be a string, not NoneType",
+        ),
+        (lambda: Client([GOOD]).reservation(""), ValueError, "id must have 1 to 512 bytes"),
+        (lambda: Client([GOOD]).reservation("r").commit(-1), ValueError, "cost must be a number"),
+        (lambda: Client([GOOD]).reservation("r").record(-1), ValueError, "cost must be a number"),
         (lambda: _api.extend("r", 86_400_001), ValueError, "ttl_ms must be an integer from 1 to"),
     ],
 )
@@ -361,10 +378,10 @@ def test_a_wrong_argument_of_a_reservation_is_named(
         (200, b"{}"),
         (200, b'{"allowed":true,"remaining":1}'),
         (200, b'{"allowed":1,"remaining":1,"resetTime":1}'),
-        (200, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfter":1}'),
+        (200, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfterMs":1}'),
         (200, b'{"allowed":true,"remaining":0,"resetTime":1,"limits":[{}]}'),
         (429, b'{"allowed":true,"remaining":1,"resetTime":1}'),
-        (429, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfter":"1"}'),
+        (429, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfterMs":"1"}'),
         (302, b""),
         (204, b""),
         (403, b"<h1>no</h1>"),
@@ -397,7 +414,7 @@ def test_a_4xx_is_told_in_the_clusters_words() -> None:
 
 def test_each_check_of_a_batch_has_its_own_result() -> None:
     def read(answer: Response) -> list[Any]:
-        return _api.parse_decisions(answer, 4)[0]
+        return _api.parse_decisions(answer, 4, _api.parse_decision)[0]
 
     allowed, denied, unknown, full = read(
         answer(
@@ -409,7 +426,7 @@ def test_each_check_of_a_batch_has_its_own_result() -> None:
                         "allowed": False,
                         "remaining": 0,
                         "resetTime": 7,
-                        "retryAfter": 1,
+                        "retryAfterMs": 1,
                     },
                     {"status": 400, "detail": "no policy for a", "code": "no_policy"},
                     {"status": 507, "detail": "full", "code": "object_full"},
@@ -551,6 +568,37 @@ def test_arguments_of_a_client_are_checked(
 ) -> None:
     with pytest.raises(error, match=what):
         make()
+
+
+@pytest.mark.parametrize("identifier", ["", None, b"", []])
+def test_billing_calls_reject_an_empty_identifier(connect: Connect, identifier: object) -> None:
+    client = connect([dead_endpoint()])
+    calls: dict[str, dict[str, object]] = {
+        "grant": {"limit": "tokens", "id": "paid", "amount": 1},
+        "revoke_grant": {"id": "paid"},
+        "list_grants": {},
+        "get_terms": {},
+        "change_terms": {"plan": "pro"},
+        "refund": {"amount": 1},
+        "query_usage": {},
+    }
+    for name, arguments in calls.items():
+        with pytest.raises(ValueError, match="identifier must not be empty"):
+            getattr(client, name)(identifier, "api", **arguments)
+
+
+def test_a_network_may_be_wider() -> None:
+    networks = [network_of("2001:db8:1:2ff::1", length) for length in (64, 56, 48, 1)]
+    assert networks == [
+        "2001:db8:1:2ff::/64",
+        "2001:db8:1:200::/56",
+        "2001:db8:1:0::/48",
+        "0:0:0:0::/1",
+    ]
+    assert network_of("::ffff:1.2.3.4", prefix_length=8) == "1.2.3.4"
+    for length in (0, 65):
+        with pytest.raises(ValueError, match="prefix_length must be"):
+            network_of("1.2.3.4", length)
 
 
 def test_the_client_needs_no_package_of_its_extras() -> None:

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, FakeNode, Reply, allow
+from support.fake import ALLOWED, Asked, Reply, allow, grant, list_items
 from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
@@ -78,9 +78,9 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     start_ms = now_ms() // 1000 * 1000 - 3 * DAY_MS
     tokens = metered("tokens", 10) | {"period": "year", "anchorTime": start_ms}
     put_policy(cluster, plan, {"limits": [tokens, RATE]})
-    grant = {"limit": "tokens", "id": "paid", "amount": 100, "expires_time_ms": now_ms() + DAY_MS}
+    paid = {"limit": "tokens", "id": "paid", "amount": 100, "expires_time_ms": now_ms() + DAY_MS}
     for _ in range(2):
-        assert client.grant(name, plan, **grant)["expiresTime"] == grant["expires_time_ms"]
+        assert client.grant(name, plan, **paid)["expiresTime"] == paid["expires_time_ms"]
     decision = client.check(name, plan, cost={"tokens": 30})
     assert [one.balance for one in (decision, *decision.limits)] == [80, 80, None]
     client.reset(name, plan, limit="rate")
@@ -214,8 +214,7 @@ def serve(reply: Reply, asked: Asked) -> None:
     reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in items], "policies": policies})
 
 
-def list_charges(node: FakeNode) -> list[Any]:
-    return [one for asked in node.requests for one in json.loads(asked.body).get("charges", ())]
+list_charges = partial(list_items, kind="charges")
 
 
 @pytest.fixture
@@ -240,7 +239,7 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
     client.check("x", "pro", requests=1, window_ms=1)
     client.reserve("released", "pro")[1].release()
     client.reserve("y", "pro", cost=3)[1].commit({"a": 5})
-    _, reservation = client.reserve("z", "pro", cost={"a": 3, "b": 0})
+    _, reservation = client.reserve("z", "pro", cost={"a": 3, "b": 3})
     for _ in range(2):
         reservation.commit(6)
     node.answer = serve
@@ -264,11 +263,20 @@ def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Node
     assert raised.value.code == "unknown_limit"
     reservation.commit({"a": 2, "rate": 1})
     both = [Check("member", "pro", cost={"rate": 1}), Check("team", "pro", cost={"a": 0, "b": 1})]
-    client.reserve_all(both)[1].commit({"a": 7})
+    _, reservation = client.reserve_all(both)
+    with pytest.raises(RequestError, match="reserved with different costs") as raised:
+        reservation.commit(7)
+    assert (raised.value.status, raised.value.code) == (400, "invalid_field")
+    client.reserve_all(both[1:])[1].commit(0)
+    _, failed = client.reserve("y", "pro", cost={"a": 9})
+    failed.record({"a": 4})
+    with pytest.raises(ZeroDivisionError), failed:
+        _ = 1 / 0
+    reservation.commit({"a": 7})
     node.answer = serve
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "team")
     billed = [(one["identifier"], one["cost"]) for one in list_charges(node)]
-    assert billed == [("x", {"a": 2}), ("team", {"a": 7, "b": 1})]
+    assert billed == [("x", {"a": 2}), ("y", {"a": 4}), ("team", {"a": 7, "b": 1})]
 
 
 @pytest.mark.usefixtures("quick")
@@ -336,20 +344,26 @@ def test_waiting_reports_do_not_keep_a_process_alive() -> None:
 
 
 @pytest.mark.usefixtures("quick")
-def test_the_settlement_of_a_block_is_resent(connect: Connect, nodes: Nodes) -> None:
+def test_the_first_settlement_of_a_reservation_is_resent(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(FAULTS["overloaded"])
-    client, settled = connect([node.endpoint]), set()
+    client = connect([node.endpoint])
+    settled: set[tuple[str, str]] = set()
     with pytest.raises(ZeroDivisionError), client.reservation("a"):
         _ = 1 / 0
-    with pytest.raises(OutageError), client.reservation("b"):
+    for call in (client.reservation("b").release, client.reservation("b").commit):
+        with pytest.raises(OutageError):
+            call()
+    with pytest.raises(OutageError), client.reservation("c"):
         pass
 
     def settle(reply: Reply, asked: Asked) -> None:
-        reply.json(200, {"state": "settled"})
-        settled.add(asked.path)
+        items = json.loads(asked.body)["settlements"]
+        settled.update((one["reservation"], one["action"]) for one in items)
+        grant(reply, asked)
 
     node.answer = settle
-    wait_for("both", lambda: settled == {"/reservations/a/release", "/reservations/b/commit"})
+    wait_for("all are resent", lambda: len(settled) >= 3)
+    assert settled == {("a", "commit"), ("b", "release"), ("c", "commit")}
 
 
 # A cost, and the months in which it may appear: 0, 1, or None for neither.

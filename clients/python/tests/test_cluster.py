@@ -47,6 +47,7 @@ def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: InstalledClu
     decisions = [client.check(name, "login", requests=5, window_ms=HOUR_MS) for _ in range(7)]
     assert [one.allowed for one in decisions] == [True] * 5 + [False] * 2
     assert [one.remaining for one in decisions] == [4, 3, 2, 1, 0, 0, 0]
+    assert {one.limit for one in decisions} == {5}
     assert len({one.reset_time_ms for one in decisions}) == 1
     assert abs(decisions[0].reset_time_ms - before_ms - HOUR_MS) < 60_000
     assert [one.retry_after_s for one in decisions[:5]] == [None] * 5
@@ -86,6 +87,7 @@ def test_checks_together_are_all_counted_or_none(
     ]
     assert [[each.remaining for each in one.results] for one in decisions] == [[0, 5], [0, 5]]
     assert decisions[1].retry_after_s is not None
+    assert [one.limit for one in (decisions[1], *decisions[1].results)] == [1, 1, 9]
     with pytest.raises(RequestError, match=r"checks\[1\]: ") as caught:
         client.check_all(
             [checks[1], Check(name, "user", limits=[Limit(1, period="day", time_zone="Mars")])]
@@ -253,6 +255,9 @@ def test_a_callers_key_holds_across_calls(connect: Connect, cluster: InstalledCl
     with pytest.raises(RequestError) as caught:
         client.check(name, requests=11, window_ms=HOUR_MS, idempotency_key=name)
     assert caught.value.status == 422
+    keyed = {"requests": 10, "window_ms": HOUR_MS, "idempotency_key": some()}
+    assert client.reserve(name, **keyed)[1].id == client.reserve(name, **keyed)[1].id
+    assert client.check(name, requests=10, window_ms=HOUR_MS).remaining == 6
 
 
 class Load:

@@ -391,7 +391,8 @@ def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(
 def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_outage(
     connect: Connect, nodes: Nodes
 ) -> None:
-    answers = [FAULTS["broken"], lambda reply, _: reply.problem(409, "reservation_expired"), allow]
+    expired = {"results": [{"status": 409, "code": "reservation_expired"}]}
+    answers = [FAULTS["broken"], lambda reply, _: reply.json(200, expired), allow]
     (node,) = nodes(lambda reply, asked: answers.pop(0)(reply, asked))
     client = connect([node.endpoint], timeout_s=60)
     decision, _ = client.reserve("a", **LIMIT)
@@ -423,3 +424,54 @@ def test_the_first_stage_of_the_last_response_that_has_not_expired_applies(
     for now_ms, passed in ((0, 0), (10_000, 5), (20_000, 2)):
         clock[0] = now_ms
         assert sum(client.check("a", "api").allowed for _ in range(9)) == passed
+
+
+@pytest.mark.parametrize("fallback", ["local", "deny"])
+def test_a_denial_states_a_short_wait_unless_waiting_cannot_help(
+    connect: Connect, nodes: Nodes, clock: list[int], fallback: str
+) -> None:
+    tokens = {"name": "tokens", "requests": 0, "period": "month", "metered": True}
+    block = {"type": "api", "limits": [{"requests": 0, "windowMs": 1_000}]}
+    policies = [
+        {"type": "api", "limits": [tokens, {"name": "calls", "requests": 5, "period": "month"}]},
+        {**block, "identifier": "banned"},
+        {**block, "identifier": "paused", "expiresTime": HOUR_MS},
+    ]
+    results = [{"status": 200, **ALLOWED}]
+    (node,) = nodes(lambda reply, _: reply.json(200, {"results": results, "policies": policies}))
+    client = connect([node.endpoint], fallback=fallback, fallback_limit=Limit(1, period="month"))
+    client.check("a", "api")
+    node.answer = FAULTS["overloaded"]
+    client.check("a", **LIMIT, cost=3)
+
+    temporary = [
+        client.check("a", "api", cost={"tokens": 100}),
+        client.reserve("a", "api", cost={"tokens": 100})[0],
+        client.check_all([Check("a", "api"), Check("b", None, 1, HOUR_MS)]),
+        client.check("a", **LIMIT),
+        client.check("paused", "api"),
+        # The real policy may have a higher limit, or a limit of that name.
+        client.check("a", "unknown", cost=2),
+        client.check("a", "unknown", cost={"tokens": 1}),
+    ]
+    for decision in temporary:
+        assert (decision.allowed, decision.retry_after_ms) == (False, 1_000)
+        parts = [decision, *decision.results]
+        for part in parts + [limit for one in parts for limit in one.limits]:
+            assert max(part.reset_time_ms, part.retry_after_ms or 0) <= 1_000
+    permanent = [
+        client.check("banned", "api"),
+        client.check("a", requests=0, window_ms=1),
+        client.check("a", "api", cost={"calls": 6}),
+        client.check("paused", "api", cost={"typo": 1}),
+        client.check_all([Check("paused", "api"), Check("banned", "api")]),
+    ]
+    assert [(one.allowed, one.retry_after_ms) for one in permanent] == [(False, None)] * 5
+
+
+def test_a_denial_states_a_local_wait_below_a_second(connect: Connect, clock: list[int]) -> None:
+    client = connect([dead_endpoint()])
+    client.check("a", requests=1, window_ms=300)
+    clock[0] = 50
+    denial = client.check("a", requests=1, window_ms=300)
+    assert (denial.retry_after_ms, denial.reset_time_ms, denial.limit) == (250, 300, 1)

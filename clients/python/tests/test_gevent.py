@@ -100,3 +100,38 @@ def test_a_child_does_not_continue_its_parents_batch(cluster: InstalledCluster) 
     assert (result.returncode, result.stderr) == (0, "")
     with Client(cluster.url, timeout_s=60) as client:
         assert [entry.action for entry in client.query(type=type).entries] == ["child", "parent"]
+
+
+KILL_WHILE_STREAMING = """
+import gevent.monkey; gevent.monkey.patch_all()
+import gevent, gevent.event, sys
+from tallykeep import Client, Limit
+
+client, limits = Client(timeout_s=60), [Limit(100, 3_600_000, name="tokens")]
+is_streaming = gevent.event.Event()
+
+def stream():
+    with client.reserve(sys.argv[1], limits=limits, cost={"tokens": 50})[1] as reservation:
+        reservation.record({"tokens": 7})
+        is_streaming.set()
+        gevent.sleep(600)
+
+request = gevent.spawn(stream)
+is_streaming.wait()
+# The second kill interrupts the wait for the commit.
+request.kill(block=False)
+request.kill()
+client.close()
+print(Client(timeout_s=60).check(sys.argv[1], limits=limits, cost=0).remaining)
+"""
+
+
+def test_a_killed_greenlet_commits_what_it_recorded(cluster: InstalledCluster) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", KILL_WHILE_STREAMING, some()],
+        env=os.environ | {"TALLYKEEP_URL": cluster.url},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert (result.returncode, result.stderr, result.stdout) == (0, "", "93\n")

@@ -138,6 +138,8 @@ def test_in_an_outage_the_fallback_counts(fallback: str, passed: int) -> None:
     with storage.client:
         limiter = strategies.FixedWindowRateLimiter(storage)
         assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == passed
+        # The libraries turn this time into `Retry-After`.
+        assert limiter.get_window_stats(parse("3/hour"), "a").reset_time <= time.time() + 1
 
 
 def test_flask_limiter(cluster: InstalledCluster) -> None:

@@ -8,15 +8,13 @@ import re
 import socket
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply, allow, announcing, checks, fake_nodes
+from support.fake import ALLOWED, Asked, Reply, allow, announcing, checks, fake_nodes, grant
 from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import (
@@ -394,12 +392,6 @@ def test_a_long_page_comes_whole(connect: Connect, nodes: Nodes) -> None:
     assert [len(entry.details["x"]) for entry in page.entries] == [10**6] * 5
 
 
-def settle(reply: Reply, asked: Asked) -> None:
-    """Makes the reservation "r-1", and settles any."""
-    state = {"commit": "committed", "release": "released"}.get(asked.path.rsplit("/")[-1], "open")
-    reply.json(200, {**ALLOWED, "reservation": "r-1", "state": state})
-
-
 def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
     connect: Connect, nodes: Nodes
 ) -> None:
@@ -415,7 +407,7 @@ def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
     faults = iter([drop, internal, half, busy, unknown, internal])
 
     def fail(reply: Reply, asked: Asked) -> None:
-        next(faults, settle)(reply, asked)
+        next(faults, grant)(reply, asked)
 
     one, other = nodes(fail, fail)
     client = connect([one.endpoint, other.endpoint], timeout_s=60)
@@ -423,31 +415,8 @@ def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
     assert next(faults, None) is None
     asked = one.requests + other.requests
     assert min(len(one.requests), len(other.requests)) >= 2
-    assert {(each.path, each.body) for each in asked} == {
-        ("/reservations/r-1/commit", b'{"cost":{"tokens":1800}}')
-    }
-
-
-def test_a_block_commits_its_reservation_or_releases_it_if_it_raises(
-    connect: Connect, nodes: Nodes
-) -> None:
-    (node,) = nodes(settle)
-    client = connect([node.endpoint])
-
-    def settled(*calls: Callable[[Any], object]) -> list[str]:
-        node.requests.clear()
-        decision, reservation = client.reserve("a", "llm", **LIMIT)
-        assert (decision, reservation.id) == (ANSWER, "r-1")
-        with suppress(ZeroDivisionError), reservation:
-            for call in calls:
-                call(reservation)
-        return [asked.path.removeprefix("/reservations/r-1/") for asked in node.requests[1:]]
-
-    assert settled() == ["commit"]
-    assert settled(lambda _: 1 / 0) == ["release"]
-    assert settled(lambda one: one.extend(1), lambda _: 1 / 0) == ["extend", "release"]
-    assert settled(lambda one: one.commit(5), lambda _: 1 / 0) == ["commit"]
-    assert settled(lambda one: one.release()) == ["release"]
+    body = b'{"settlements":[{"reservation":"r-1","action":"commit","cost":{"tokens":1800}}]}'
+    assert {(each.path, each.body) for each in asked} == {("/settle/batch", body)}
 
 
 def test_what_a_block_raises_is_not_hidden_by_an_outage(connect: Connect) -> None:
@@ -456,19 +425,20 @@ def test_what_a_block_raises_is_not_hidden_by_an_outage(connect: Connect) -> Non
         _ = 1 / 0
 
 
-def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up() -> None:
-    client = Client([dead_endpoint()], timeout_s=60)
-    with ThreadPoolExecutor(40) as threads:
+def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up(nodes: Nodes) -> None:
+    def fail(reply: Reply, asked: Asked) -> None:
+        retry_after = "0" if asked.path == "/settle/batch" else "600"
+        reply.problem(503, "no_leader", {"Retry-After": retry_after})
+
+    (node,) = nodes(fail)
+    with Client([node.endpoint], timeout_s=60) as client, ThreadPoolExecutor(40) as threads:
         commits = [threads.submit(client.reservation("r-1").commit) for _ in range(40)]
-        time.sleep(0.5)
-        began_s = time.monotonic()
+        wait_for("commits are retried", lambda: len(node.requests) > 4)
         assert not client.reserve("a", requests=1, window_ms=1)[0].counted
-        assert time.monotonic() - began_s < 20
         assert not any(commit.done() for commit in commits)
-        client.close()
+        node.answer = grant
         for commit in commits:
-            with pytest.raises(RuntimeError):
-                commit.result(30)
+            commit.result(60)
 
 
 def test_a_task_that_is_cancelled_ends_at_once(nodes: Nodes) -> None:

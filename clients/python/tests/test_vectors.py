@@ -132,6 +132,11 @@ def test_fallback(connect: Connect, monkeypatch: pytest.MonkeyPatch, case: Any) 
         limits = [limit_of(one) for one in step.get("limits", case["limits"])]
         got = client.check(step["identifier"], "t", limits=limits, cost=step["cost"])
         assert (got.allowed, got.counted) == (step["allowed"], False), step
-        if "remaining" in step:
-            expected = (step["remaining"], step["reset_ms"], step["retry_after_s"])
-            assert (got.remaining, got.reset_time_ms, got.retry_after_s) == expected, step
+        if "remaining" not in step:
+            continue
+        wait_s, reset_ms = step["retry_after_s"], step["reset_ms"]
+        if not got.allowed:
+            # The fallback states at most a second, and no wait at all if waiting cannot help.
+            reset_ms = min(reset_ms, step["time_ms"] + (1_000 if wait_s else 0))
+        expected = (step["remaining"], reset_ms, wait_s and 1)
+        assert (got.remaining, got.reset_time_ms, got.retry_after_s) == expected, step

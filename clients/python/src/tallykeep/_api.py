@@ -7,8 +7,9 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from http.client import responses
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from ._checks import (
@@ -24,7 +25,7 @@ from ._checks import (
 )
 from ._entry import lossy_json, to_json
 from ._http import Connection, Response
-from ._names import normalize_identifier, normalize_name
+from ._names import normalize_identifier, normalize_name, require_identifier
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
 from .results import Decision, Entry, FeedItem, FeedPage, Filter, LimitDecision, OnExpiry, Page
 
@@ -86,52 +87,84 @@ class Operation(Generic[Result]):
     read: Callable[[Response], Result]
 
 
+class Atomic(NamedTuple):
+    """Checks that are counted together or not at all. With ``ttl_ms``, they are reserved."""
+
+    checks: list[ValidCheck]
+    json: bytes
+    ttl_ms: int | None = None
+    on_expiry: OnExpiry = "charge"
+
+
+class Settlement(NamedTuple):
+    """A commit or a release: the reservation's id, and the item of ``POST /settle/batch``."""
+
+    id: str
+    json: bytes
+
+
+Reserved = tuple[Decision, str | None]
+"""A decision, and the id of the reservation if one was made."""
+
+
 def check_batch(checks: Sequence[ValidCheck], key: str | None) -> Request:
     """Builds a ``POST /check/batch`` of independent checks. See :func:`parse_decisions`."""
     return Request("/check/batch", b"{%s}" % _encode_checks(checks), _encode_key(key))
 
 
 def parse_decisions(
-    response: Response, count: int
-) -> tuple[list[Decision | TallykeepError], Policies]:
-    """Returns the decision or error for each check of a batch, and the policies that applied."""
+    response: Response, count: int, parse: Callable[[Json], Result | None]
+) -> tuple[list[Result | TallykeepError], Policies]:
+    """Returns the result or error for each item of a batch, and the policies that applied.
+    ``parse`` is :func:`parse_decision` or :func:`parse_reserved`.
+    """
     if response.status != 200:
         return [parse_error(response)] * count, None
     fields = _parse_object(response)
     items = _batch_results(response, fields, count)
-    return [_parse_decision(item) or _item_error(response, item) for item in items], fields.get(
-        "policies"
-    )
+    return [parse(item) or _item_error(response, item) for item in items], fields.get("policies")
 
 
-def check_all(checks: Sequence[ValidCheck], key: str | None) -> Request:
-    """Builds an atomic ``POST /check/batch``. See :func:`parse_single`."""
-    return Request("/check/batch", b'{%s,"atomic":true}' % _encode_checks(checks), _encode_key(key))
+def check_all(checks: list[ValidCheck]) -> Atomic:
+    """Builds the body of an atomic ``POST /check/batch``."""
+    return Atomic(checks, b'{%s,"atomic":true}' % _encode_checks(checks))
 
 
-def reserve(
-    checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry, key: str | None
-) -> Request:
-    """Builds a ``POST /reserve`` for one or more checks. See :func:`parse_single`."""
+def check_atomically(atomic: Atomic, key: str | None) -> Operation[tuple[Decision, Policies]]:
+    """Builds an atomic ``POST /check/batch``."""
+
+    def read(response: Response) -> tuple[Decision, Policies]:
+        fields, limit = _parse_object(response), response.headers.get(b"x-ratelimit-limit", b"")
+        if response.status not in (200, 429) or "code" in fields:
+            raise parse_error(response)
+        fields |= {"status": response.status, "limit": int(limit) if limit.isdigit() else None}
+        if (decision := parse_decision(fields)) is None:
+            raise _protocol_error(response, "lacks allowed, remaining or resetTime")
+        return decision, fields.get("policies")
+
+    return Operation(Request("/check/batch", atomic.json, _encode_key(key)), read)
+
+
+def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry) -> Atomic:
+    """Builds an item of ``POST /reserve/batch``, for one or more checks."""
     body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
         _encode_checks(checks) if isinstance(checks, list) else checks.json[1:-1],
         validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
         validate_choice("on_expiry", on_expiry, OnExpiry).encode(),
     )
-    return Request("/reserve", body, _encode_key(key))
+    return Atomic(checks if isinstance(checks, list) else [checks], body, ttl_ms, on_expiry)
 
 
-def parse_single(response: Response, *, is_reserved: bool) -> tuple[Decision, str | None, Policies]:
-    """Returns a request's overall decision, its reservation id, and the policies that applied."""
-    fields = _parse_object(response)
-    if response.status not in (200, 429) or "code" in fields:
-        raise parse_error(response)
-    decision, id = _parse_decision({"status": response.status, **fields}), fields.get("reservation")
-    if decision is None:
-        raise _protocol_error(response, "lacks allowed, remaining or resetTime")
-    if is_reserved and isinstance(id, str) != decision.allowed:
-        raise _protocol_error(response, "has no reservation")
-    return decision, id, fields.get("policies")
+def reserve_batch(items: Sequence[Atomic], key: str | None) -> Request:
+    """Builds a ``POST /reserve/batch``. See :func:`parse_decisions`."""
+    body = b'{"reservations":[%s]}' % b",".join([one.json for one in items])
+    return Request("/reserve/batch", body, _encode_key(key))
+
+
+def parse_reserved(fields: Json) -> Reserved | None:
+    """Parses the result of a reservation. Returns None if the fields are not a valid result."""
+    decision, id = parse_decision(fields), fields.get("reservation")
+    return (decision, id) if decision and isinstance(id, str) == decision.allowed else None
 
 
 def probe(identifier: str, type: str | None) -> Operation[object]:
@@ -142,50 +175,50 @@ def probe(identifier: str, type: str | None) -> Operation[object]:
     return Operation(check_batch([check], None), _parse_success)
 
 
-def charge_batch(charges: Sequence[object]) -> Operation[list[TallykeepError | None]]:
-    """Builds a ``POST /charge/batch``. Its result is the error of each charge, if any."""
-
-    def read(response: Response) -> list[TallykeepError | None]:
-        items = _batch_results(response, _parse_success(response), len(charges))
-        return [None if one.get("status") == 200 else _item_error(response, one) for one in items]
-
-    return Operation(Request("/charge/batch", to_json({"charges": charges})), read)
-
-
-def charge(check: ValidCheck, time_ms: int | None, key: str | None) -> Operation[Decision]:
-    """Builds a ``POST /charge``."""
+def charge(check: ValidCheck, time_ms: int | None) -> bytes:
+    """Builds an item of ``POST /charge/batch``."""
     if check.cost is None:
         raise ValueError(_INVALID_COST)
-    body = check.json
-    if time_ms is not None:
-        if check.config is not None:
-            raise ValueError("time_ms requires a policy")
-        body = b'%s,"time":%d}' % (body[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
-    request = Request("/charge", body, _encode_key(key))
-    return Operation(request, lambda response: parse_single(response, is_reserved=False)[0])
+    if time_ms is None:
+        return check.json
+    if check.config is not None:
+        raise ValueError("time_ms requires a policy")
+    return b'%s,"time":%d}' % (check.json[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
 
 
-def commit(id: str, cost: object) -> tuple[Operation[str], Cost | None]:
-    """Builds the commit of a reservation. Also returns the rounded cost, or None if omitted."""
-    rounded = None if cost is None else round_cost(cost)
-    if rounded is None and cost is not None:
+def charge_batch(
+    charges: Sequence[bytes], key: str | None = None
+) -> Operation[list[Decision | TallykeepError]]:
+    """Builds a ``POST /charge/batch``. Its result is the decision or error of each charge."""
+    request = Request("/charge/batch", b'{"charges":[%s]}' % b",".join(charges), _encode_key(key))
+    return Operation(request, _read_batch(len(charges), parse_decision))
+
+
+def validate_cost(cost: object) -> Cost:
+    """Rounds up the real cost of a reservation."""
+    if (rounded := round_cost(cost)) is None:
         raise ValueError(_INVALID_COST)
-    return _reservation_call(id, "commit", _drop_none({"cost": rounded})), rounded
+    return rounded
 
 
-def release(id: str) -> Operation[str]:
-    """Builds a ``POST /reservations/{reservation}/release``."""
-    return _reservation_call(id, "release", {})
+def settle(id: str, action: Literal["commit", "release"], cost: Cost | None = None) -> Settlement:
+    """Builds an item of ``POST /settle/batch``. Without a cost, a commit keeps the reserved one."""
+    item = b'{"reservation":%s,"action":"%s"' % (to_json(id), action.encode())
+    return Settlement(id, item + (b"}" if cost is None else b',"cost":%s}' % to_json(cost)))
+
+
+def settle_batch(items: Sequence[Settlement]) -> Operation[list[str | TallykeepError]]:
+    """Builds a ``POST /settle/batch``. Its result is the state or error of each reservation."""
+    body = b'{"settlements":[%s]}' % b",".join([one.json for one in items])
+    read = _read_batch(len(items), partial(_parse_text, "state"))
+    return Operation(Request("/settle/batch", body, settles=True), read)
 
 
 def extend(id: str, ttl_ms: int) -> Operation[str]:
     """Builds a ``POST /reservations/{reservation}/extend``."""
-    return _reservation_call(id, "extend", {"ttlMs": validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)})
-
-
-def _reservation_call(id: str, action: str, body: Mapping[str, Any]) -> Operation[str]:
-    path = f"/reservations/{quote(validate_name('id', id), safe='')}/{action}"
-    return Operation(Request(path, to_json(body), settles=True), _read_field("state", str))
+    body = b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
+    request = Request(f"/reservations/{quote(id, safe='')}/extend", body, settles=True)
+    return Operation(request, _read_field("state", str))
 
 
 def refund(
@@ -196,7 +229,7 @@ def refund(
     key: str | None,
 ) -> Operation[Json]:
     """Builds a ``POST /refund``."""
-    body = _limiter_fields(identifier, type)
+    body = _limiter_fields(require_identifier(identifier), type)
     if isinstance(amount, Mapping):
         body["amount"] = {
             name: validate_int("amount", amount[name], 0, REQUESTS_MAX) for name in amount
@@ -219,35 +252,30 @@ def reset(
 
 def change_account(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
     """Builds a ``POST`` to ``/grants``, ``/grants/revoke`` or ``/terms``."""
-    body = to_json(_limiter_fields(identifier, type, **fields))
+    body = to_json(_limiter_fields(require_identifier(identifier), type, **fields))
     return Operation(Request(path, body), _parse_success)
 
 
 def read_account(path: str, identifier: object, type: str, list_field: str) -> Operation[Json]:
     """Builds a ``GET`` of ``/grants`` or ``/terms``, whose response must have ``list_field``."""
-    path = f"{path}?{urlencode(_limiter_fields(identifier, type), quote_via=quote)}"
+    fields = _limiter_fields(require_identifier(identifier), type)
+    path = f"{path}?{urlencode(fields, quote_via=quote)}"
     return Operation(Request(path, method="GET", is_read=True), _read_object(list_field, list))
 
 
 def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
-    """Builds a ``GET /usage``."""
+    """Builds a ``GET /usage``. The identifier ``...`` selects all identifiers."""
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
-    fields["identifier"] = None if identifier is None else normalize_identifier(identifier)
+    fields["identifier"] = None if identifier is ... else require_identifier(identifier)
     path = f"/usage?{urlencode(_drop_none(fields), quote_via=quote)}"
     return Operation(Request(path, method="GET", is_read=True), _parse_success)
 
 
-def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
+def log_batch(
+    bodies: Sequence[bytes], key: str | None = None
+) -> Operation[list[str | TallykeepError]]:
     """Builds a ``POST /log/batch`` of JSON entries. Its result is the id or error of each."""
-
-    def read(response: Response) -> list[str | TallykeepError]:
-        return [
-            item["id"]
-            if item.get("status") == 200 and isinstance(item.get("id"), str)
-            else _item_error(response, item)
-            for item in _batch_results(response, _parse_success(response), len(bodies))
-        ]
-
+    read = _read_batch(len(bodies), partial(_parse_text, "id"))
     body = b'{"entries":[%s]}' % b",".join(bodies)
     return Operation(Request("/log/batch", body, _encode_key(key), is_audit=True), read)
 
@@ -345,6 +373,20 @@ def _read_field(name: str, field_type: type[Result]) -> Callable[[Response], Res
     return lambda response: _read_object(name, field_type)(response)[name]
 
 
+def _read_batch(
+    count: int, parse: Callable[[Json], Result | None]
+) -> Callable[[Response], list[Result | TallykeepError]]:
+    """Returns a parser for the 200 response to a batch. ``parse`` returns None for an error."""
+    return lambda response: [
+        parse(item) or _item_error(response, item)
+        for item in _batch_results(response, _parse_success(response), count)
+    ]
+
+
+def _parse_text(name: str, item: Json) -> str | None:
+    return item[name] if item.get("status") == 200 and isinstance(item.get(name), str) else None
+
+
 def _batch_results(
     response: Response, fields: Mapping[str, Any], count: int
 ) -> list[dict[str, Any]]:
@@ -409,31 +451,31 @@ def _protocol_error(response: Response, problem: str) -> ProtocolError:
     return ProtocolError(message, status=response.status)
 
 
-def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
+def parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     """Parses a rate limit decision. Returns None if the fields are not a valid decision."""
     allowed, remaining = fields.get("allowed"), fields.get("remaining")
-    reset_time_ms, retry_after_s = fields.get("resetTime"), fields.get("retryAfter")
+    reset_time_ms, retry_after_ms = fields.get("resetTime"), fields.get("retryAfterMs")
     if (
         not isinstance(allowed, bool)
         or fields.get("status") != (200 if allowed else 429)
         or not isinstance(remaining, int)
         or not isinstance(reset_time_ms, int)
-        or not (retry_after_s is None or isinstance(retry_after_s, int))
+        or not (retry_after_ms is None or isinstance(retry_after_ms, int))
     ):
         return None
-    would_deny = fields.get("wouldDeny") is True
-    state, balance = (allowed, remaining, reset_time_ms, retry_after_s), fields.get("balance")
+    would_deny, limit = fields.get("wouldDeny") is True, fields.get("limit")
+    state, balance = (allowed, remaining, reset_time_ms, retry_after_ms), fields.get("balance")
     if "limits" not in fields and "results" not in fields:
-        return Decision(*state, (), would_deny, balance=balance)
+        return Decision(*state, (), would_deny, balance=balance, limit=limit)
     try:
         limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
-        each = [_parse_decision(one) for one in fields.get("results", ())]
+        each = [parse_decision(one) for one in fields.get("results", ())]
     except (AttributeError, KeyError, TypeError):
         return None
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
-    return Decision(*state, limits, would_deny, results, balance=balance)
+    return Decision(*state, limits, would_deny, results, balance=balance, limit=limit)
 
 
 def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
@@ -443,7 +485,7 @@ def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
         allowed=fields["allowed"],
         remaining=fields["remaining"],
         reset_time_ms=fields["resetTime"],
-        retry_after_s=fields.get("retryAfter"),
+        retry_after_ms=fields.get("retryAfterMs"),
         balance=fields.get("balance"),
         soft=fields.get("soft") is True,
         would_deny=fields.get("wouldDeny") is True,

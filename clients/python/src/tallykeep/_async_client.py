@@ -9,11 +9,17 @@ from typing import Any, Unpack
 
 from . import _api, _settings
 from ._api import Format, Json
-from ._checks import validate_check, validate_checks, validate_choice, validate_limits
+from ._checks import (
+    validate_check,
+    validate_checks,
+    validate_choice,
+    validate_limits,
+    validate_name,
+)
 from ._entry import serialize_entry
 from ._names import normalize_identifier
 from ._reservation import AsyncReservation
-from ._session import Session
+from ._session import Session, wait_for_turn
 from .results import Check, Decision, Fallback, FeedPage, Filter, Limit, OnExpiry, Page, Term
 
 
@@ -78,7 +84,7 @@ class AsyncClient:
         self._session.settings.token = _settings.validate_token(token)
 
     async def close(self) -> None:
-        """Sends unreported usage, and closes the connections. The client cannot be used again."""
+        """Sends pending commits and usage, and closes the client, which cannot be used again."""
         await self._session.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -96,6 +102,7 @@ class AsyncClient:
         window_ms: int | None = None,
         limits: Sequence[Limit] | None = None,
         cost: float | Mapping[str, float] = 1,
+        wait_s: float = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against the limiter ``type:identifier``, or ``identifier`` alone. If the
@@ -117,6 +124,8 @@ class AsyncClient:
                 decision only shows whether a request would be allowed. A fraction is rounded up.
                 The check is denied if the cost is negative, not a number, higher than its limit and
                 credits, or names an unknown limit.
+            wait_s: how long to wait for a turn. A denial is retried after its retry time, or
+                returned at once if that is too late. Not allowed with ``idempotency_key``.
             idempotency_key: calls with the same key and the same arguments are applied once. By
                 default, each call generates its own key for all of its attempts.
 
@@ -125,24 +134,26 @@ class AsyncClient:
             ProtocolError: the server at the endpoint is not tallykeep.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        if wait_s:
+            return await wait_for_turn(self._session.check, check, idempotency_key, wait_s)
         return await self._session.check(check, idempotency_key)
 
     async def check_all(
-        self, checks: Sequence[Check], *, idempotency_key: str | None = None
+        self, checks: Sequence[Check], *, wait_s: float = 0, idempotency_key: str | None = None
     ) -> Decision:
         """Counts several checks atomically: all of them, or none if any is denied. The result
         contains the decision of each in ``results``.
 
         Args:
             checks: 1 to 16 checks, which may have different identifiers and types.
+            wait_s: see :meth:`check`.
             idempotency_key: see :meth:`check`.
 
         Raises:
             TallykeepError: see :meth:`check`. If one check is invalid, none is counted.
         """
-        validated = validate_checks(checks)
-        request = _api.check_all(validated, idempotency_key)
-        return (await self._session.check_atomically(request, validated, None, ""))[0]
+        atomic = _api.check_all(validate_checks(checks))
+        return (await self._decide(atomic, idempotency_key, wait_s))[0]
 
     async def charge(
         self,
@@ -171,7 +182,7 @@ class AsyncClient:
             ValueError: the cost is negative or not a number, or names an unknown limit.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
-        return await self._session.execute(_api.charge(check, time_ms, idempotency_key))
+        return await self._session.charge(_api.charge(check, time_ms), idempotency_key)
 
     async def refund(
         self,
@@ -190,7 +201,8 @@ class AsyncClient:
         ``metered`` has the ``overage``, ``credits`` and ``allowance`` that each returned, by name.
 
         Args:
-            identifier: see :meth:`check`.
+            identifier: as for :meth:`check`, but like all billing calls, this one raises a
+                ValueError if it is empty or None.
             type: see :meth:`check`.
             amount: number of requests to refund in each limit: 0 to 2^53-1, or a number for each
                 limit name, such as ``{"tokens": 300}``. Omitted limits get no refund.
@@ -215,6 +227,7 @@ class AsyncClient:
         cost: float | Mapping[str, float] = 1,
         ttl_ms: int = 60_000,
         on_expiry: OnExpiry = "release",
+        wait_s: float = 0,
         idempotency_key: str | None = None,
     ) -> tuple[Decision, AsyncReservation | None]:
         """Counts a request like :meth:`check`, before its real cost is known. Returns the decision
@@ -232,15 +245,16 @@ class AsyncClient:
             ttl_ms: lifetime of the reservation, unless it is settled or extended: 1 to 86,400,000
                 (a day). It may expire up to an eighth later.
             on_expiry: on expiry, ``"release"`` refunds the cost, and ``"charge"`` keeps it counted.
-            idempotency_key: see :meth:`check`.
+            wait_s: see :meth:`check`.
+            idempotency_key: see :meth:`check`. A cancelled call releases its reservation, so a
+                retry with its key may raise a RequestError (``reservation_settled``).
 
         Raises:
             TallykeepError: see :meth:`check`.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
-        request = _api.reserve(check, ttl_ms, on_expiry, idempotency_key)
-        decision, held = await self._session.check_atomically(request, [check], ttl_ms, on_expiry)
-        reservation = None if held is None else AsyncReservation(self._session, held)
+        atomic = _api.reserve(check, ttl_ms, on_expiry)
+        decision, reservation = await self._decide(atomic, idempotency_key, wait_s)
         return (decision.results or [decision])[0], reservation
 
     async def reserve_all(
@@ -249,19 +263,28 @@ class AsyncClient:
         *,
         ttl_ms: int = 60_000,
         on_expiry: OnExpiry = "release",
+        wait_s: float = 0,
         idempotency_key: str | None = None,
     ) -> tuple[Decision, AsyncReservation | None]:
         """Like :meth:`reserve`, for several checks that are counted atomically, as by
         :meth:`check_all`. They share one reservation.
         """
-        validated = validate_checks(checks)
-        request = _api.reserve(validated, ttl_ms, on_expiry, idempotency_key)
-        decision, held = await self._session.check_atomically(request, validated, ttl_ms, on_expiry)
-        return decision, None if held is None else AsyncReservation(self._session, held)
+        atomic = _api.reserve(validate_checks(checks), ttl_ms, on_expiry)
+        return await self._decide(atomic, idempotency_key, wait_s)
+
+    async def _decide(
+        self, atomic: _api.Atomic, key: str | None, wait_s: float
+    ) -> tuple[Decision, AsyncReservation | None]:
+        attempt = self._session.check_atomically
+        call = wait_for_turn(attempt, atomic, key, wait_s) if wait_s else attempt(atomic, key)
+        decision, held = await call
+        if held is None:
+            return decision, None
+        return decision, AsyncReservation(self._session, held, atomic.checks)
 
     def reservation(self, id: str) -> AsyncReservation:
         """Returns a handle to an existing reservation, such as another process's. Does no I/O."""
-        return AsyncReservation(self._session, id)
+        return AsyncReservation(self._session, validate_name("id", id))
 
     async def reset(
         self,
@@ -279,9 +302,11 @@ class AsyncClient:
         await self._session.execute(operation)
 
     async def query_usage(
-        self, /, identifier: object = None, type: str | None = None, **query: Any
+        self, /, identifier: object = ..., type: str | None = None, **query: Any
     ) -> Json:
-        """Returns one page of ``GET /usage``. The README lists the names in ``query``."""
+        """Returns one page of ``GET /usage``, for all identifiers if ``identifier`` is omitted. The
+        README lists the names in ``query``.
+        """
         return await self._session.execute(_api.usage(identifier, type, query))
 
     async def grant(
@@ -335,7 +360,7 @@ class AsyncClient:
         Returns the result as :meth:`get_terms` does. The token needs the scope ``billing``.
 
         Args:
-            identifier: see :meth:`check`.
+            identifier: see :meth:`refund`.
             type: the type of the policy.
             plan: the plan that applies from now on.
             pending_plan: a later change of plan, such as ``{"plan": "free", "time": time_ms}``.

@@ -1,4 +1,4 @@
-"""Collects concurrent checks, or concurrent audit entries, into batch requests."""
+"""Collects concurrent calls of the same kind into batch requests."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
+from ._loop import SteadyTask
 from .errors import NoResponseError
 
 IN_FLIGHT_MAX = 4
@@ -30,16 +31,20 @@ class _Batch(Generic[Item, Result]):
 
 
 class Batches(Generic[Item, Result]):
-    """Batches the checks, or the audit entries, of one client on one event loop."""
+    """Batches one kind of call of one client on one event loop."""
 
     def __init__(
         self,
         send: Callable[[list[Item], float], Awaitable[Sequence[Result | Exception]]],
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
+        abandon: Callable[[Item, Result | Exception], None] | None = None,
     ) -> None:
-        """``send`` returns the result of each item by a deadline on the monotonic clock."""
+        """``send`` returns the result of each item by a deadline on the monotonic clock.
+        ``abandon`` receives the results of cancelled calls. With it, no batch can be cancelled.
+        """
         self._send = send
+        self._abandon = abandon
         self._timeout_s = timeout_s
         self._loop = loop
         self._waiting: deque[_Batch[Item, Result]] = deque()
@@ -60,6 +65,17 @@ class Batches(Generic[Item, Result]):
         batch.results.append(result)
         return result
 
+    async def call(self, item: Item, size_bytes: int) -> Result | Exception:
+        """Like :meth:`add`, but either the caller or ``abandon`` is sure to get the result."""
+        result = self.add(item, size_bytes)
+        try:
+            return await result
+        except asyncio.CancelledError:
+            # The task was cancelled after its result had arrived, but before it ran again.
+            if self._abandon is not None and not result.cancelled():
+                self._abandon(item, result.result())
+            raise
+
     def is_idle(self) -> bool:
         """Returns true if no batch is queued or in flight."""
         return all(sender.done() for sender in self.senders)
@@ -71,7 +87,8 @@ class Batches(Generic[Item, Result]):
         if len(self.senders) < IN_FLIGHT_MAX:
             # The task starts after the tasks that are ready now, so their items join the batch.
             # With `create_task`, an eager task factory would start it immediately.
-            self.senders.append(asyncio.Task(self._send_waiting(), loop=self._loop))
+            kind = asyncio.Task if self._abandon is None else SteadyTask
+            self.senders.append(kind(self._send_waiting(), loop=self._loop))
         return batch
 
     async def _send_waiting(self) -> None:
@@ -82,7 +99,9 @@ class Batches(Generic[Item, Result]):
                 outcomes = await self._send(batch.items, batch.deadline_s)
             except Exception as error:
                 outcomes = [error] * len(batch.items)
-            for result, outcome in zip(batch.results, outcomes, strict=True):
+            for item, result, outcome in zip(batch.items, batch.results, outcomes, strict=True):
                 # The future is already done if the caller has cancelled it.
                 if not result.done():
                     result.set_result(outcome)
+                elif self._abandon is not None:
+                    self._abandon(item, outcome)

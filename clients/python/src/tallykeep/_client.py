@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
@@ -12,6 +13,7 @@ from ._async_client import AsyncClient
 from ._checks import validate_check
 from ._entry import serialize_entry
 from ._reservation import AsyncReservation
+from ._session import wait_for_turn
 from .results import Decision, Filter, Limit
 
 P = ParamSpec("P")
@@ -20,10 +22,10 @@ _Call = Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]
 _Method = Callable[Concatenate[Any, P], T]
 
 
-def _blocking(call: _Call[P, T]) -> _Method[P, T]:
+def _blocking(call: _Call[P, T], *, is_cancellable: bool = True) -> _Method[P, T]:
     @wraps(call)
     def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return _loop.run(call(self._inner, *args, **kwargs))
+        return _loop.run(call(self._inner, *args, **kwargs), is_cancellable=is_cancellable)
 
     return method
 
@@ -33,7 +35,23 @@ def _blocking_reserve(
 ) -> _Method[P, tuple[Decision, Reservation | None]]:
     @wraps(call)
     def method(self: Any, /, *args: Any, **kwargs: Any) -> tuple[Decision, Reservation | None]:
-        decision, inner = _loop.run(call(self._inner, *args, **kwargs))
+        made: list[tuple[Decision, AsyncReservation | None]] = []
+
+        async def reserve() -> None:
+            made.append(await call(self._inner, *args, **kwargs))
+
+        async def release() -> None:
+            if made and made[0][1] is not None:
+                await made[0][1].release()
+
+        loop = _loop.start()
+        try:
+            _loop.run(reserve())
+        except BaseException:
+            # The wait may have been interrupted too late to cancel the call.
+            asyncio.run_coroutine_threadsafe(release(), loop)
+            raise
+        decision, inner = made[0]
         return decision, None if inner is None else Reservation(inner)
 
     return method
@@ -51,15 +69,19 @@ class Reservation:
         self.id = inner.id
         self._inner = inner
 
-    commit = _blocking(AsyncReservation.commit)
-    release = _blocking(AsyncReservation.release)
+    commit = _blocking(AsyncReservation.commit, is_cancellable=False)
+    release = _blocking(AsyncReservation.release, is_cancellable=False)
     extend = _blocking(AsyncReservation.extend)
+
+    def record(self, cost: float | Mapping[str, float]) -> None:
+        """Notes the total cost so far. See :meth:`tallykeep.AsyncReservation.record`."""
+        self._inner.record(cost)
 
     def __enter__(self) -> Reservation:
         return self
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        _loop.run(self._inner.__aexit__(raised))
+        _loop.run(self._inner.__aexit__(raised), is_cancellable=False)
 
 
 class Client:
@@ -107,10 +129,13 @@ class Client:
         window_ms: int | None = None,
         limits: Sequence[Limit] | None = None,
         cost: float | Mapping[str, float] = 1,
+        wait_s: float = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        if wait_s:
+            return _loop.run(wait_for_turn(self._session.check, check, idempotency_key, wait_s))
         return self._session.check_blocking(check, idempotency_key)
 
     def reservation(self, id: str) -> Reservation:

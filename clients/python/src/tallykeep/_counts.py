@@ -79,10 +79,9 @@ class Rule:
     def decision(self, count: _Count, wait_ms: int, epoch_ms: int) -> LimitDecision:
         """Builds the decision. ``epoch_ms`` is the Unix time at which the counters' clock was 0."""
         remaining = max(0, self.capacity - _ceil_div(count.used, self._unit))
-        retry_after_s = _ceil_div(wait_ms, 1000) or None
         reset_ms = epoch_ms + count.end_ms
         return LimitDecision(
-            self.name, self.capacity, not wait_ms, remaining, reset_ms, retry_after_s
+            self.name, self.capacity, not wait_ms, remaining, reset_ms, wait_ms or None
         )
 
 

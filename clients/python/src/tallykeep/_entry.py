@@ -17,6 +17,7 @@ DEPTH_MAX = 100
 # Fields of an entry for which `log` has arguments.
 _ARGUMENTS = ("type", "action", "userId", "ip", "details")
 _NAMES = ("type", "action", "userId", "ip")
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def serialize_entry(
@@ -67,7 +68,7 @@ def to_json(value: object) -> bytes:
         ValueError: for NaN, the infinities and cycles, which JSON cannot represent.
         TypeError: for a type that JSON cannot represent.
     """
-    return to_utf8(json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")))
+    return to_utf8(_ENCODER.encode(value))
 
 
 def _to_serializable(value: Any, ancestors: tuple[int, ...]) -> Any:

@@ -21,8 +21,11 @@ from .results import Decision, LimitDecision
 
 # Maximum number of cached policies and plans, and of identifiers with terms. The oldest is evicted.
 CACHED_MAX = 10_000
+# The longest wait that a denial states, because the cluster may be back at any moment.
+RETRY_MS_MAX = 1_000
 
 T = TypeVar("T")
+Stage = Mapping[str, Any]
 Decided = TypeVar("Decided", Decision, LimitDecision)
 
 
@@ -38,8 +41,10 @@ class Held(NamedTuple):
     """What a local reservation holds until it is settled."""
 
     entries: list[CountedClaim | Usage]
-    names: set[str | None] | None
+    names: set[str | None] | None = None
     """The limits that a commit may name, or None if a policy is unknown."""
+    needs_names: bool = False
+    """Whether metered limits were reserved with different costs, and so have different units."""
 
 
 def read_clock() -> tuple[int, int]:
@@ -48,9 +53,9 @@ def read_clock() -> tuple[int, int]:
     return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
 
 
-def permanent_denial(count: int = 0) -> Decision:
-    """Returns the denial of a cost that can never be allowed, with ``count`` per-check results."""
-    denial = Decision(False, 0, sum(read_clock()), counted=False)
+def deny(count: int = 0, wait_ms: int | None = None) -> Decision:
+    """Returns a denial with ``count`` per-check results. Without ``wait_ms``, it is permanent."""
+    denial = Decision(False, 0, sum(read_clock()) + (wait_ms or 0), wait_ms, counted=False)
     return replace(denial, results=(denial,) * count)
 
 
@@ -102,14 +107,12 @@ class Fallback:
         with self._lock:
             now_ms, epoch_ms = read_clock()
             defined = [self._find_defined_limits(one) for one in checks]
-            configs = [self._find_applied_limits(one, now_ms + epoch_ms) for one in checks]
+            stages = [self._find_stage(one, now_ms + epoch_ms) for one in checks]
+            configs = map(self._find_applied_limits, checks, stages)
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
             flat = [claim for each in claims for claim in each or ()]
-            # Credits may cover a cost above a metered limit, so that denial is not permanent.
-            unmetered = [claim for claim in flat if not claim.rule.is_metered]
-            is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in unmetered)
-            if is_too_costly or any(map(self._has_bad_name, checks, defined)):
-                return permanent_denial(len(checks)), None
+            if waits_ms := {*map(self._rule_out, checks, defined, stages, claims)} - {0}:
+                return deny(len(checks), None if None in waits_ms else RETRY_MS_MAX), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
                 raise RequestError(message, status=400, code="reservation_required")
@@ -121,30 +124,35 @@ class Fallback:
             elif self._settings.fallback == "allow":
                 results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
             else:
-                denial = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
-                results, claimed = [denial] * len(checks), []
-        decision = replace(_strictest(results), limits=(), results=tuple(results))
+                return deny(len(checks), RETRY_MS_MAX), None
+        decision = _strictest(results)
         if not decision.allowed:
-            return decision, None
+            results = [_shorten_denial(one, now_ms + epoch_ms) for one in results]
+            decision = _shorten_denial(decision, now_ms + epoch_ms)
+            return replace(decision, limits=(), results=tuple(results)), None
+        decision = replace(decision, limits=(), results=tuple(results))
         usage: list[CountedClaim | Usage] = [
             Usage(check, _list_metered(limits or ()), now_ms + epoch_ms)
             for check, limits in zip(checks, defined, strict=True)
             if report and (limits is None or _list_metered(limits))
         ]
         if ttl_ms is not None:
-            return decision, Held([*claimed, *usage], _find_reserved_names(checks, defined))
-        self.settle(Held(usage, None), None)
+            return decision, _build_held([*claimed, *usage], checks, defined)
+        self.settle(Held(usage), None)
         return decision, None
 
     def settle(self, held: Held, cost: Cost | None) -> None:
         """Records the real cost of a local reservation, once. None keeps the reserved cost.
 
         Raises:
-            RequestError: the cost names a limit that was not reserved.
+            RequestError: the cluster would reject the cost.
         """
         if isinstance(cost, dict) and held.names is not None and not cost.keys() <= held.names:
             message = "the cost names a limit that was not reserved"
             raise RequestError(message, status=400, code="unknown_limit")
+        if isinstance(cost, int) and cost > 0 and held.needs_names:
+            message = "the cost must name its limits, which were reserved with different costs"
+            raise RequestError(message, status=400, code="invalid_field")
         while held.entries:
             entry = held.entries.pop()
             if isinstance(entry, Usage):
@@ -161,9 +169,22 @@ class Fallback:
         with self._lock:
             self._counts.reset(type, identifier, name)
 
-    def _has_bad_name(self, check: ValidCheck, defined: Config | None) -> bool:
+    def _rule_out(
+        self, check: ValidCheck, defined: Config | None, stage: Stage, claims: list[Claim] | None
+    ) -> int | None:
+        """Returns 0 if the limits could allow the check. Otherwise returns its retry time in
+        milliseconds, which is None unless the limits are only a guess or are about to change.
+        """
         limits = defined or self._settings.fallback_limits
-        return limits is not None and has_unknown_name(check.cost, limits)
+        if limits is not None and has_unknown_name(check.cost, limits):
+            return None if defined else RETRY_MS_MAX
+        allows_all = self._settings.fallback == "allow"
+        for rule, _, cost in claims or ():
+            # Credits may cover a cost above a metered limit. A block is a limit of 0.
+            is_excluded = cost > rule.capacity if rule.capacity else not allows_all
+            if is_excluded and not rule.is_metered:
+                return None if defined and "expiresTime" not in stage else RETRY_MS_MAX
+        return 0
 
     def _find_defined_limits(self, check: ValidCheck) -> Config | None:
         """Returns the check's own limits, or else those of its policy if that is cached. Terms
@@ -171,10 +192,13 @@ class Fallback:
         """
         return check.config or self._policies.get((check.type, None), {}).get("limits")
 
-    def _find_applied_limits(self, check: ValidCheck, wall_ms: int) -> Config | None:
+    def _find_stage(self, check: ValidCheck, wall_ms: int) -> Stage:
+        """Returns the terms that apply to a check. They are empty if none are cached."""
+        stages = () if check.config else self._stages.get((check.type, check.identifier), ())
+        return next((one for one in stages if wall_ms < one.get("expiresTime", math.inf)), {})
+
+    def _find_applied_limits(self, check: ValidCheck, stage: Stage) -> Config | None:
         """Returns the limits that decide a check, or None if they are unknown."""
-        stages = self._stages.get((check.type, check.identifier), ())
-        stage = next((one for one in stages if wall_ms < one.get("expiresTime", math.inf)), {})
         plan = self._policies.get((check.type, stage.get("plan")), {})
         limits = check.config or stage.get("limits") or plan.get("limits")
         return limits or self._find_defined_limits(check) or self._settings.fallback_limits
@@ -201,20 +225,21 @@ def _list_consulted(cost: dict[str, int], metered: list[str]) -> list[str]:
     return [name for name in named if cost[name]] or named
 
 
-def _find_reserved_names(
-    checks: Sequence[ValidCheck], defined: list[Config | None]
-) -> set[str | None] | None:
-    """Returns the names of the limits that the checks reserve, or None if they are unknown."""
-    if None in defined:
-        return None
-    return {
-        limit.get("name")
-        for check, limits in zip(checks, defined, strict=True)
-        for limit in limits or ()
-        if not limit.get("metered")
-        or not isinstance(check.cost, dict)
-        or limit["name"] in check.cost
-    }
+def _build_held(
+    entries: list[CountedClaim | Usage], checks: Sequence[ValidCheck], defined: list[Config | None]
+) -> Held:
+    """Returns a reservation of ``entries``, with the rules for the cost of its commit."""
+    names, metered_costs = set(), set()
+    for check, limits in zip(checks, defined, strict=True):
+        for limit in limits or ():
+            name = limit.get("name")
+            cost = check.cost.get(name or "") if isinstance(check.cost, dict) else check.cost
+            if not limit.get("metered"):
+                names.add(name)
+            elif cost is not None:
+                names.add(name)
+                metered_costs.add(cost)
+    return Held(entries, None if None in defined else names, len(metered_costs) > 1)
 
 
 # Rule 13 of docs/reference/counting.md.
@@ -240,11 +265,20 @@ def _combine_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
     if not limits:
         return Decision(True, REQUESTS_MAX, wall_ms, counted=False)
     one, each = _strictest(limits), tuple(limits) if len(limits) > 1 else ()
-    return Decision(
-        one.allowed, one.remaining, one.reset_time_ms, one.retry_after_s, each, counted=False
-    )
+    state = one.allowed, one.remaining, one.reset_time_ms, one.retry_after_ms
+    return Decision(*state, each, counted=False, limit=one.limit)
+
+
+def _shorten_denial(decision: Decided, wall_ms: int) -> Decided:
+    """Caps the times in one part of a denial at ``RETRY_MS_MAX``."""
+    if isinstance(decision, Decision):
+        each = tuple(_shorten_denial(one, wall_ms) for one in decision.limits)
+        decision = replace(decision, limits=each)
+    reset_ms = min(decision.reset_time_ms, wall_ms + RETRY_MS_MAX)
+    wait_ms = decision.retry_after_ms and min(decision.retry_after_ms, RETRY_MS_MAX)
+    return replace(decision, reset_time_ms=reset_ms, retry_after_ms=wait_ms)
 
 
 def _strictest(decisions: list[Decided]) -> Decided:
     """Returns the decision with the longest wait, or else with the fewest remaining requests."""
-    return min(decisions, key=lambda one: (-(one.retry_after_s or 0), one.remaining))
+    return min(decisions, key=lambda one: (-(one.retry_after_ms or 0), one.remaining))

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 import httptools
 
+from ._loop import SteadyTask
 from .errors import NoResponseError, ProtocolError, TallykeepError
 
 # Import now what the first call would import. If one thread forks while another is importing, the
@@ -166,7 +167,8 @@ class Connection(asyncio.Protocol):
         self._is_complete = False
         if self.transport is None:
             # With `create_task`, an eager task factory could call `report` before this returns.
-            self._connecting = asyncio.Task(self._connect(data))
+            # Only `abort` cancels the task, because a commit may depend on this connection.
+            self._connecting = SteadyTask(self._connect(data))
         else:
             self.transport.write(data)
 
@@ -180,7 +182,7 @@ class Connection(asyncio.Protocol):
         self._pool.idle.pop(self, None)
         self._has_progress.set()
         if self._connecting is not None:
-            self._connecting.cancel()
+            asyncio.Task.cancel(self._connecting)
         if self.transport is not None:
             self.transport.abort()
             self.transport = None

@@ -32,6 +32,13 @@ _resettables: WeakSet[Any] = WeakSet()
 reset_after_fork = _resettables.add
 
 
+class SteadyTask(asyncio.Task[None]):
+    """A task that ignores ``cancel``, so that ``asyncio.run`` waits for it before it returns."""
+
+    def cancel(self, msg: object = None) -> bool:
+        return False
+
+
 class _Loop(asyncio.SelectorEventLoop):
     """The loop creates its own lock and hooks, because gevent may patch after the import."""
 
@@ -122,8 +129,9 @@ def start() -> _Loop:
         return _loop
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine on the loop, and waits for its result.
+def run(coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
+    """Runs a coroutine on the loop, and waits for its result. If a signal or gevent interrupts the
+    wait, the coroutine is cancelled, unless ``is_cancellable`` is false.
 
     Raises:
         RuntimeError: the call would deadlock.
@@ -137,8 +145,8 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         return future.result()
     finally:
-        # This has no effect unless a signal, such as Ctrl-C, interrupted the wait.
-        future.cancel()
+        if is_cancellable:
+            future.cancel()
 
 
 def _after_fork_in_child() -> None:

@@ -37,6 +37,13 @@ def normalize_identifier(value: object) -> str:
     return normalize_name(value if isinstance(value, str) else _to_js_string(value, 0)) or "-"
 
 
+def require_identifier(value: object) -> str:
+    """Normalizes the identifier of a billing call. An empty one would select the account ``-``."""
+    if not _to_js_string(value, 0):
+        raise ValueError("identifier must not be empty or None")
+    return normalize_identifier(value)
+
+
 def reject_unresolved(argument: str, value: object) -> None:
     """Raises a TypeError for a value that the caller forgot to await or to call."""
     if inspect.isawaitable(value) or callable(value):

@@ -7,15 +7,18 @@ from __future__ import annotations
 import re
 from ipaddress import IPv4Address, ip_address
 
+from ._checks import validate_int
+
 _WITH_PORT = re.compile(r"\[(.*)\](?::\d+)?|([\d.]+):\d+")
 
 
-def network_of(address: str | None) -> str:
+def network_of(address: str | None, prefix_length: int = 64) -> str:
     """Returns the identifier by which to limit a client's IP address. For IPv4, including mapped
-    addresses such as ``::ffff:1.2.3.4``, this is the address itself. For IPv6, it is the /64
-    network, such as ``2001:db8:0:0::/64``. A port is ignored. All invalid addresses map to
-    ``unknown``, and share one counter.
+    addresses such as ``::ffff:1.2.3.4``, this is the address itself. For IPv6, it is the network
+    with a prefix of ``prefix_length`` bits (1 to 64), such as ``2001:db8:0:0::/64``. A port is
+    ignored. All invalid addresses map to ``unknown``, and share one counter.
     """
+    host_bits = 128 - validate_int("prefix_length", prefix_length, 1, 64)
     with_port = _WITH_PORT.fullmatch(address or "")
     try:
         parsed = ip_address((with_port[1] or with_port[2]) if with_port else address or "")
@@ -25,5 +28,6 @@ def network_of(address: str | None) -> str:
         return str(parsed)
     if parsed.ipv4_mapped is not None:
         return str(parsed.ipv4_mapped)
-    groups = [f"{int(parsed) >> shift & 0xFFFF:x}" for shift in (112, 96, 80, 64)]
-    return f"{':'.join(groups)}::/64"
+    network = int(parsed) >> host_bits << host_bits
+    groups = [f"{network >> shift & 0xFFFF:x}" for shift in (112, 96, 80, 64)]
+    return f"{':'.join(groups)}::/{prefix_length}"

@@ -4,11 +4,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from . import _api, _loop
-from ._api import Operation
+from ._api import Operation, Settlement
 from ._checks import Cost
 from ._entry import to_json
 from ._throttled_log import ThrottledLog
@@ -31,9 +32,15 @@ async def resend(
 ) -> Any:
     """Sends a request with one idempotency key, until it gets a response or ``retry`` is false."""
     operation.request.resend_s = RESEND_S
+    return await _repeat(partial(execute, operation), since_s, retry)
+
+
+async def _repeat(
+    send: Callable[[], Awaitable[Any]], since_s: float, retry: Callable[[Exception], bool]
+) -> Any:
     while time.monotonic() < since_s + RESEND_S:
         try:
-            return await execute(operation)
+            return await send()
         except OutageError as error:
             if not error.retryable or not retry(error):
                 raise
@@ -46,14 +53,16 @@ async def resend(
 class Reports:
     """The charges and settlements that one client has yet to deliver."""
 
-    def __init__(self, execute: Execute) -> None:
+    def __init__(self, execute: Execute, settle: Callable[[Settlement], Awaitable[None]]) -> None:
         self._execute = execute
+        self._send_settlement = settle
         self._reset_state()
         _loop.reset_after_fork(self)
 
     def _reset_state(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._sums: dict[object, dict[str, Any]] = {}
+        self._settling: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_draining = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
@@ -66,10 +75,10 @@ class Reports:
             self.loop = _loop.start()
             self.loop.call_soon_threadsafe(self._add, charge)
 
-    def settle(self, operation: Operation[str]) -> None:
-        """Resends a commit or release that got no decision."""
+    def settle(self, settlement: Settlement) -> None:
+        """Sends a commit or release for which nobody waits, and logs it if that fails."""
         self.loop = _loop.start()
-        self.loop.call_soon_threadsafe(self._spawn, self._settle(operation))
+        self.loop.call_soon_threadsafe(self._spawn, self._settle(settlement))
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
@@ -90,7 +99,7 @@ class Reports:
         elif len(self._sums) < SUMS_MAX:
             self._sums[key] = charge
         else:
-            self._give_up(charge, "too many charges are queued")
+            self._give_up(to_json(charge), "too many charges are queued")
         if not self._is_draining:
             self._is_draining = True
             self._spawn(self._drain())
@@ -110,11 +119,11 @@ class Reports:
                     await asyncio.sleep(RESEND_PAUSE_S)
                     continue
                 while self._sums:
-                    self._give_up(self._sums.popitem()[1], error)
+                    self._give_up(to_json(self._sums.popitem()[1]), error)
         self._is_draining = False
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
-        operation = _api.charge_batch(batch)
+        operation = _api.charge_batch([to_json(charge) for charge in batch])
 
         def retry(_: Exception) -> bool:
             return operation.request.in_doubt and not self._is_closing
@@ -128,16 +137,21 @@ class Reports:
                 raise
             results = [error] * len(batch)
         for charge, result in zip(batch, results, strict=True):
-            if result is not None:
-                self._give_up(charge, result)
+            if isinstance(result, Exception):
+                self._give_up(to_json(charge), result)
 
-    async def _settle(self, operation: Operation[str]) -> None:
+    async def _settle(self, settlement: Settlement) -> None:
+        # The first settlement of a reservation wins, and a caller's own retries add no tasks.
+        if settlement.id in self._settling:
+            return
+        self._settling.add(settlement.id)
+        send = partial(self._send_settlement, settlement)
         try:
-            await resend(self._execute, operation, time.monotonic(), lambda _: not self._is_closing)
+            await _repeat(send, time.monotonic(), lambda _: not self._is_closing)
         except (RuntimeError, TallykeepError) as error:
-            request = operation.request
-            self._give_up({"path": request.path, "body": request.body.decode()}, error)
+            self._give_up(settlement.json, error)
+        self._settling.remove(settlement.id)
 
-    def _give_up(self, report: dict[str, Any], reason: object) -> None:
+    def _give_up(self, report: bytes, reason: object) -> None:
         self._log.add(str(reason))
-        logger.error("%s", to_json(report).decode())
+        logger.error("%s", report.decode())

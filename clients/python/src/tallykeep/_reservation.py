@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 
 from . import _api
-from ._api import Operation
-from ._checks import Cost
+from ._api import Settlement
+from ._checks import Cost, ValidCheck
 from ._fallback import Held
 from ._session import Session
 from .errors import OutageError, TallykeepError
@@ -19,9 +18,11 @@ LOCAL = "local"
 class AsyncReservation:
     """Capacity that :meth:`AsyncClient.reserve` has reserved, until its real cost is known.
 
-    As a context manager, it commits at the end of the block, or releases if the block raises,
-    unless the block has already settled it.
+    As a context manager, it commits at the end of the block, unless the block has settled it. If
+    the block raises or is cancelled, each limit that the reserved ``cost`` names is committed with
+    0, unless :meth:`record` has set its cost.
 
+    A commit or release that has started is sent even if its task is cancelled.
     Failed calls are retried on every node until the client's ``timeout_s`` has elapsed. You can
     also safely repeat them for five minutes after the reservation was settled or has expired.
 
@@ -29,21 +30,31 @@ class AsyncReservation:
     through this object.
     """
 
-    def __init__(self, session: Session, reserved: str | Held) -> None:
+    def __init__(
+        self, session: Session, reserved: str | Held, checks: Sequence[ValidCheck] = ()
+    ) -> None:
         """Internal. Use :meth:`AsyncClient.reserve` to create a reservation."""
         self.id = reserved if isinstance(reserved, str) else LOCAL
-        self._held = Held([], None) if isinstance(reserved, str) else reserved
+        self._held = None if isinstance(reserved, str) else reserved
         self._session = session
+        self._checks = checks
+        self._recorded: Cost | None = None
         self._is_settled = False
 
+    def record(self, cost: float | Mapping[str, float]) -> None:
+        """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
+        keep their recorded cost. Does no I/O.
+        """
+        self._recorded = _merge_costs(self._recorded, _api.validate_cost(cost))
+
     async def commit(self, cost: float | Mapping[str, float] | None = None) -> None:
-        """Records the real cost. If it is less than the reserved cost, the difference is refunded.
+        """Sets the real cost. If it is less than the reserved cost, the difference is refunded.
         If it is more, all of it is counted, even beyond the limit.
 
         Args:
             cost: 0 to 2^53-1, or a number for each limit name, such as ``{"tokens": 1800}``.
                 Omitted limits keep their reserved cost. A metered limit is billed only if it was
-                reserved, if only with 0.
+                reserved, if only with 0. The default is the recorded cost, or else the estimate.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
@@ -51,11 +62,12 @@ class AsyncReservation:
                 ``cost`` names a limit that was not reserved (400 ``unknown_limit``).
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
-        await self._settle(*_api.commit(self.id, cost))
+        real = self._recorded if cost is None else _api.validate_cost(cost)
+        await self._settle(_api.settle(self.id, "commit", real), real)
 
     async def release(self) -> None:
         """Refunds everything that was reserved. Errors as for :meth:`commit`."""
-        await self._settle(_api.release(self.id), 0)
+        await self._settle(_api.settle(self.id, "release"), 0)
 
     async def extend(self, ttl_ms: int) -> None:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
@@ -78,18 +90,33 @@ class AsyncReservation:
         if raised is None:
             await self.commit()
             return
-        # Do not mask the block's exception.
-        with suppress(TallykeepError):
-            await self.release()
-
-    async def _settle(self, call: Operation[str], cost: Cost | None) -> None:
-        is_first, self._is_settled = not self._is_settled, True
-        if self.id == LOCAL:
-            self._session.fallback.settle(self._held, cost)
-            return
+        named = [check.cost for check in self._checks if isinstance(check.cost, dict)]
+        cost = _merge_costs({name: 0 for each in named for name in each} or None, self._recorded)
+        settlement = _api.settle(self.id, "commit", cost)
         try:
-            await self._session.execute(call)
-        except OutageError:
-            if is_first:
-                self._session.reports.settle(call)
+            await self._settle(settlement, cost)
+        except (RuntimeError, TallykeepError) as error:
+            # An error would mask the block's exception, so the background reports it instead.
+            if self.id != LOCAL and not isinstance(error, OutageError):
+                self._session.reports.settle(settlement)
+
+    async def _settle(self, settlement: Settlement, cost: Cost | None) -> None:
+        was_settled, self._is_settled = self._is_settled, True
+        try:
+            if self.id != LOCAL:
+                await self._session.settle(settlement)
+            elif self._held is not None:
+                self._session.fallback.settle(self._held, cost)
+        except TallykeepError as error:
+            if isinstance(error, OutageError):
+                self._session.reports.settle(settlement)
+            elif error.status == 400:
+                # The cost was rejected, so the end of the block must still free the reservation.
+                self._is_settled = was_settled
             raise
+
+
+def _merge_costs(old: Cost | None, new: Cost | None) -> Cost | None:
+    if isinstance(old, dict) and isinstance(new, dict):
+        return old | new
+    return old if new is None else new

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
+import random
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakSet
 
 from . import _api, _loop
-from ._api import Operation, Request, Result
+from ._api import Atomic, Operation, Request, Reserved, Result, Settlement
 from ._batches import Batches
 from ._checks import ValidCheck
-from ._fallback import Fallback, Held, permanent_denial
+from ._fallback import Fallback, Held, deny
 from ._http import Response
 from ._nodes import Nodes
 from ._reports import Reports
-from ._settings import Settings
+from ._settings import Settings, validate_wait
 from .errors import OutageError, ProtocolError, RequestError, TallykeepError
 from .results import Decision
 
@@ -27,9 +30,13 @@ IN_FLIGHT_MAX = 32
 # How long checks bypass the cluster after a request got no decision.
 OUTAGE_S = 5.0
 PROBE_PAUSE_S = 0.1
+# A waiting call adds a random delay of up to a tenth of its retry time, within these bounds.
+JITTER_MS_MIN = 5
+JITTER_MS_MAX = 1_000
 _INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
 
 Error = TypeVar("Error", bound=Exception)
+Decided = TypeVar("Decided", bound=Decision | tuple[Decision, object])
 
 
 @dataclass
@@ -38,11 +45,15 @@ class _LoopState:
 
     nodes: Nodes
     checks: Batches[ValidCheck, Decision]
+    reservations: Batches[Atomic, Reserved]
+    settlements: Batches[Settlement, str]
+    charges: Batches[bytes, Decision]
     entries: Batches[bytes, str]
     slots: dict[bool, asyncio.Semaphore]
-    """Concurrency limits, keyed by ``Request.settles``. While all nodes are down, settlements
+    """Concurrency limits, keyed by ``Request.settles``. While all nodes are down, extensions
     keep their slot until their deadline, and other requests must still fail immediately.
     """
+    keyed: WeakSet[Batches[Atomic, Reserved]] = field(default_factory=WeakSet)
     probe: asyncio.Task[None] | None = None
     pid: int = field(default_factory=os.getpid)
 
@@ -56,7 +67,7 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
         self.settings = settings
-        self.reports = Reports(self.execute)
+        self.reports = Reports(self.execute, self.settle)
         self.fallback = Fallback(settings, self.reports)
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._is_closed = False
@@ -66,8 +77,14 @@ class Session:
         self._probe_after_s = 0.0
 
     async def close(self) -> None:
-        """Closes the connections, and fails the calls in progress and all later calls."""
-        loop, background = asyncio.get_running_loop(), self.reports.loop
+        """Waits for reservations and settlements. Then fails all other calls, now and later."""
+        loop = asyncio.get_running_loop()
+        state = self._states.get(loop)
+        if state is not None and state.pid == os.getpid():
+            # Each has a deadline, and a cancelled `close` cannot cancel them.
+            steady: list[Batches[Any, Any]] = [state.reservations, *state.keyed, state.settlements]
+            await asyncio.gather(*[one for queue in steady for one in queue.senders])
+        background = self.reports.loop
         if background is None or background is loop:
             await self.reports.close()
         else:
@@ -77,7 +94,9 @@ class Session:
         if state is not None and state.pid == os.getpid():
             del self._states[loop]
             state.nodes.close()
-            tasks = [*state.checks.senders, *state.entries.senders, *filter(None, [state.probe])]
+            queues = state.checks, state.reservations, state.settlements, state.charges
+            tasks = [one for queue in (*queues, state.entries) for one in queue.senders]
+            tasks += filter(None, [state.probe])
             # The loop closes the sockets in its next iteration.
             await asyncio.gather(*tasks, asyncio.sleep(0), return_exceptions=True)
 
@@ -89,7 +108,7 @@ class Session:
         """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
         state = self._loop_state()
         if check.cost is None:
-            return permanent_denial()
+            return deny()
         if self._outage is not None and (outage := await self._current_outage(state, check)):
             return self._to_decision(check, outage)
         if key is None:
@@ -116,36 +135,43 @@ class Session:
         return _loop.run(self.check(check, key))
 
     async def check_atomically(
-        self, request: Request, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
+        self, atomic: Atomic, key: str | None
     ) -> tuple[Decision, str | Held | None]:
-        """Decides several checks atomically. If ``ttl_ms`` is set and they are allowed, also
-        returns their reservation: its id, or the claims that the fallback counted.
+        """Decides several checks atomically. If they are reserved, also returns the reservation:
+        its id, or the claims that the fallback counted.
         """
-        state = self._loop_state()
+        state, checks = self._loop_state(), atomic.checks
         if any(check.cost is None for check in checks):
-            return permanent_denial(len(checks)), None
-        if outage := await self._current_outage(state, checks[0]):
-            return self.fallback.decide(checks, ttl_ms, outage, report=True)
+            return deny(len(checks)), None
+        if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
+            return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
         try:
-            response = await self._try_cluster(request)
-            decision, id, policies = _api.parse_single(response, is_reserved=ttl_ms is not None)
+            if atomic.ttl_ms is None:
+                operation = _api.check_atomically(atomic, key)
+                decision, policies = operation.read(await self._try_cluster(operation.request))
+                if policies is not None:
+                    self.fallback.cache_policies(checks, policies)
+                return decision, None
+            queue = state.reservations if key is None else self._queue_alone(state, key)
+            return _unwrap(await queue.call(atomic, len(atomic.json)))
         except TallykeepError as error:
-            # If the cluster has made a reservation that expires unbilled, only the report counts.
-            error._in_doubt = request.in_doubt and on_expiry != "release"
-            return self._decide_after_error(error, checks, ttl_ms)
-        if policies is not None:
-            self.fallback.cache_policies(checks, policies)
-        return decision, id
+            return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
+
+    async def settle(self, settlement: Settlement) -> None:
+        """Enqueues a commit or release before its first ``await``, and waits for the result."""
+        _unwrap(await self._loop_state().settlements.call(settlement, len(settlement.json)))
+
+    async def charge(self, charge: bytes, key: str | None) -> Decision:
+        """Counts a charge, in a batch unless it has an idempotency key."""
+        if key is None:
+            return _unwrap(await self._loop_state().charges.add(charge, len(charge)))
+        return _unwrap((await self.execute(_api.charge_batch([charge], key)))[0])
 
     async def log(self, entry: bytes, key: str | None) -> str:
         """Logs an entry, in a batch unless it has an idempotency key, and returns its id."""
         if key is None:
-            outcome = await self._loop_state().entries.add(entry, len(entry))
-        else:
-            (outcome,) = await self.execute(_api.log_batch([entry], key))
-        if isinstance(outcome, Exception):
-            raise _copy_error(outcome)
-        return outcome
+            return _unwrap(await self._loop_state().entries.add(entry, len(entry)))
+        return _unwrap((await self.execute(_api.log_batch([entry], key)))[0])
 
     def _loop_state(self, loop: asyncio.AbstractEventLoop | None = None) -> _LoopState:
         if self._is_closed:
@@ -154,10 +180,14 @@ class Session:
         if loop not in self._states:
             for closed in [one for one in list(self._states) if one.is_closed()]:
                 self._states.pop(closed, None)
+            send, timeout_s = self._send_batch, self.timeout_s
             state = _LoopState(
                 Nodes(self.settings, loop),
-                Batches(self._send_checks, self.timeout_s, loop),
-                Batches(self._send_entries, self.timeout_s, loop),
+                Batches(self._send_checks, timeout_s, loop),
+                Batches(self._send_reservations, timeout_s, loop, self._release_unclaimed),
+                Batches(partial(send, _api.settle_batch), timeout_s, loop, self._resend_failed),
+                Batches(partial(send, _api.charge_batch), timeout_s, loop),
+                Batches(partial(send, _api.log_batch), timeout_s, loop),
                 {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)},
             )
             self._states.setdefault(loop, state)
@@ -212,7 +242,7 @@ class Session:
     def _read_batch(
         self, checks: list[ValidCheck], response: Response
     ) -> list[Decision | TallykeepError]:
-        results, policies = _api.parse_decisions(response, len(checks))
+        results, policies = _api.parse_decisions(response, len(checks), _api.parse_decision)
         if policies is not None:
             pairs = zip(checks, results, strict=True)
             decided = [check for check, result in pairs if type(result) is Decision]
@@ -222,24 +252,53 @@ class Session:
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
             return outcome
-        return self._decide_after_error(outcome, [check], None)[0].results[0]
+        return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
 
-    async def _send_entries(
-        self, entries: list[bytes], deadline_s: float
-    ) -> list[str | TallykeepError]:
-        operation = _api.log_batch(entries, None)
+    def _queue_alone(self, state: _LoopState, key: str) -> Batches[Atomic, Reserved]:
+        """Returns a queue for the one reservation that has the caller's idempotency key."""
+        loop, send = asyncio.get_running_loop(), partial(self._send_reservations, key=key)
+        # Without the batch's deadline, the request waits for a slot like other single requests.
+        queue = Batches(lambda one, _: send(one, None), 0, loop, self._release_unclaimed)
+        state.keyed.add(queue)
+        return queue
+
+    async def _send_reservations(
+        self, items: list[Atomic], deadline_s: float | None, key: str | None = None
+    ) -> list[Reserved | TallykeepError]:
+        response = await self._try_cluster(_api.reserve_batch(items, key), deadline_s)
+        results, policies = _api.parse_decisions(response, len(items), _api.parse_reserved)
+        if policies is not None:
+            pairs = zip(items, results, strict=True)
+            decided = [item for item, result in pairs if isinstance(result, tuple)]
+            self.fallback.cache_policies([one for item in decided for one in item.checks], policies)
+        return results
+
+    async def _send_batch(
+        self, build: Callable[[Any], Operation[Result]], items: object, deadline_s: float
+    ) -> Result:
+        operation = build(items)
         return operation.read(await self._send(operation.request, deadline_s))
 
+    def _release_unclaimed(self, _: Atomic, outcome: Reserved | Exception) -> None:
+        if isinstance(outcome, tuple) and outcome[1] is not None:
+            self.reports.settle(_api.settle(outcome[1], "release"))
+
+    def _resend_failed(self, settlement: Settlement, outcome: str | Exception) -> None:
+        if isinstance(outcome, Exception):
+            self.reports.settle(settlement)
+
     def _decide_after_error(
-        self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None
+        self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
     ) -> tuple[Decision, Held | None]:
         """Decides checks whose request failed. Raises programming and configuration errors."""
         # The first response was lost, and its reservation ended before the retry.
         is_lost = isinstance(error, RequestError) and error.code == "reservation_expired"
         if isinstance(error, TallykeepError) and (is_lost or isinstance(error, OutageError)):
-            return self.fallback.decide(checks, ttl_ms, error, report=not error._in_doubt)
+            # If the cluster has made a reservation that expires unbilled, only the report counts.
+            report = on_expiry == "release" or not (is_lost or error._in_doubt)
+            return self.fallback.decide(checks, ttl_ms, error, report=report)
         if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
-            return permanent_denial(len(checks)), None
+            return deny(len(checks)), None
         raise _copy_error(error)
 
     async def _current_outage(self, state: _LoopState, check: ValidCheck) -> OutageError | None:
@@ -263,6 +322,28 @@ class Session:
             self._outage = None
         except OutageError:
             pass
+
+
+async def wait_for_turn(
+    attempt: Callable[[Any, None], Awaitable[Decided]], item: object, key: str | None, wait_s: float
+) -> Decided:
+    """Repeats an attempt until it is allowed, or until its retry time is not within ``wait_s``."""
+    deadline_s = time.monotonic() + validate_wait(wait_s, key)
+    while True:
+        result = await attempt(item, None)
+        decision: Any = result[0] if isinstance(result, tuple) else result
+        wait_ms, left_s = decision.retry_after_ms, deadline_s - time.monotonic()
+        if decision.allowed or wait_ms is None or wait_ms / 1000 > left_s:
+            return result
+        # Without the random delay, the process with the lowest latency would get every turn.
+        jitter_ms = random.uniform(0, min(JITTER_MS_MIN + wait_ms / 10, JITTER_MS_MAX))
+        await asyncio.sleep(min((wait_ms + jitter_ms) / 1000, left_s))
+
+
+def _unwrap(outcome: Result | Exception) -> Result:
+    if isinstance(outcome, Exception):
+        raise _copy_error(outcome)
+    return outcome
 
 
 def _copy_error(error: Error) -> Error:

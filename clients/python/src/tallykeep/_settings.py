@@ -90,6 +90,16 @@ def validate_timeout(value: float) -> float:
     return float(value)
 
 
+def validate_wait(value: float, key: str | None) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise type_error("wait_s", "a number of seconds", value)
+    if not value >= 0:
+        raise ValueError("wait_s must be a number of seconds, at least 0")
+    if key is not None:
+        raise ValueError("wait_s cannot be combined with idempotency_key, which repeats a denial")
+    return value
+
+
 def _parse_endpoint(text: str) -> str:
     if not isinstance(text, str):
         raise TypeError(f"endpoints must have strings, not {text.__class__.__name__}")

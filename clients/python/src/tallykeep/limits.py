@@ -20,6 +20,7 @@ import limits.storage
 from ._async_client import AsyncClient
 from ._checks import REQUESTS_MAX, WINDOW_MS_MAX
 from ._client import Client
+from ._fallback import RETRY_MS_MAX
 from .errors import TallykeepError
 from .results import Decision
 
@@ -135,5 +136,7 @@ def _used_requests(decision: Decision) -> int:
 
 
 def _window_end_s(decision: Decision) -> float:
+    # The library sends this time as `Retry-After`, and the cluster may be back at any moment.
+    end_ms = math.inf if decision.counted else time.time() * 1000 + RETRY_MS_MAX
     # If nothing is counted, the library expects the current time.
-    return decision.reset_time_ms / 1000 if _used_requests(decision) else time.time()
+    return min(decision.reset_time_ms, end_ms) / 1000 if _used_requests(decision) else time.time()

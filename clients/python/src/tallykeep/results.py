@@ -53,8 +53,18 @@ class Check:
     cost: float | Mapping[str, float] = 1
 
 
-@dataclass(frozen=True)
-class LimitDecision:
+class _RetryTime:
+    __slots__ = ()
+    retry_after_ms: int | None
+
+    @property
+    def retry_after_s(self) -> int | None:
+        """``retry_after_ms``, rounded up to the whole seconds of a ``Retry-After`` header."""
+        return None if self.retry_after_ms is None else -(-self.retry_after_ms // 1000)
+
+
+@dataclass(frozen=True, slots=True)
+class LimitDecision(_RetryTime):
     """The decision for one limit of a check. See :class:`Decision`."""
 
     name: str | None
@@ -64,15 +74,15 @@ class LimitDecision:
     allowed: bool
     remaining: int
     reset_time_ms: int
-    retry_after_s: int | None = None
+    retry_after_ms: int | None = None
     balance: int | None = None
     soft: bool = False
     """Whether the limit is soft. It then allows every request."""
     would_deny: bool = False
 
 
-@dataclass(frozen=True)
-class Decision:
+@dataclass(frozen=True, slots=True)
+class Decision(_RetryTime):
     """The decision for a check, or for an atomic batch of checks."""
 
     allowed: bool
@@ -80,10 +90,8 @@ class Decision:
     """Number of additional requests that would be allowed now."""
     reset_time_ms: int
     """When the full limit is available again, in milliseconds since the Unix epoch."""
-    retry_after_s: int | None = None
-    """Whole seconds to wait before the next attempt, at least 1. None if the request is allowed, or
-    if it is denied for a cost that can never be allowed.
-    """
+    retry_after_ms: int | None = None
+    """How long to wait before the next attempt. None if allowed, or if waiting cannot help."""
     limits: tuple[LimitDecision, ...] = ()
     """The decision for each limit, if the check has several or a soft one. The other fields ignore
     soft limits. They describe the limit with the longest wait or, if the request is allowed, with
@@ -100,6 +108,8 @@ class Decision:
     """False if the client's ``fallback`` decided, or if no limit could ever allow the cost."""
     balance: int | None = None
     """The free prepaid credits of a metered limit with a period; the fewest of several limits."""
+    limit: int | None = None
+    """The size of the limit that the other fields describe, or None if no limit was applied."""
 
 
 @dataclass(frozen=True)

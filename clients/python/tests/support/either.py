@@ -18,6 +18,7 @@ class BlockingReservation:
 
     def __init__(self, client: BlockingClient, reservation: AsyncReservation) -> None:
         self.id = reservation.id
+        self.record = reservation.record
         self._client = client
         self._reservation = reservation
 

@@ -158,6 +158,21 @@ def allow(reply: Reply, asked: Asked) -> None:
         reply.json(200, ALLOWED)
 
 
+def grant(reply: Reply, asked: Asked) -> None:
+    """Accepts each item of any batch. A reservation's id is its identifier, or else "r-1"."""
+    ((kind, items),) = json.loads(asked.body).items()
+    results = [{"status": 200, **ALLOWED, "state": "open"} for _ in items]
+    if kind == "reservations":
+        for item, result in zip(items, results, strict=True):
+            result["reservation"] = item.get("identifier", "r-1")
+    reply.json(200, {"results": results})
+
+
+def list_items(node: FakeNode, kind: str) -> list[Any]:
+    """The items of all batches of a kind, such as "settlements", that a node has received."""
+    return [one for asked in node.requests for one in json.loads(asked.body).get(kind, ())]
+
+
 def announcing(*members: FakeNode) -> Callable[[Reply, Asked], None]:
     """Allows a batch of one check, and lists the cluster's members."""
     headers = {"Tallykeep-Members": ",".join(one.endpoint for one in members)}

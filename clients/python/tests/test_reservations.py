@@ -1,0 +1,388 @@
+"""A reservation ends as its caller meant, and travels in batches."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from conftest import Connect, Nodes
+from support.fake import Asked, FakeNode, Reply, grant, list_items
+from support.wait import wait_for
+from tallykeep import AsyncClient, AsyncReservation, Check, Client, RequestError, _batches
+from test_fallback import FAULTS
+from test_fork import run
+
+
+def list_settled(node: FakeNode) -> list[tuple[str, str, object]]:
+    """Returns the id, the action and the cost of each settlement that a node has received."""
+    items = list_items(node, "settlements")
+    return [(one["reservation"], one["action"], one.get("cost")) for one in items]
+
+
+def hold(path: str, free: threading.Event) -> Callable[[Reply, Asked], None]:
+    """Accepts everything, but delays the responses for ``path`` until ``free`` is set."""
+
+    def answer(reply: Reply, asked: Asked) -> None:
+        if asked.path == path:
+            free.wait(60)
+        grant(reply, asked)
+
+    return answer
+
+
+async def reserve(client: AsyncClient, id: str = "a") -> AsyncReservation:
+    _, reservation = await client.reserve(id, "llm", cost={"tokens": 4_000})
+    assert reservation is not None
+    return reservation
+
+
+BOTH = {"tokens": 50, "images": 2}
+
+
+@pytest.mark.parametrize(
+    ("reserved", "recorded", "finished", "failed"),
+    [
+        (5, [], None, None),
+        (5, [1, 2.5], 3, 3),
+        (5, [{"tokens": 2}], {"tokens": 2}, {"tokens": 2}),
+        (BOTH, [], None, {"tokens": 0, "images": 0}),
+        (BOTH, [{"tokens": 1}, {"tokens": 7}], {"tokens": 7}, {"tokens": 7, "images": 0}),
+        (BOTH, [{"tokens": 7}, {"images": 1}], *[{"tokens": 7, "images": 1}] * 2),
+        (BOTH, [{"tokens": 7}, 0], 0, 0),
+    ],
+)
+def test_a_block_commits_the_recorded_cost(
+    connect: Connect, nodes: Nodes, reserved: Any, recorded: Any, finished: Any, failed: Any
+) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint], timeout_s=60)
+    made = [client.reserve(id, "llm", cost=reserved)[1] for id in "abc"]
+    for reservation in made:
+        for cost in recorded:
+            reservation.record(cost)
+    assert list_settled(node) == []
+    made[0].commit()
+    with made[1]:
+        pass
+    with pytest.raises(ZeroDivisionError), made[2]:
+        _ = 1 / 0
+    costs = zip("abc", (finished, finished, failed), strict=True)
+    assert list_settled(node) == [(id, "commit", cost) for id, cost in costs]
+
+
+def test_a_failed_block_zeroes_the_names_of_all_checks(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(grant)
+    checks = [Check("a", "t", cost={"cap": 5}), Check("b", "t"), Check("c", "t", cost={"sum": 5})]
+    with suppress(ZeroDivisionError), connect([node.endpoint]).reserve_all(checks)[1]:
+        _ = 1 / 0
+    assert list_settled(node) == [("r-1", "commit", {"cap": 0, "sum": 0})]
+
+
+def test_a_block_settles_nothing_twice(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint], timeout_s=60)
+    with suppress(ZeroDivisionError), client.reservation("a") as reservation:
+        reservation.record(1)
+        reservation.commit(5)
+        _ = 1 / 0
+    with client.reservation("b") as reservation:
+        reservation.release()
+    assert list_settled(node) == [("a", "commit", 5), ("b", "release", None)]
+
+
+def test_a_rejected_cost_still_ends_the_reservation(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    def answer(reply: Reply, asked: Asked) -> None:
+        rejected = {"results": [{"status": 400, "code": "unknown_limit"}]}
+        reply.json(200, rejected) if b"typo" in asked.body else grant(reply, asked)
+
+    (node,) = nodes(answer)
+    client = connect([node.endpoint], timeout_s=60)
+    _, reservation = client.reserve("a", "llm", cost={"tokens": 9})
+    with pytest.raises(RequestError), reservation:
+        reservation.commit({"typo": 1})
+    assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", {"tokens": 0})]
+
+    # The rejection cannot be raised without masking the block's exception, so it is logged.
+    reservation = client.reservation("b")
+    reservation.record({"typo": 1})
+    with pytest.raises(ZeroDivisionError), reservation:
+        _ = 1 / 0
+    line = '{"reservation":"b","action":"commit","cost":{"typo":1}}'
+    wait_for("the commit is logged", lambda: line in caplog.messages)
+
+
+@pytest.mark.parametrize("is_explicit", [True, False])
+def test_a_commit_survives_a_cancel_scope(nodes: Nodes, is_explicit: bool) -> None:
+    (node,) = nodes(grant)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            reservation = await reserve(client)
+            with anyio.CancelScope() as request:
+                async with reservation:
+                    reservation.record({"tokens": 59})
+                    try:
+                        request.cancel()
+                        await anyio.sleep_forever()
+                    finally:
+                        if is_explicit:
+                            await reservation.commit({"tokens": 60})
+            assert request.cancelled_caught
+
+    anyio.run(main)
+    assert list_settled(node) == [("a", "commit", {"tokens": 60 if is_explicit else 59})]
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_an_abandoned_generator_commits(nodes: Nodes, is_closed: bool) -> None:
+    (node,) = nodes(grant)
+    client = AsyncClient([node.endpoint], timeout_s=60)
+
+    async def stream() -> AsyncGenerator[int, None]:
+        async with await reserve(client) as reservation:
+            for tokens in range(1, 9):
+                reservation.record({"tokens": tokens})
+                yield tokens
+
+    async def main() -> None:
+        tokens = stream()
+        assert [await anext(tokens), await anext(tokens)] == [1, 2]
+        if is_closed:
+            await tokens.aclose()
+        else:
+            del tokens
+            await asyncio.to_thread(wait_for, "the generator ends", lambda: list_settled(node))
+        await client.close()
+
+    asyncio.run(main())
+    assert list_settled(node) == [("a", "commit", {"tokens": 2})]
+
+
+async def cancel_until_done(task: asyncio.Task[Any]) -> None:
+    while task.cancel():  # noqa: ASYNC110
+        await asyncio.sleep(0)
+
+
+def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) -> None:
+    def answer(reply: Reply, asked: Asked) -> None:
+        grant(reply, asked)
+        responses.release()
+
+    (node,), responses = nodes(answer), threading.Semaphore(0)
+    client, entered = AsyncClient([node.endpoint], timeout_s=60), set()
+
+    async def call(id: str) -> None:
+        async with await reserve(client, id) as reservation:
+            entered.add(id)
+            reservation.record({"tokens": 7})
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        async with client:
+            await client.check("connect", "llm")
+            for steps in range(1, 1_000):
+                task = asyncio.create_task(call(str(steps)))
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                    # Blocking lets each response arrive within a few steps.
+                    responses.acquire(timeout=0.005)
+                if task.done():
+                    return task.result()
+                await cancel_until_done(task)
+
+    asyncio.run(main())
+    reserved = {one["identifier"] for one in list_items(node, "reservations")}
+    assert entered < reserved
+    expected: list[Any] = [(id, "commit", {"tokens": 7}) for id in entered]
+    expected += [(id, "release", None) for id in reserved - entered]
+    assert sorted(list_settled(node)) == sorted(expected)
+
+
+def test_a_reservation_is_released_if_it_is_ready_when_its_task_is_cancelled(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = nodes(grant)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            batches = client._session._loop_state().reservations
+            send = batches._send
+
+            async def send_then_cancel(*arguments: Any) -> Any:
+                results = await send(*arguments)
+                asyncio.get_running_loop().call_soon(task.cancel)
+                return results
+
+            monkeypatch.setattr(batches, "_send", send_then_cancel)
+            task = asyncio.create_task(reserve(client))
+            with pytest.raises(asyncio.CancelledError):
+                await task
+
+    asyncio.run(main())
+    assert list_settled(node) == [("a", "release", None)]
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_late_reservation_is_released(nodes: Nodes, key: str | None) -> None:
+    free = threading.Event()
+    (node,) = nodes(hold("/reserve/batch", free))
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            task = asyncio.create_task(client.reserve("a", "llm", idempotency_key=key))
+            await asyncio.to_thread(wait_for, "it is sent", lambda: node.requests)
+            await cancel_until_done(task)
+            free.set()
+
+    asyncio.run(main())
+    assert list_settled(node) == [("a", "release", None)]
+
+
+def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:
+    answers = iter([FAULTS["overloaded"]])
+    (node,) = nodes(lambda reply, asked: next(answers, grant)(reply, asked))
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=8) as client:
+            task = asyncio.create_task(client.reservation("a").commit(5))
+            await asyncio.sleep(0)
+            await cancel_until_done(task)
+
+    asyncio.run(main())
+    assert list_settled(node) == [("a", "commit", 5)] * 2
+
+
+@pytest.mark.parametrize("steps", range(1, 5))
+def test_a_commit_survives_the_end_of_its_event_loop(
+    nodes: Nodes, tmp_path: Path, steps: int
+) -> None:
+    program = f"""
+    import asyncio
+    async def main():
+        commit = asyncio.create_task(AsyncClient(sys.argv[1:]).reservation("a").commit(5))
+        for _ in range({steps} - 1):
+            await asyncio.sleep(0)
+    asyncio.run(main())
+    """
+    (node,) = nodes(grant)
+    run(tmp_path, program, node.endpoint)
+    assert list_settled(node) == [("a", "commit", 5)]
+
+
+def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path) -> None:
+    program = """
+    import concurrent.futures, contextlib
+    from tallykeep import _loop
+    wait = concurrent.futures.Future.result
+
+    @contextlib.contextmanager
+    def interrupted(is_late):
+        def interrupt(future):
+            concurrent.futures.Future.result = wait
+            if is_late:
+                wait(future)
+            raise KeyboardInterrupt
+        concurrent.futures.Future.result = interrupt
+        # An early interrupt comes before the call has started.
+        resume = threading.Event()
+        if not is_late:
+            _loop.start().call_soon_threadsafe(resume.wait)
+        with contextlib.suppress(KeyboardInterrupt):
+            yield
+        resume.set()
+
+    with Client(sys.argv[1:], timeout_s=60) as client:
+        with interrupted(is_late=True):
+            client.reserve("late", "llm")
+        with interrupted(is_late=False):
+            client.reservation("commit").commit(5)
+        reservation = client.reserve("block", "llm", cost={"tokens": 9})[1]
+        with interrupted(is_late=False), reservation:
+            reservation.record({"tokens": 2})
+            raise KeyboardInterrupt
+    """
+    (node,) = nodes(grant)
+    run(tmp_path, program, node.endpoint)
+    assert sorted(list_settled(node)) == [
+        ("block", "commit", {"tokens": 2}),
+        ("commit", "commit", 5),
+        ("late", "release", None),
+    ]
+
+
+def test_concurrent_calls_share_batches_but_keys_travel_alone(nodes: Nodes) -> None:
+    (node,) = nodes(grant)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            keys = [None] * 50 + ["k", "l"]
+            made = await asyncio.gather(
+                *[client.reserve(n, "llm", idempotency_key=key) for n, key in enumerate(keys)]
+            )
+            held = [one for _, one in made if one is not None]
+            assert [one.id for one in held] == [str(n) for n in range(52)]
+            await asyncio.gather(held[0].release(), *[one.commit() for one in held[1:]])
+            await asyncio.gather(*[client.charge("a", "llm", idempotency_key=key) for key in keys])
+
+    asyncio.run(main())
+    sent = []
+    for asked in node.requests:
+        (items,) = json.loads(asked.body).values()
+        sent.append((asked.path, len(items), "" if "ttl" in (asked.key or "") else asked.key))
+    alone = [(1, '"k"'), (1, '"l"'), (50, "")]
+    expected = [(path, *one) for path in ("/charge/batch", "/reserve/batch") for one in alone]
+    assert sorted(sent) == [*expected, ("/settle/batch", 52, "")]
+
+
+@pytest.mark.parametrize(
+    ("call", "path"), [("check", "/check/batch"), ("reserve", "/reserve/batch")]
+)
+def test_a_flood_does_not_delay_a_commit(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, call: str, path: str
+) -> None:
+    monkeypatch.setattr(_batches, "WAITING_MAX", 5)
+    monkeypatch.setattr(_batches, "ITEMS_MAX", 2)
+    free = threading.Event()
+    (node,) = nodes(hold(path, free))
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            flood = []
+            for _ in range(30):
+                flood.append(asyncio.create_task(getattr(client, call)("a", "api")))
+                await asyncio.sleep(0)
+            # The queue is full, so the fallback decides the last call.
+            await flood[-1]
+            await client.reservation("a").commit(5)
+            assert not flood[0].done()
+            free.set()
+            await asyncio.gather(*flood)
+
+    asyncio.run(main())
+    assert list_settled(node) == [("a", "commit", 5)]
+
+
+def test_closing_waits_for_a_commit(nodes: Nodes) -> None:
+    free = threading.Event()
+    (node,) = nodes(hold("/settle/batch", free))
+    client = Client([node.endpoint], timeout_s=60)
+
+    async def main() -> None:
+        commit = asyncio.create_task(asyncio.to_thread(client.reservation("a").commit))
+        await asyncio.to_thread(wait_for, "it is sent", lambda: node.requests)
+        close = asyncio.create_task(asyncio.to_thread(client.close))
+        assert not (await asyncio.wait([commit, close], timeout=0.1))[0]
+        free.set()
+        await asyncio.gather(commit, close)
+
+    asyncio.run(main())

@@ -1,0 +1,136 @@
+"""The scenarios of ``tests/scenarios.json``, which all clients must pass."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from signal import SIGKILL
+from typing import Any
+
+import pytest
+
+from conftest import Connect, Stop
+from support.cluster import ROOT
+from support.installed import InstalledCluster
+from tallykeep import Check, Limit, TallykeepError
+from test_cluster import some
+
+FILE = json.loads((ROOT / "tests/scenarios.json").read_text())
+
+
+def to_snake_case(name: str) -> str:
+    return re.sub("[A-Z]", lambda letter: f"_{letter[0].lower()}", name)
+
+
+def assert_matches(actual: Any, expected: Any) -> None:
+    if isinstance(expected, list):
+        for pair in zip(actual, expected, strict=True):
+            assert_matches(*pair)
+    elif not isinstance(expected, dict):
+        assert (type(actual), actual) == (type(expected), expected)
+    elif expected.keys() == {"min", "max"}:
+        assert expected["min"] <= actual <= expected["max"]
+    else:
+        for name, value in expected.items():
+            is_json = isinstance(actual, dict)
+            field = actual.get(name) if is_json else getattr(actual, to_snake_case(name))
+            assert_matches(field, value)
+
+
+class Caller:
+    """Runs steps in order, and keeps their reservations."""
+
+    def __init__(self, client: Any, identifier: str, cluster: InstalledCluster, stop: Stop) -> None:
+        self._client = client
+        self._identifier = identifier
+        self._cluster = cluster
+        self._stop = stop
+        self._reservations: dict[str, Any] = {}
+
+    def run(self, steps: list[dict[str, Any]]) -> None:
+        for step in steps:
+            for _ in range(step.get("times", 1)):
+                if "error" not in step:
+                    assert_matches(self._call(step), step.get("expect", {}))
+                    continue
+                is_argument = step["error"] == "argument"
+                with pytest.raises(ValueError if is_argument else TallykeepError) as raised:
+                    self._call(step)
+                assert getattr(raised.value, "code", "argument") == step["error"]
+
+    def _call(self, step: dict[str, Any]) -> Any:
+        call, arguments = to_snake_case(step["call"]), self._convert(step.get("args", {}))
+        if call == "lose_leader":
+            return self._lose_leader(step["steps"], **arguments)
+        if "on" in step:
+            return self._end(self._reservations[step["on"]], call, arguments)
+        if "checks" not in arguments:
+            arguments.setdefault(
+                "user_id" if call in ("log", "query") else "identifier", self._identifier
+            )
+        result = getattr(self._client, call)(**arguments)
+        if call.startswith("reserve"):
+            result, self._reservations[step.get("as", "")] = result
+        return result
+
+    def _convert(self, fields: dict[str, Any]) -> dict[str, Any]:
+        arguments = {to_snake_case(name): value for name, value in fields.items()}
+        if "limits" in fields:
+            arguments["limits"] = [Limit(**self._convert(one)) for one in fields["limits"]]
+        if "checks" in fields:
+            checks = [{"identifier": self._identifier} | one for one in fields["checks"]]
+            arguments["checks"] = [Check(**self._convert(one)) for one in checks]
+        if "waitMs" in fields:
+            arguments["wait_s"] = arguments.pop("wait_ms") / 1000
+        if "idempotencyKey" in fields:
+            arguments["idempotency_key"] = self._identifier + fields["idempotencyKey"]
+        return arguments
+
+    def _end(self, reservation: Any, call: str, arguments: dict[str, Any]) -> None:
+        if call == "finish":
+            with reservation:
+                pass
+        elif call == "fail":
+            with pytest.raises(ZeroDivisionError), reservation:
+                _ = 1 / 0
+        else:
+            getattr(reservation, call)(*arguments.values())
+
+    def _lose_leader(self, steps: list[dict[str, Any]], callers: int, rounds: int) -> None:
+        leader = self._cluster.leader()
+        # A shell would need so long to send the signal that the callers might finish first.
+        pid = int((self._cluster.folder / f"{leader}/lib/tallykeep.pid").read_text())
+        first_round = threading.Barrier(callers + 1, timeout=120)
+
+        def run() -> None:
+            caller = Caller(self._client, self._identifier, self._cluster, self._stop)
+            try:
+                caller.run(steps)
+            finally:
+                first_round.wait()
+            caller.run(steps * (rounds - 1))
+
+        with ThreadPoolExecutor(callers) as threads:
+            runs = [threads.submit(run) for _ in range(callers)]
+            first_round.wait()
+            os.kill(pid, SIGKILL)
+            self._stop(leader, SIGKILL)
+            for one in runs:
+                one.result()
+
+
+@pytest.fixture(scope="module")
+def url(cluster: InstalledCluster) -> str:
+    for command in FILE["setup"]:
+        cluster.run(*command)
+    return cluster.create_token("check", "billing", "log", "read", options=["--connection-string"])
+
+
+@pytest.mark.parametrize("name", FILE["scenarios"])
+def test_scenario(
+    connect: Connect, cluster: InstalledCluster, url: str, stop: Stop, name: str
+) -> None:
+    Caller(connect(url, timeout_s=60), some(), cluster, stop).run(FILE["scenarios"][name])
