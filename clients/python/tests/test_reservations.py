@@ -233,7 +233,9 @@ def test_a_reservation_is_released_if_it_is_ready_when_its_task_is_cancelled(
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_late_reservation_is_released(nodes: Nodes, key: str | None) -> None:
+def test_a_late_reservation_is_released_unless_its_key_can_recover_it(
+    nodes: Nodes, key: str | None
+) -> None:
     free = threading.Event()
     (node,) = nodes(hold("/reserve/batch", free))
 
@@ -245,7 +247,7 @@ def test_a_late_reservation_is_released(nodes: Nodes, key: str | None) -> None:
             free.set()
 
     asyncio.run(main())
-    assert list_settled(node) == [("a", "release", None)]
+    assert list_settled(node) == ([] if key else [("a", "release", None)])
 
 
 def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:

@@ -246,8 +246,8 @@ class AsyncClient:
                 (a day). It may expire up to an eighth later.
             on_expiry: on expiry, ``"release"`` refunds the cost, and ``"charge"`` keeps it counted.
             wait_s: see :meth:`check`.
-            idempotency_key: see :meth:`check`. A cancelled call releases its reservation, so a
-                retry with its key may raise a RequestError (``reservation_settled``).
+            idempotency_key: see :meth:`check`. A cancelled call releases its reservation, unless it
+                has a key: repeating the call then returns that reservation.
 
         Raises:
             TallykeepError: see :meth:`check`.

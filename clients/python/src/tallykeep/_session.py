@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
-from weakref import WeakSet
 
 from . import _api, _loop
 from ._api import Atomic, Operation, Request, Reserved, Result, Settlement
@@ -53,7 +52,6 @@ class _LoopState:
     """Concurrency limits, keyed by ``Request.settles``. While all nodes are down, extensions
     keep their slot until their deadline, and other requests must still fail immediately.
     """
-    keyed: WeakSet[Batches[Atomic, Reserved]] = field(default_factory=WeakSet)
     probe: asyncio.Task[None] | None = None
     pid: int = field(default_factory=os.getpid)
 
@@ -82,8 +80,7 @@ class Session:
         state = self._states.get(loop)
         if state is not None and state.pid == os.getpid():
             # Each has a deadline, and a cancelled `close` cannot cancel them.
-            steady: list[Batches[Any, Any]] = [state.reservations, *state.keyed, state.settlements]
-            await asyncio.gather(*[one for queue in steady for one in queue.senders])
+            await asyncio.gather(*state.reservations.senders, *state.settlements.senders)
         background = self.reports.loop
         if background is None or background is loop:
             await self.reports.close()
@@ -152,8 +149,10 @@ class Session:
                 if policies is not None:
                     self.fallback.cache_policies(checks, policies)
                 return decision, None
-            queue = state.reservations if key is None else self._queue_alone(state, key)
-            return _unwrap(await queue.call(atomic, len(atomic.json)))
+            if key is None:
+                return _unwrap(await state.reservations.call(atomic, len(atomic.json)))
+            # A cancelled caller may repeat its key, so this reservation must not be released.
+            return _unwrap((await self._send_reservations([atomic], None, key))[0])
         except TallykeepError as error:
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
 
@@ -253,14 +252,6 @@ class Session:
         if isinstance(outcome, Decision):
             return outcome
         return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
-
-    def _queue_alone(self, state: _LoopState, key: str) -> Batches[Atomic, Reserved]:
-        """Returns a queue for the one reservation that has the caller's idempotency key."""
-        loop, send = asyncio.get_running_loop(), partial(self._send_reservations, key=key)
-        # Without the batch's deadline, the request waits for a slot like other single requests.
-        queue = Batches(lambda one, _: send(one, None), 0, loop, self._release_unclaimed)
-        state.keyed.add(queue)
-        return queue
 
     async def _send_reservations(
         self, items: list[Atomic], deadline_s: float | None, key: str | None = None
