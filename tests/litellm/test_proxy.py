@@ -97,16 +97,20 @@ class Caller:
         headers = {"Authorization": f"Bearer {self._key}"}
         return connect(f"ws://{self._proxy}{path}", additional_headers=headers, proxy=None)
 
-    def counted(self) -> tuple[int, int]:
-        """Tokens and slots."""
+    def read_counts(self) -> dict[str, int]:
+        """Returns the count of each limit, by name."""
         look = {"identifier": self.identifier, "type": "llm", "cost": 0}
         token = urlsplit(self._node.url).username
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         url, body = f"{self._node.endpoints[0]}/check", json.dumps(look).encode()
         response = self._pool.request("POST", url, headers=headers, content=body)
         limits = json.loads(response.content)["limits"]
-        tokens, slots = (limit["limit"] - limit["remaining"] for limit in limits)
-        return tokens, slots
+        return {limit["name"]: limit["limit"] - limit["remaining"] for limit in limits}
+
+    def counted(self) -> tuple[int, int]:
+        """Tokens and slots."""
+        counts = self.read_counts()
+        return counts["tokens"], counts["slots"]
 
     def settled(self) -> int:
         """The tokens that are counted once no reservation is left."""
@@ -137,6 +141,7 @@ def test_a_response_counts_what_it_has_used(
     assert caller.post(path, body | more) == 200
     # Such a stream has no usage in it.
     assert caller.settled() in (RESERVED if route.startswith("/openai") and is_stream else [TOKENS])
+    assert caller.read_counts()["calls"] == 1
 
 
 @each_route
@@ -149,11 +154,11 @@ def test_a_prompt_beyond_the_budget_reaches_no_model(
 
 @each_route
 @whole_and_stream
-def test_an_error_of_the_model_costs_nothing(
+def test_an_error_of_the_model_costs_a_call_and_no_tokens(
     caller: Caller, provider: Provider, route: str, is_stream: bool
 ) -> None:
     caller.post(*request(route, "refuse", is_stream))
-    assert (len(provider.calls), caller.settled()) == (1, 0)
+    assert (len(provider.calls), caller.settled(), caller.read_counts()["calls"]) == (1, 0, 1)
 
 
 @each_route
@@ -178,6 +183,7 @@ def test_a_caller_who_leaves_a_stream_frees_its_slot(
         provider.has_enough.set()  # LiteLLM reads these to their end.
     # Of what it passes through, LiteLLM does not say that it was left. It reports what had come.
     assert caller.settled() in (range(1, BUDGET) if route in PASSED[1:] else [reserved])
+    assert caller.read_counts()["calls"] == 1
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -13,6 +15,7 @@ import pytest
 from litellm.caching.caching import Cache
 
 from conftest import Stop
+from support.cluster import ROOT
 from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
@@ -26,13 +29,17 @@ WITH_USAGE = {"include_usage": True}
 RESERVED = estimate_max_tokens(CALL) or 0
 
 
+def hourly(tokens: int) -> list[Limit]:
+    return [Limit(tokens, HOUR_MS, name="tokens")]
+
+
 class User:
     """Somebody who asks a model, and has a budget of each type."""
 
     def __init__(self, client: Client, asynchronous: AsyncClient, budgets: dict[str, int]) -> None:
         self._name = some()
         self._client = client
-        self._limits = {type: [Limit(tokens, HOUR_MS)] for type, tokens in budgets.items()}
+        self._limits = {type: hourly(tokens) for type, tokens in budgets.items()}
         litellm.callbacks = [
             TokenBudget(asynchronous, type, limits=limits) for type, limits in self._limits.items()
         ]
@@ -148,7 +155,7 @@ def test_what_one_budget_denies_costs_the_other_nothing(cluster: InstalledCluste
             await one.comes_to(1_000 - used, 200 - used)
             with pytest.raises(litellm.BudgetExceededError, match=r"try again in \d+ s"):
                 await one.ask(max_tokens=180)
-            with pytest.raises(litellm.BudgetExceededError, match="more than its whole budget"):
+            with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
                 await one.ask(max_tokens=200)
             await one.comes_to(1_000 - used, 200 - used)
 
@@ -167,12 +174,80 @@ def test_calls_with_one_id_are_counted_apart(cluster: InstalledCluster) -> None:
 def test_in_an_outage_the_process_keeps_the_budget() -> None:
     async def main() -> None:
         async with AsyncClient([dead_endpoint()]) as client:
-            litellm.callbacks = [TokenBudget(client, "llm", limits=[Limit(1_000, HOUR_MS)])]
+            litellm.callbacks = [TokenBudget(client, "llm", limits=hourly(1_000))]
             used = 0
             with suppress(litellm.BudgetExceededError):
                 while used <= 1_000:
                     used += (await litellm.acompletion(**CALL, user="u")).usage.total_tokens
             assert 1_000 - RESERVED < used <= 1_000
+
+    asyncio.run(main())
+
+
+def test_the_plan_of_the_guide_counts_calls_and_bills_tokens(cluster: InstalledCluster) -> None:
+    type, name = some(), some()
+    setup = (ROOT / "examples/model_api/setup.sh").read_text()
+    for command in re.findall(r"^tallykeep (.*) >", setup, re.MULTILINE):
+        # A minute could end during the test.
+        cluster.run(*shlex.split(command.replace("models", type).replace("/1m", "/1h")))
+    url = cluster.create_token("check", "billing", options=["--connection-string"])
+
+    async def ask(**arguments: Any) -> Any:
+        return await litellm.acompletion(**{**CALL, "user": name, **arguments})
+
+    async def count(client: AsyncClient) -> tuple[int, int]:
+        """Returns the counted calls, and the billed tokens."""
+        calls, _ = (await client.check(name, type, cost=0)).limits
+        periods = (await client.query_usage(name, type))["periods"]
+        return calls.limit - calls.remaining, sum(period["total"] for period in periods)
+
+    async def main() -> None:
+        async with AsyncClient(url, timeout_s=30) as client:
+            litellm.callbacks = [TokenBudget(client, type)]
+            # Without a plan, the customer has no allowance in any period.
+            with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
+                await ask()
+            await client.change_terms(name, type, plan="free")
+            assert RESERVED > 60
+            used = (await ask()).usage.total_tokens
+            assert await count(client) == (1, used)
+
+            with pytest.raises(litellm.InternalServerError):
+                await ask(mock_response="litellm.InternalServerError")
+            assert await count(client) == (2, used)
+            with pytest.raises(litellm.Timeout):
+                await ask(mock_timeout=True, timeout=0.001)
+            assert await count(client) == (3, used + RESERVED)
+
+            # An abandoned stream holds its tokens, which is all that denies the next call.
+            await anext(await ask(stream=True, max_tokens=500))
+            with pytest.raises(litellm.BudgetExceededError, match="try again in 1 s"):
+                await ask(max_tokens=500)
+            assert await count(client) == (4, used + RESERVED)
+
+            await client.charge(name, type, cost={"minute": 60})
+            with pytest.raises(litellm.BudgetExceededError, match=r"try again in 3\d\d\d s"):
+                await ask()
+            cluster.run("terms", "block", type, name)
+            with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
+                await ask()
+
+    asyncio.run(main())
+
+
+def test_only_the_named_limits_count_tokens(cluster: InstalledCluster) -> None:
+    name = some()
+    limits = [Limit(1_000, HOUR_MS, name=one) for one in ("short", "long", "calls")]
+
+    async def main() -> None:
+        async with AsyncClient(cluster.url, timeout_s=30) as client:
+            with pytest.raises(ValueError, match="tokens"):
+                TokenBudget(client, "llm", limits=limits)
+            budget = TokenBudget(client, "llm", limits=limits, token_limits=["short", "long"])
+            litellm.callbacks = [budget]
+            used = (await litellm.acompletion(**CALL, user=name)).usage.total_tokens
+            decision = await client.check(name, "llm", limits=limits, cost=0)
+            assert [1_000 - limit.remaining for limit in decision.limits] == [used, used, 1]
 
     asyncio.run(main())
 

@@ -102,6 +102,7 @@ class TokenBudget(CustomLogger):
         type: str,
         *,
         limits: Sequence[Limit] | None = None,
+        token_limits: Sequence[str] = ("tokens",),
         identifier: Callable[[Call], str] = identify_payer,
         tokens: Callable[[Call], int | None] = estimate_max_tokens,
         ttl_ms: int = 600_000,
@@ -111,19 +112,24 @@ class TokenBudget(CustomLogger):
         Args:
             client: reserves and commits. During an outage, its ``fallback`` decides.
             type: see :meth:`tallykeep.AsyncClient.reserve`.
-            limits: as for ``reserve``. All limits count tokens, except ``"concurrency"`` limits.
+            limits: as for ``reserve``.
+            token_limits: the names of the limits that count tokens. Other limits count calls, even
+                failed ones, unless they are metered.
             identifier: returns who pays for a call.
             tokens: returns a call's maximum number of tokens, or ``None`` to not count the call.
             ttl_ms: maximum duration of a call: 1 to 86,400,000 (a day). After that, or if the
                 program crashes, the reserved tokens stay counted.
         """
         super().__init__()
+        if limits is not None and not {*token_limits} <= {limit.name for limit in limits}:
+            raise ValueError(f"limits must contain a limit for each name in {token_limits!r}")
         # LiteLLM treats two callbacks as duplicates unless a public attribute distinguishes them.
         self.id = uuid.uuid4().hex
         self._key = f"tallykeep_{self.id}"
         self._client = client
         self._type = type
         self._limits = limits
+        self._token_limits = token_limits
         self._identifier = identifier
         self._tokens = tokens
         self._ttl_ms = ttl_ms
@@ -152,7 +158,7 @@ class TokenBudget(CustomLogger):
         """Reserves tokens at the start of an attempt.
 
         Raises:
-            litellm.BudgetExceededError: too few tokens are left. LiteLLM's router does not treat
+            litellm.BudgetExceededError: a limit denies the call. LiteLLM's router does not treat
                 this as a failure of the model.
             litellm.BadRequestError: see :func:`estimate_max_tokens` and :func:`identify_payer`.
             TallykeepError: see :meth:`tallykeep.AsyncClient.reserve`.
@@ -239,19 +245,19 @@ class TokenBudget(CustomLogger):
         tokens = self._tokens(call)
         if tokens is None:
             return
+        cost = dict.fromkeys(self._token_limits, tokens)
         decision, reservation = await self._client.reserve(
             self._identifier(call),
             self._type,
             limits=self._limits,
-            cost=tokens,
+            cost=cost,
             ttl_ms=self._ttl_ms,
             on_expiry="charge",
         )
-        if reservation is None and decision.retry_after_s is None:
-            message = f"the call can use {tokens} tokens, which is more than its whole budget"
-            raise litellm.BudgetExceededError(tokens, 0, message)
         if reservation is None:
-            message = f"the call can use {tokens} tokens: try again in {decision.retry_after_s} s"
+            wait_s = decision.retry_after_s
+            advice = "waiting will not help" if wait_s is None else f"try again in {wait_s} s"
+            message = f"the limits deny a call that can cost {cost}: {advice}"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)
         request.attempts.append(_Attempt(reservation, tokens, _task_id()))
 
@@ -275,9 +281,9 @@ class TokenBudget(CustomLogger):
         request.attempts.remove(attempt)
         if used and request.hides_usage:
             used = max(used, attempt.tokens)
-        reservation = attempt.reservation
+        cost = None if used is None else dict.fromkeys(self._token_limits, used)
         try:
-            await reservation.commit(used)
+            await attempt.reservation.commit(cost)
         except TallykeepError as error:
             _logger.warning(
                 "a reservation of %d tokens is not settled yet: %s", attempt.tokens, error
