@@ -1,3 +1,4 @@
+import java.net.http.HttpClient;
 import java.util.*;
 import tallykeep.*;
 import tallykeep.api.*;
@@ -17,6 +18,7 @@ public class More {
     var client = new ApiClient();
     client.updateBaseUri(System.getenv("TALLYKEEP_ENDPOINT"));
     client.setRequestInterceptor(it -> it.header("Authorization", "Bearer " + System.getenv("TALLYKEEP_TOKEN")));
+    client.setHttpClientBuilder(HttpClient.newBuilder().sslContext(Main.trust(System.getenv("TALLYKEEP_CA"))));
     var limits = new RateLimitsApi(client);
     var audit = new AuditLogApi(client);
     var admin = new OperatorsApi(client);
@@ -35,6 +37,23 @@ public class More {
     var reserved = limits.reserve(new ReserveRequest().checks(List.of(check("llm", Map.of("tokens", 4_000_000_000L)))), null, null);
     print("reserved", reserved.getState(), reserved.getRemaining());
     print("committed", limits.commit(UUID.fromString(reserved.getReservation()), null, new CommitRequest().cost(3)).getState());
+
+    var closed = new Limit().requests(0L).windowMs(60_000L).name("closed");
+    var one = new Reserve().identifier("carol").type("llm").cost(Map.of("tokens", 5));
+    var never = new Reserve().identifier("carol").config(closed);
+    var held = limits.reserveBatch(new ReserveBatch().reservations(List.of(one, never)), null, null).getResults();
+    for (var result : held) print("reserve", result.getStatus(), result.getReservation() != null, result.getRetryAfterMs() != null);
+    var settlement = new Settlement().reservation(held.get(0).getReservation()).action(SettlementAction.COMMIT).cost(Map.of("tokens", 2));
+    var release = new Settlement().reservation(settlement.getReservation()).action(SettlementAction.RELEASE);
+    for (var result : limits.settleBatch(new SettleBatch().settlements(List.of(settlement, release)), null).getResults()) {
+      print("settle", result.getStatus(), result.getCode());
+    }
+    try {
+      limits.check(new Check().identifier("carol").config(closed), null, null);
+    } catch (ApiException failure) {
+      var denial = client.getObjectMapper().readValue(failure.getResponseBody(), Decision.class);
+      print("never", denial.getAllowed(), denial.getRetryAfter() != null);
+    }
 
     var together = limits.checkBatch(new CheckBatch().checks(List.of(check("llm", 1), check("upload", null))).atomic(true), null, null);
     print("atomic", together.getAllowed(), together.getResults().size());

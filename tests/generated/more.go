@@ -58,6 +58,29 @@ func main() {
 	commit := limits.Commit(ctx, reserved.GetReservation()).CommitRequest(tk.CommitRequest{Cost: 3})
 	fmt.Println("committed", must(commit.Execute()).State)
 
+	closed := tk.Limit{Requests: 0}
+	closed.SetWindowMs(60_000)
+	closed.SetName("closed")
+	one, never := tk.Reserve{Cost: map[string]int64{"tokens": 5}}, tk.Reserve{Config: closed}
+	one.SetIdentifier("carol")
+	one.SetType("llm")
+	never.SetIdentifier("carol")
+	several := tk.ReserveBatch{Reservations: []tk.Reserve{one, never}}
+	held := must(limits.ReserveBatch(ctx).ReserveBatch(several).Execute()).Results
+	for _, result := range held {
+		fmt.Println("reserve", result.Status, result.HasReservation(), result.HasRetryAfterMs())
+	}
+	settlements := tk.SettleBatch{Settlements: []tk.Settlement{
+		{Reservation: held[0].GetReservation(), Action: tk.SETTLEMENTACTION_COMMIT, Cost: map[string]int64{"tokens": 2}},
+		{Reservation: held[0].GetReservation(), Action: tk.SETTLEMENTACTION_RELEASE},
+	}}
+	for _, result := range must(limits.SettleBatch(ctx).SettleBatch(settlements).Execute()).Results {
+		fmt.Println("settle", result.Status, cmp.Or(result.GetCode(), "-"))
+	}
+	_, _, denied := limits.Check(ctx).Check(tk.Check{Identifier: "carol", Config: closed}).Execute()
+	denial := denied.(*tk.GenericOpenAPIError).Model().(tk.Decision)
+	fmt.Println("never", denial.Allowed, denial.HasRetryAfter())
+
 	atomic := tk.CheckBatch{Checks: []tk.Check{check("llm", 1), check("upload", nil)}, Atomic: tk.PtrBool(true)}
 	together := must(limits.CheckBatch(ctx).CheckBatch(atomic).Execute())
 	fmt.Println("atomic", together.GetAllowed(), len(together.Results))

@@ -1,4 +1,4 @@
-"""Clients that openapi-generator makes from `/openapi.json` compile, and work with a real node."""
+"""Clients that openapi-generator makes from `/openapi.json` compile, and work with TLS."""
 
 from __future__ import annotations
 
@@ -9,15 +9,12 @@ import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
-from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
-from support.cluster import BINARY, running_cluster
+from support.installed import InstalledCluster, installed_cluster
 
 HERE = Path(__file__).parent
 PAGE = (HERE.parents[1] / "docs/guide/generated-clients.md").read_text()
@@ -73,27 +70,10 @@ def build_java(folder: Path) -> list[list[str]]:
     return [["java", *QUICK_JVM, "-cp", f"classes:{GENERATOR}", name] for name in ("Main", "More")]
 
 
-@dataclass
-class Node:
-    """A node that needs tokens."""
-
-    url: str
-    operator: str
-
-    def ask(self, method: str, path: str, body: Any = None) -> Any:
-        """The answer to an operator's request."""
-        headers = {"Authorization": f"Bearer {self.operator}", "Content-Type": "application/json"}
-        data = None if body is None else json.dumps(body).encode()
-        request = Request(self.url + path, data, headers, method=method)
-        with build_opener(ProxyHandler({})).open(request, timeout=60) as answer:
-            return json.load(answer)
-
-
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    auth = run(BINARY, "tokens", "operator", "operator", cwd=tmp_path)
-    with running_cluster(1, auth) as cluster:
-        yield Node(cluster.endpoints[0], (tmp_path / "operator").read_text().strip())
+def node() -> Iterator[InstalledCluster]:
+    with installed_cluster(1) as cluster:
+        yield cluster
 
 
 def without_what_varies(output: str) -> str:
@@ -104,25 +84,37 @@ def without_what_varies(output: str) -> str:
 
 @pytest.mark.parametrize(("language", "build"), [("go", build_go), ("java", build_java)])
 def test_a_generated_client_works(
-    language: str, build: Callable[[Path], list[list[str]]], node: Node, tmp_path: Path
+    language: str, build: Callable[[Path], list[list[str]]], node: InstalledCluster, tmp_path: Path
 ) -> None:
-    (tmp_path / "openapi.json").write_text(json.dumps(node.ask("GET", "/openapi.json")))
+    commands = re.findall(r"^tallykeep (.*)", PAGE, re.MULTILINE)
+    _, token = (node.run(*shlex.split(command)) for command in commands)
+    settings = {
+        "TALLYKEEP_ENDPOINT": node.endpoints[0],
+        "TALLYKEEP_CA": str(node.ca),
+        "TALLYKEEP_TOKEN": token,
+        "no_proxy": "*",
+    }
+    [download] = re.findall(r"^curl .*", PAGE, re.MULTILINE)
+    run("bash", "-c", download, cwd=tmp_path, **settings)
     generate(language, tmp_path)
     main, more = build(tmp_path)
-    node.ask("PUT", "/admin/policies/upload", {"limits": {"requests": 200, "windowMs": 60_000}})
-    token = node.ask("POST", "/admin/tokens", {"name": "app", "scopes": ["check", "log"]})["token"]
+
+    with installed_cluster(1) as other, pytest.raises(AssertionError, match="x509|SSLHandshake"):
+        run(*main, cwd=tmp_path, **settings | {"TALLYKEEP_CA": str(other.ca)})
 
     began_ms = time.time() * 1000
-    output = run(*main, cwd=tmp_path, TALLYKEEP_ENDPOINT=node.url, TALLYKEEP_TOKEN=token)
+    output = run(*main, cwd=tmp_path, **settings)
     assert without_what_varies(output) == without_what_varies(block("text"))
     # A second of tolerance, for the cluster's clock.
     for reset_ms in re.findall(r"\b\d{13}\b", output):
         assert began_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000
-    [entry] = node.ask("POST", "/query", {"type": "login"})["entries"]
+    [entry] = map(json.loads, node.run("query", "--type", "login", "--json").splitlines())
     assert output.endswith(f"logged {entry['id']}\n")
     assert (entry["userId"], entry["details"]) == ("alice", {"attempt": 2})
 
-    output = run(*more, cwd=tmp_path, TALLYKEEP_ENDPOINT=node.url, TALLYKEEP_TOKEN=node.operator)
+    settings["TALLYKEEP_TOKEN"] = (node.folder / "operator.token").read_text().strip()
+    # Go's default transport, which more.go uses, trusts SSL_CERT_FILE.
+    output = run(*more, cwd=tmp_path, SSL_CERT_FILE=str(node.ca), **settings)
     assert output.splitlines() == [
         "policy tokens 5000000000 token-bucket",
         "terms small 7",
@@ -130,6 +122,11 @@ def test_a_generated_client_works(
         "cost 0 true 5000000000",
         "reserved open 1000000000",
         "committed committed",
+        "reserve 200 true false",
+        "reserve 429 false false",
+        "settle 200 -",
+        "settle 409 reservation_settled",
+        "never false false",
         "atomic true 2",
         "item 200 -",
         "item 400 no_policy",
