@@ -5,7 +5,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from anyio import CancelScope
 from fastapi import APIRouter, HTTPException
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, Field
@@ -28,12 +27,19 @@ class Completion(BaseModel):
 
 
 def explain_denial(decision: Decision) -> HTTPException:
-    """Returns the error that tells the customer whether to pay or to wait."""
-    if not decision.counted:
-        return HTTPException(503, "Billing is unavailable.")
-    if any(limit.name == "tokens" and not limit.allowed for limit in decision.limits):
-        return HTTPException(402, "Buy credits, upgrade your plan, or lower max_tokens.")
-    return HTTPException(429, "Too many requests.", {"Retry-After": str(decision.retry_after_s)})
+    """Returns the error that tells the customer whether to wait, to pay or to contact support."""
+    wait_s = decision.retry_after_s
+    headers = {} if wait_s is None else {"Retry-After": str(wait_s)}
+    if not decision.counted and wait_s is not None:
+        return HTTPException(503, "Billing is unavailable.", headers)
+    tokens = next((limit for limit in decision.limits if limit.name == "tokens"), None)
+    # If running calls only hold the tokens, the wait is a second, and there is no need to pay.
+    if tokens and not tokens.allowed and tokens.retry_after_s != 1:
+        return HTTPException(402, "Buy credits, upgrade your plan, or lower max_tokens.", headers)
+    # The decision for a blocked customer lists no limits.
+    if tokens is None or wait_s is None:
+        return HTTPException(403, "The account is suspended.", headers)
+    return HTTPException(429, "Too many requests.", headers)
 
 
 @router.post("/completions")
@@ -47,18 +53,18 @@ async def complete(request: Completion, customer: Customer) -> StreamingResponse
     job, time_ms = f"job-{secrets.token_hex(8)}", int(time.time() * 1000)
 
     async def stream() -> AsyncIterator[str]:
-        answer_tokens = 0
+        # A call that ends before its first token is free, but still counts as a request.
+        tokens = 0
+        reservation.record({"tokens": tokens})
         try:
-            async for token in model.generate(request.prompt, request.max_tokens):
-                answer_tokens += 1
-                yield token
+            # After an OutageError, the client keeps resending the commit in the background.
+            with suppress(OutageError):
+                async with reservation:
+                    async for token in model.generate(request.prompt, request.max_tokens):
+                        tokens = max(tokens, prompt_tokens) + 1
+                        reservation.record({"tokens": tokens})
+                        yield token
         finally:
-            # A call that fails before its first token is free.
-            tokens = prompt_tokens + answer_tokens if answer_tokens else 0
-            # The shield lets the commit finish if the customer has disconnected. After an
-            # OutageError, the client keeps resending the commit in the background.
-            with CancelScope(shield=True), suppress(OutageError):
-                await reservation.commit({"tokens": tokens})
             database.execute(
                 "INSERT INTO jobs (id, customer, time_ms, tokens) VALUES (?, ?, ?, ?)",
                 [job, customer, time_ms, tokens],

@@ -15,9 +15,9 @@ import sys
 import textwrap
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -86,30 +86,36 @@ class Customer:
         assert [*statuses, self.send(type, **fields)] == [204, 204, 204]
 
 
-@pytest.fixture
-def api(cluster: InstalledCluster, tmp_path: Path) -> Iterator[httpx2.Client]:
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of the application's files."""
+    return tmp_path_factory.mktemp("model-api")
+
+
+@pytest.fixture(scope="module")
+def api(cluster: InstalledCluster, folder: Path) -> Iterator[httpx2.Client]:
     """Runs the operator's script, and starts the application with the token that it creates."""
-    (tmp_path / "tallykeep").symlink_to(BINARY)
+    (folder / "tallykeep").symlink_to(BINARY)
     own = {name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")}
     operator = {
-        "PATH": f"{tmp_path}:{own['PATH']}",
+        "PATH": f"{folder}:{own['PATH']}",
         "TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints),
         "TALLYKEEP_CA": str(cluster.ca),
         "TALLYKEEP_TOKEN_FILE": str(cluster.folder / "operator.token"),
     }
-    subprocess.run([EXAMPLE / "setup.sh", tmp_path / "url"], env=own | operator, check=True)
+    subprocess.run([EXAMPLE / "setup.sh", folder / "url"], env=own | operator, check=True)
     settings = {
-        "TALLYKEEP_URL": (tmp_path / "url").read_text(),
-        "DATABASE": str(tmp_path / "model-api.db"),
+        "TALLYKEEP_URL": (folder / "url").read_text(),
+        "DATABASE": str(folder / "model-api.db"),
         "WEBHOOK_SECRET": SECRET.decode(),
-        "PAUSE_FILE": str(tmp_path / "pause"),
-        "PYTHONPATH": str(Path(__file__).parent),
+        "PAUSE_FILE": str(folder / "pause"),
+        "PYTHONPATH": os.pathsep.join(sys.path),
     }
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "uvicorn", "--no-access-log", "--app-dir", str(EXAMPLE.parent)]
     command += ["support.paused_model:app", "--port", str(port), "--timeout-keep-alive", "600"]
     with (
-        (tmp_path / "log").open("w") as log,
+        (folder / "log").open("w") as log,
         subprocess.Popen(command, env=own | settings, stderr=log) as server,
         httpx2.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as api,
     ):
@@ -121,7 +127,17 @@ def api(cluster: InstalledCluster, tmp_path: Path) -> Iterator[httpx2.Client]:
             assert server.wait(30) == -signal.SIGTERM
         finally:
             server.kill()
-            print((tmp_path / "log").read_text())
+            print((folder / "log").read_text())
+
+
+def read_chunks(response: httpx2.Response) -> Generator[str]:
+    yield from response.iter_text()
+
+
+def read_denial(response: httpx2.Response) -> tuple[int, object]:
+    """Returns the status, and the retry time in seconds."""
+    wait_s = response.headers.get("Retry-After")
+    return response.status_code, None if wait_s is None else int(wait_s)
 
 
 def select(period: dict[str, Any]) -> dict[str, Any]:
@@ -131,7 +147,7 @@ def select(period: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_the_life_of_a_subscription_with_a_killed_leader(
-    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, tmp_path: Path
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, folder: Path
 ) -> None:
     tokens = json.loads(cluster.run("tokens", "list", "--json"))["tokens"]
     (scopes,) = [token["scopes"] for token in tokens if token["name"] == "model-api"]
@@ -148,11 +164,11 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     assert acme.balance() == (6000, 5000)
 
     # Five streams hold 5 * (90 + 1,010) = 5,500, which leaves 500. The leader dies meanwhile.
-    pause = tmp_path / "pause"
+    pause = folder / "pause"
     pause.touch()
     with ExitStack() as stack:
         streams = [stack.enter_context(acme.stream("word " * 90, 1010)) for _ in range(5)]
-        assert acme.call(501).status_code == 402
+        assert read_denial(acme.call(501)) == (429, 1)
         stop(cluster.leader(), signal.SIGKILL)
         pause.unlink()
         assert [len(stream.read().split()) for stream in streams] == [ANSWER_TOKENS] * 5
@@ -194,7 +210,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
 
     # A chargeback removes 3,000 - 850 = 2,150, and replaying the payment does not restore them.
     acme.deliver("chargeback", payment="second")
-    assert f"{acme.id} has used 850 tokens of second" in (tmp_path / "log").read_text()
+    assert f"{acme.id} has used 850 tokens of second" in (folder / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
     assert acme.balance() == (8000, 1000)
     # The provider must resend a chargeback that has overtaken its payment.
@@ -315,13 +331,81 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     assert [event["action"] for event in other.get("/history")["events"]] == ["terms"]
 
 
+def test_callers_who_hang_up_pay_for_what_was_served(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, folder: Path
+) -> None:
+    acme = Customer(api)
+    acme.deliver("payment", payment="first", tokens=999_000)
+
+    def wait_for_bill(tokens: int) -> None:
+        wait_for(f"{tokens} are billed", lambda: acme.balance()[0] == 1_000_000 - tokens)
+        assert sum(period["total"] for period in acme.get("/statements")["periods"]) == tokens
+
+    # Each caller reads another number of tokens. All hang up just after the leader has died.
+    served = 0
+    with ExitStack() as stack:
+        for count in range(20):
+            stream = stack.enter_context(acme.stream(f"stall {count}", 4000))
+            # The stack keeps the iterator alive, which would otherwise close the connection.
+            chunks, text = stack.enter_context(closing(read_chunks(stream))), ""
+            while text.count(" ") < count:
+                text += next(chunks)
+            # The prompt has two tokens, and is free if the answer has not begun.
+            served += 2 + len(text.split()) if text else 0
+        assert acme.balance()[0] == 1_000_000 - 20 * 4002
+        stop(cluster.leader(), signal.SIGKILL)
+    assert served == 19 * 2 + sum(range(20))
+    wait_for_bill(served)
+
+    # An empty answer does not cost the reserved maximum.
+    with acme.stream("silent", 4000) as stream:
+        assert stream.read() == b""
+    wait_for_bill(served)
+
+    # This caller hangs up while the application is sending, rather than waiting for the model.
+    with acme.stream("endless", 4000) as stream:
+        next(stream.iter_bytes())
+    wait_for("the hold has ended", lambda: acme.balance()[0] > 1_000_000 - served - 4001)
+    sent = len((folder / "pause.tokens").read_bytes())
+    assert 0 < sent < 4000
+    wait_for_bill(served + 1 + sent)
+
+
+def test_a_denial_says_whether_waiting_helps(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop
+) -> None:
+    acme = Customer(api)
+    acme.spend(600)
+    # The next period's allowance covers 1,000 tokens, but not 1,001.
+    status, wait_s = read_denial(acme.call(1000))
+    (period,) = acme.get("/statements")["periods"]
+    assert (status, wait_s) == (402, pytest.approx(period["endTime"] / 1000 - time.time(), abs=30))
+    assert read_denial(acme.call(1001)) == (402, None)
+
+    # A call that the model fails still counts as a request.
+    cluster.run("terms", "override", "models", acme.id, "minute=2")
+    with acme.stream("fail", 10) as stream, suppress(httpx2.RemoteProtocolError):
+        stream.read()
+    assert read_denial(acme.call(20)) == (429, pytest.approx(31, abs=29))
+
+    cluster.run("terms", "block", "models", acme.id, "--expires-in", "1h")
+    assert read_denial(acme.call(20)) == (403, pytest.approx(3600, abs=30))
+    cluster.run("terms", "block", "models", acme.id)
+    assert read_denial(acme.call(20)) == (403, None)
+
+    other = Customer(api)
+    for id in cluster.ids:
+        stop(id, signal.SIGKILL)
+    assert read_denial(other.call(20)) == (503, 1)
+
+
 def test_the_guide_quotes_the_example() -> None:
     guide = (ROOT / "docs/guide/usage.md").read_text()
     excerpts = re.findall(r"```python\n# (\S+)\n(.*?)```", guide, re.DOTALL)
     assert len(excerpts) == guide.count("```python") > 0
     for name, excerpt in excerpts:
         source = (EXAMPLE / name).read_text()
-        indented = (textwrap.indent(excerpt, "    " * depth) for depth in range(4))
+        indented = (textwrap.indent(excerpt, "    " * depth) for depth in range(5))
         assert any(f"\n{one}" in source for one in indented), f"{name} lacks:\n{excerpt}"
 
     commands = re.findall(r"tallykeep .*", (EXAMPLE / "setup.sh").read_text())

@@ -1,6 +1,9 @@
 """``examples/model_api``, with a model that pauses after its first token for as long as the file
 ``PAUSE_FILE`` exists. A test can then act while streams are open, however slow the machine is.
-The model fails if the prompt is "fail".
+
+The model fails if the prompt is "fail", and generates nothing if it is "silent". After "stall N",
+it generates N tokens and never ends. After "endless", it generates large tokens without a pause,
+and appends a byte to ``PAUSE_FILE.tokens`` for each.
 """
 
 import asyncio
@@ -19,9 +22,26 @@ def is_paused() -> bool:
     return os.path.exists(os.environ["PAUSE_FILE"])
 
 
+def note_token() -> None:
+    with open(f"{os.environ['PAUSE_FILE']}.tokens", "ab") as file:
+        file.write(b".")
+
+
 async def generate_with_pause(prompt: str, tokens_max: int) -> AsyncIterator[str]:
     if prompt == "fail":
         raise ConnectionError("the model is down")
+    if prompt == "silent":
+        return
+    if prompt.startswith("stall "):
+        for _ in range(int(prompt.split()[1])):
+            yield "word "
+        await asyncio.Event().wait()
+    if prompt == "endless":
+        for _ in range(tokens_max):
+            await asyncio.sleep(0)
+            note_token()
+            yield "x" * 100_000
+        return
     async for token in generate(prompt, tokens_max):
         yield token
         while is_paused():  # noqa: ASYNC110

@@ -1,0 +1,373 @@
+"""``examples/recipes`` on an installed cluster, set up by the commands in their docstrings."""
+
+from __future__ import annotations
+
+import ast
+import hmac
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import tallykeep
+from conftest import Nodes
+from support.cluster import ROOT
+from support.fake import Asked, Reply
+from support.installed import InstalledCluster, installed_cluster
+from support.ports import dead_endpoint
+from support.wait import wait_for
+from tallykeep import Client, FeedPage, Limit, RequestError
+from test_cluster import some
+
+RECIPES = ROOT / "examples/recipes"
+PAGE = (ROOT / "docs/guide/recipes.md").read_text()
+Load = Callable[..., Any]
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[InstalledCluster]:
+    """A cluster whose policies and usage log belong to the recipes alone."""
+    with installed_cluster(1) as cluster:
+        yield cluster
+
+
+@cache
+def set_up(node: InstalledCluster, name: str) -> str:
+    """Runs the commands in a recipe's docstring, and returns the connection string."""
+    docstring = ast.get_docstring(ast.parse((RECIPES / f"{name}.py").read_text())) or ""
+    commands = re.findall(r"^ +tallykeep (.*)", docstring, re.MULTILINE)
+    *_, url = (node.run(*shlex.split(command)) for command in commands)
+    return url
+
+
+@pytest.fixture
+def load(node: InstalledCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
+    """Loads a recipe with a client of its own, as a new process would."""
+    with ExitStack() as stack:
+
+        def connect(**options: Any) -> Client:
+            # On a busy machine, the default timeout could leave a decision to the fallback.
+            return stack.enter_context(Client(timeout_s=30, **options))
+
+        def load_recipe(name: str, url: str | None = None) -> Any:
+            monkeypatch.setenv("TALLYKEEP_URL", url or set_up(node, name))
+            path, module = RECIPES / f"{name}.py", ModuleType(name)
+            exec(compile(path.read_text(), path, "exec"), vars(module))
+            return module
+
+        monkeypatch.setattr(tallykeep, "Client", connect)
+        yield load_recipe
+
+
+def list_totals(recipe: Any, identifier: str) -> dict[str, int]:
+    """Returns what an identifier is billed, by limit."""
+    totals: dict[str, int] = {}
+    for period in recipe.client.query_usage(identifier)["periods"]:
+        totals[period["limit"]] = totals.get(period["limit"], 0) + period["total"]
+    return totals
+
+
+def expire(reservation: Any) -> None:
+    """Lets a reservation expire, as if its process had died."""
+    with suppress(RequestError):
+        while True:
+            reservation.extend(1)
+            time.sleep(0.01)
+
+
+def read_usage_log(cluster: InstalledCluster, cursor: str | None) -> FeedPage:
+    with Client(cluster.url, timeout_s=30, log_binding="tallykeep.usage") as client:
+        return client.read_feed(cursor=cursor)
+
+
+def verify(account: str, password: str) -> bool:
+    return password == "right"
+
+
+def find_lockout_s(login: Any, name: str) -> int:
+    """Returns how long even the right password is denied."""
+    with pytest.raises(login.TooManyAttemptsError) as denial:
+        login.log_in(name, "right", lambda *_: pytest.fail("the password was verified"))
+    return int(denial.value.retry_after_s)
+
+
+def test_the_page_names_every_recipe() -> None:
+    named = re.findall(r"`examples/recipes/(\w+\.py)`", PAGE)
+    assert sorted(named) == sorted(path.name for path in RECIPES.glob("*.py"))
+
+
+def test_a_login_counts_only_failures(load: Load) -> None:
+    login, name = load("login"), some()
+    # The owner's logins neither count nor clear the failures, and neither does another spelling.
+    for spelling in (name, name.upper(), f" {name}", f"{name}\t"):
+        assert not login.log_in(spelling, "wrong", verify)
+        assert all(login.log_in(name, "right", verify) for _ in range(3))
+    with pytest.raises(ZeroDivisionError):
+        login.log_in(name, "wrong", lambda *_: 1 / 0)
+    assert find_lockout_s(login, name) == pytest.approx(30 * 60, abs=60)
+    assert login.log_in(some(), "right", verify)
+
+
+def test_parallel_guesses_get_exactly_five_tries(load: Load) -> None:
+    logins, name = [load("login"), load("login")], some()
+    verified: list[str] = []
+
+    def guess(number: int) -> None:
+        login = logins[number % 2]
+        login.WAIT_S = 0
+        while True:
+            try:
+                login.log_in(name, "wrong", lambda account, _: verified.append(account))
+            except login.TooManyAttemptsError as denial:
+                if denial.retry_after_s > 1:
+                    return
+            assert len(verified) <= 5
+
+    with ThreadPoolExecutor(20) as pool:
+        list(pool.map(guess, range(20)))
+    assert len(verified) == 5
+    assert find_lockout_s(logins[0], name) == pytest.approx(30 * 60, abs=60)
+
+
+def test_a_login_waits_for_another_one_of_the_same_account(load: Load) -> None:
+    login, name = load("login"), some()
+    login.WAIT_S = 60
+    with ThreadPoolExecutor(2) as pool:
+        assert all(pool.map(lambda _: login.log_in(name, "right", verify), range(2)))
+
+
+def test_the_lockout_starts_at_the_last_failure_and_ends(load: Load) -> None:
+    login, name = load("login"), some()
+    times_s: list[float] = []
+
+    def fail_slowly(account: str, password: str) -> bool:
+        time.sleep(0.2)
+        times_s.append(time.time())
+        return False
+
+    assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
+    login.LIMITS[1] = Limit(1, 1000, name="lock")
+    assert not login.log_in(name, "wrong", fail_slowly)
+    # Without the failures, whose window lasts for minutes, only the lock denies the login.
+    login.client.reset(name, "login", limit="failures")
+    login.WAIT_S = 60
+    assert login.log_in(name, "right", verify)
+    assert time.time() - times_s[0] > 0.95
+
+
+def test_a_guess_still_counts_after_its_reservation_has_expired(load: Load) -> None:
+    login, name = load("login"), some()
+    assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
+    # While the fifth guess hangs, as if its process had died, a sixth keeps trying.
+    login.TTL_MS, login.WAIT_S = 500, 2.5
+
+    def outlast_reservation(account: str, password: str) -> bool:
+        find_lockout_s(login, name)
+        return False
+
+    assert not login.log_in(name, "wrong", outlast_reservation)
+
+
+def test_an_outage_allows_no_guess_and_no_spending(load: Load) -> None:
+    dead = dead_endpoint().replace("http", "tallykeep")
+    login = load("login", dead)
+    login.WAIT_S = 0
+    assert find_lockout_s(login, some()) == 1
+    assert load("team_wallet", dead).reserve("acme", "alice", 1)[1] is None
+    assert not load("prices", dead).buy("acme", tokens=1).allowed
+
+
+def test_an_attacker_gains_little_from_a_wide_network(load: Load) -> None:
+    networks = load("networks")
+
+    def count_allowed(addresses: list[str | None]) -> int:
+        with ThreadPoolExecutor(8) as pool:
+            return sum(decision.allowed for decision in pool.map(networks.check_address, addresses))
+
+    assert count_allowed([f"2001:db8:1::{host:x}" for host in range(40)]) == 10
+    # The 30 denied requests have not used up the /56 or the /48.
+    assert count_allowed([f"2001:db8:1:{subnet:x}::1" for subnet in range(1, 41)]) == 20
+    assert count_allowed([f"2001:db8:1:{subnet:x}00::1" for subnet in range(1, 101)]) == 70
+    assert count_allowed(["2001:db8:2::1"]) == 1
+    assert count_allowed(["192.0.2.1", "::ffff:192.0.2.1"] * 10) == 10
+    assert count_allowed(["192.0.2.2"]) == 1
+    assert count_allowed([None, *(f"forged {number}" for number in range(20))]) == 10
+
+
+def test_members_exceed_neither_their_caps_nor_the_wallet(
+    load: Load, node: InstalledCluster
+) -> None:
+    wallet = load("team_wallet")
+    for _ in range(2):
+        wallet.top_up("acme", "payment-1", 2500)
+
+    def spend(member: str) -> int:
+        _, reservation = wallet.reserve("acme", member, 100)
+        if reservation is None:
+            return 0
+        with reservation:
+            return 100
+
+    with ThreadPoolExecutor(20) as pool:
+        assert sum(pool.map(spend, ["alice"] * 30)) == 1000
+        decision, _ = wallet.reserve("acme", "alice", 100)
+        assert [result.allowed for result in decision.results] == [True, False]
+        assert sum(pool.map(spend, ["bob", "carol"] * 15)) == 1500
+    assert (list_totals(wallet, "acme"), list_totals(wallet, "acme/alice")) == (
+        {"tokens": 2500},
+        {},
+    )
+
+    # What the empty wallet denies does not count against a cap, and neither does another team.
+    assert spend("dave") == 0
+    wallet.top_up("acme", "payment-2", 10_000)
+    wallet.top_up("other", "payment-3", 1000)
+    assert wallet.reserve("acme", "dave", 1000)[0].allowed
+    assert wallet.reserve("other", "alice", 1000)[0].allowed
+
+    (command,) = re.findall(r"`tallykeep (terms override .*?)`", PAGE)
+    node.run(*command.split())
+    assert not wallet.reserve("acme", "alice", 4001)[0].allowed
+    assert wallet.reserve("acme", "alice", 4000)[0].allowed
+
+
+def test_a_job_costs_the_team_and_the_member_what_it_has_used(load: Load) -> None:
+    wallet, team = load("team_wallet"), some()
+    wallet.top_up(team, "payment-1", 5000)
+
+    def list_remaining() -> list[int]:
+        decision, _ = wallet.reserve(team, "alice", 0)
+        return [result.remaining for result in decision.results]
+
+    _, reservation = wallet.reserve(team, "alice", 800)
+    with suppress(ConnectionError), reservation:
+        reservation.record({"tokens": 300})
+        raise ConnectionError
+    assert list_remaining() == [4700, 700]
+    assert wallet.reserve(team, "alice", -100)[1] is None
+    expire(wallet.reserve(team, "alice", 200)[1])
+    assert list_remaining() == [4500, 500]
+
+
+def test_all_products_are_paid_from_one_wallet(load: Load) -> None:
+    prices, name = load("prices"), some()
+    for _ in range(2):
+        prices.top_up(name, "payment-1", 100)
+
+    # Of 1,000,000 credits, this takes 2 * 40,000 + 3 * 1,000.
+    assert prices.buy(name, images=2, tokens=1000).balance == 917_000
+    # A negative quantity is no discount, and an unknown product is not free.
+    assert not prices.buy(name, images=3, tokens=-40_000).allowed
+    with pytest.raises(KeyError):
+        prices.buy(name, credits=0)
+
+    # A failed job pays for what it has recorded, even for a product that it did not expect.
+    _, reservation = prices.reserve(name, tokens=100_000)
+    with suppress(ConnectionError), reservation:
+        reservation.record(prices.compute_cost(tokens=500, images=1))
+        raise ConnectionError
+    _, reservation = prices.reserve(name, tokens=100_000, images=5)
+    with reservation:
+        reservation.record(prices.compute_cost(tokens=500))
+
+    # The remaining 874,000 pay for 21 images.
+    with ThreadPoolExecutor(20) as pool:
+        assert sum(pool.map(lambda _: prices.buy(name, images=1).allowed, range(40))) == 21
+    totals = {"credits": 3 * 2000 + 40_000 * 24, "tokens": 2000, "images": 24}
+    assert list_totals(prices, name) == totals
+    expire(prices.reserve(name, tokens=10_000)[1])
+    assert prices.buy(name).balance == 34_000 - 30_000
+
+
+def test_the_webhook_gets_every_entry_despite_failures(
+    load: Load, node: InstalledCluster, cluster: InstalledCluster, nodes: Nodes, tmp_path: Path
+) -> None:
+    prices, name, cursor = load("prices"), some(), tmp_path / "cursor"
+    accepted: list[Any] = []
+    is_hanging = threading.Event()
+
+    def hang(reply: Reply) -> None:
+        is_hanging.set()
+        reply.hang()
+
+    def accept(reply: Reply) -> None:
+        reply.whole(200, b"")
+
+    replies: list[Callable[[Reply], None]] = [
+        lambda reply: reply.whole(500, b""),
+        lambda reply: reply.whole(302, b"", {"Location": "/sign-in"}),
+        Reply.drop,
+        accept,
+        hang,
+    ]
+
+    def receive(reply: Reply, asked: Asked) -> None:
+        event = json.loads(asked.body or "{}")
+        is_own = event.get("identifier") == name
+        respond = replies.pop(0) if is_own and replies else accept
+        if is_own and respond is accept:
+            accepted.append(event)
+        respond(reply)
+
+    (receiver,) = nodes(receive)
+
+    @contextmanager
+    def forwarding() -> Iterator[None]:
+        command = [sys.executable, RECIPES / "webhook.py", f"{receiver.endpoint}/in?a=1", cursor]
+        settings = {"TALLYKEEP_URL": set_up(node, "webhook"), "WEBHOOK_SECRET": "secret"}
+        with subprocess.Popen(list(map(str, command)), env=os.environ | settings) as process:
+            try:
+                yield
+                assert process.poll() is None
+            finally:
+                process.kill()
+
+    def list_cents() -> list[int]:
+        grants = [event["details"]["grant"] for event in accepted]
+        return [grant["amount"] // prices.CREDITS_PER_CENT for grant in grants]
+
+    for cents in (1, 2, 3):
+        prices.top_up(name, f"payment-{cents}", cents)
+    # The forwarder is killed in the middle of a page, so it repeats the first entry.
+    with forwarding():
+        assert is_hanging.wait(60)
+    with forwarding():
+        wait_for("the page is delivered", lambda: len(accepted) == 4)
+        wait_for(
+            "the cursor is stored", lambda: not read_usage_log(node, cursor.read_text()).entries
+        )
+    assert list_cents() == [1, 1, 2, 3]
+
+    # It continues at the stored cursor, and outlasts an outage.
+    prices.top_up(name, "payment-4", 4)
+    with forwarding():
+        wait_for("the next entry is delivered", lambda: len(accepted) >= 5)
+        node.signal(1, signal.SIGKILL)
+        node.start(1)
+        prices.top_up(name, "payment-5", 5)
+        wait_for("the entry after the outage is delivered", lambda: len(accepted) >= 6)
+    assert list_cents()[4:] == [4, 5]
+
+    # A cursor from another cluster is rejected like one from before a restore.
+    cursor.write_text(read_usage_log(cluster, None).cursor)
+    with forwarding():
+        wait_for("all entries are repeated", lambda: len(accepted) >= 11)
+    assert list_cents()[6:] == [1, 2, 3, 4, 5]
+    assert len({event["id"] for event in accepted}) == 5
+    for asked in receiver.requests:
+        assert (asked.method, asked.path) == ("POST", "/in?a=1")
+        assert asked.headers["signature"] == hmac.digest(b"secret", asked.body, "sha256").hex()
