@@ -649,7 +649,8 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) ->
     }
     if let Some(open) = &mut record.open {
         if open.on_expiry == OnExpiry::Charge {
-            open.parts.iter_mut().try_for_each(|part| billing::settle(tx, part, None, None))?;
+            // Unmetered limits have already counted the cost, so no quota can reject the commit.
+            open.settle(tx, None, None)?;
         }
         tx.reservations.add_to_open_count(&record.client, -1);
     }

@@ -1233,7 +1233,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             let lines = decisions.iter().map(|decision| {
                 let LimitDecision { allowed, remaining, retry_ms, .. } = decision.limit_decision;
                 let verdict = if allowed { "fits" } else { "over" };
-                format!("{verdict}, {remaining} left, again from {retry_ms}")
+                format!("{verdict}, {remaining} left, {}", show_retry("from", retry_ms))
             });
             let lost =
                 uncounted.iter().map(|(at, why)| format!("check {at} is not counted: {why:?}"));
@@ -1367,9 +1367,16 @@ fn show_limit_decision(limit_decision: &LimitDecision) -> String {
         balance.filter(|balance| *balance > 0).map_or(String::new(), |n| format!(", balance {n}"));
     let allowed = if *allowed { "admitted" } else { "refused" };
     let is_later = allowed == "refused" && retry_ms != reset_ms;
-    let again = if is_later { format!(", again at {retry_ms}") } else { String::new() };
+    let again = if is_later { format!(", {}", show_retry("at", *retry_ms)) } else { String::new() };
     let soft = if *is_soft { ", soft" } else { "" };
     format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{soft}")
+}
+
+fn show_retry(preposition: &str, retry_ms: u64) -> String {
+    match retry_ms {
+        LimitDecision::NEVER_MS => "never again".to_owned(),
+        _ => format!("again {preposition} {retry_ms}"),
+    }
 }
 
 /// Formats a field that is omitted if it is 0.

@@ -138,7 +138,11 @@ impl History {
         let reset_ms = start_ms + limit.window_ms;
         self.window_ms = Some((start_ms, ends_ms.max(reset_ms)));
         let remaining = limit.requests.saturating_sub(self.count());
-        let retry_ms = if allowed { now_ms } else { reset_ms };
+        let retry_ms = match allowed {
+            true => now_ms,
+            false if cost.max(1) > limit.requests => LimitDecision::NEVER_MS,
+            false => reset_ms,
+        };
         LimitDecision {
             allowed,
             is_soft: limit.soft,
@@ -571,17 +575,17 @@ impl Model {
         if by_name.keys().any(|name| limits.iter().all(|limit| limit.name.as_ref() != Some(name))) {
             return Outcome::Rejected(Rejection::UnknownLimit);
         }
-        let without_limits = |limit, at_ms| LimitDecision {
+        let without_limits = |limit, retry_ms| LimitDecision {
             allowed: limit > 0,
             is_soft: false,
             limit,
             remaining: limit,
-            reset_ms: at_ms,
-            retry_ms: at_ms,
+            reset_ms: now_ms,
+            retry_ms,
             balance: None,
         };
         if is_blocked && count != CountMode::Charged {
-            let limit_decision = without_limits(0, now_ms + 60 * 60 * 1000);
+            let limit_decision = without_limits(0, LimitDecision::NEVER_MS);
             return Outcome::Checked(Decision {
                 limit_decision,
                 limits: Vec::new(),

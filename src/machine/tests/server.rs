@@ -133,6 +133,11 @@ impl Server {
         self.send(Operation::Settle(Settle { namespace, object: None, id, settlement, author }))
     }
 
+    /// Returns true if a reservation has not been removed yet.
+    pub(super) fn has_reservation(&self, id: &[u8; 16]) -> bool {
+        limits::reservation::find(&self.rows, namespace().id(), None, id).unwrap().is_some()
+    }
+
     /// Returns what the usage logs have recorded since the last call.
     pub(super) fn follow_usage_log(&mut self) -> Vec<Action> {
         let mut entries = self.rows.entries();

@@ -30,7 +30,8 @@ type Cells<'a> = BTreeMap<(ObjectId, &'a str), Counters>;
 struct Wait {
     position: u32,
     retry_ms: u64,
-    is_blocked: bool,
+    /// Whether a block or a limit of 0 denies the check, whatever the other checks cost.
+    is_closed: bool,
 }
 
 /// Returns the index of a check that would be denied at `at_ms` even with empty counters, because the earlier checks in
@@ -45,7 +46,7 @@ pub(crate) fn find_unsatisfiable(
         return Ok(None);
     }
     let waits = simulate_checks(view, checks, Cells::new(), count, at_ms)?;
-    Ok(waits.iter().find(|wait| !wait.is_blocked).map(|wait| wait.position))
+    Ok(waits.iter().find(|wait| !wait.is_closed).map(|wait| wait.position))
 }
 
 /// Extends the longest wait among the denied `decisions` to the time at which all `checks` are allowed, if no other
@@ -75,8 +76,13 @@ pub(crate) fn extend_retry_time(
         if longest.retry_ms == LimitDecision::NEVER_MS {
             break;
         }
-        let at_ms = round_retry_ms(longest.retry_ms, tx.now_ms());
-        let waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        // A client waits either for the exact time or for whole seconds.
+        let mut at_ms = longest.retry_ms.max(tx.now_ms());
+        let mut waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        if waits.is_empty() {
+            at_ms = round_retry_ms(at_ms, tx.now_ms());
+            waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        }
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help checks that can never fit. The retry gets an error instead.
         if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, count, at_ms)?.is_some() {
@@ -93,8 +99,7 @@ fn cell_key(check: &Check) -> (ObjectId, &str) {
 }
 
 /// Simulates the checks at `at_ms`, and returns those that would be denied, with their retry times. Returns an empty
-/// list if any check is rejected. Checks with a limit of 0 or a permanent block are omitted, because waiting does not
-/// help them.
+/// list if any check is rejected.
 fn simulate_checks<'a>(
     view: &dyn View,
     checks: &'a [Check],
@@ -110,14 +115,13 @@ fn simulate_checks<'a>(
         let Ok(decided) = rule.decide(counters, &account, &check.cost, count, at_ms) else {
             return Ok(Vec::new());
         };
-        let is_blocked = rule.terms.block.is_some_and(|block| block.expires_time.is_some());
-        let limit_decision = decided.decision.limit_decision;
-        if limit_decision.allowed || (limit_decision.limit == 0 && !is_blocked) {
+        let LimitDecision { allowed, limit, retry_ms, .. } = decided.decision.limit_decision;
+        if allowed {
             continue;
         }
-        waits.push(Wait { position, retry_ms: limit_decision.retry_ms, is_blocked });
+        waits.push(Wait { position, retry_ms, is_closed: limit == 0 });
         // Later checks must also wait for this check's cost. If the charge fails, the next simulation detects that.
-        if !is_blocked {
+        if limit > 0 {
             drop(rule.decide(counters, &account, &check.cost, CountMode::Charged, at_ms));
         }
     }

@@ -180,12 +180,17 @@ impl Account {
         self.returned + self.grants.iter().map(|grant| grant.balance).sum::<u64>()
     }
 
+    /// Returns true if any credits expire by this time.
+    pub(super) fn loses_credits_by(&self, at_ms: u64) -> bool {
+        self.grants.iter().any(|grant| grant.balance > 0 && grant.expires_ms <= at_ms)
+    }
+
     fn held(&self) -> u64 {
         self.holds.values().sum()
     }
 
     /// Returns the unused allowance plus the credits.
-    fn remaining(&self) -> u64 {
+    pub(super) fn remaining(&self) -> u64 {
         let used = self.find(self.now_ms).map_or(0, |at| self.periods[at].paid.allowance);
         self.limit.requests.saturating_sub(used) + self.balance()
     }

@@ -16,7 +16,7 @@ use super::account::{Account, Figures};
 use super::book::Book;
 use super::steps::{Request, start_ms};
 use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
-use super::{check_of, decisions, judge_summary};
+use super::{Retry, check_of, decisions, judge_summary};
 use crate::tests::server::{HOUR_MS, Server, TYPE, Verdict, locate, parse_limits, run_cases};
 use crate::*;
 
@@ -392,8 +392,8 @@ impl Oracle {
                 let is_final = std::mem::replace(&mut made.is_expired, true);
                 made.due_ms = (!is_final).then_some(now_ms + GRACE_MS);
                 match (made.on_expiry, is_final) {
-                    (OnExpiry::Release, false) => self.bill(number, Some(&Cost::new(0)), false),
-                    (OnExpiry::Charge, true) => self.bill(number, None, true),
+                    (OnExpiry::Release, false) => self.bill(number, Some(&Cost::new(0))),
+                    (OnExpiry::Charge, true) => self.bill(number, None),
                     _ => {}
                 }
                 self.accounts.values_mut().for_each(Account::finish_operation);
@@ -418,7 +418,7 @@ impl Oracle {
                 Operation::CheckAll(CheckAll { checks: vec![check], reserve })
             }
         };
-        let outcome = self.server.send(operation);
+        let outcome = self.server.send(operation.clone());
         let is_charge = matches!(kind, Kind::Charge | Kind::Late { .. });
         let [decision] = decisions(&outcome) else {
             return Err(TestCaseError::fail(format!("{outcome:?}")));
@@ -511,6 +511,48 @@ impl Oracle {
                 limit
             );
         }
+        if is_admitted { Ok(()) } else { self.judge_retry(&operation, &consulted, decision) }
+    }
+
+    /// Verifies that a denied request is admitted at its retry time if all reservations are released.
+    fn judge_retry(
+        &self,
+        operation: &Operation,
+        costs: &[(Limit, u64)],
+        denial: &Decision,
+    ) -> Verdict {
+        let open = self.reservations.iter().filter(|made| made.due_ms.is_some());
+        let retry = Retry::new(&self.server, operation, open.map(|made| made.id));
+        let (retry_ms, changes_ms) =
+            (denial.limit_decision.retry_ms, self.catalog.list_changes_ms(0));
+        let (now_ms, is_plain) = (self.server.now_ms, changes_ms.is_empty());
+        let is_covered = |(limit, cost): &(Limit, u64)| match limit.metered {
+            true => limit.soft || self.preview(limit).remaining() >= (*cost).max(1),
+            false => limit.soft || self.remaining(limit) >= (*cost).max(1),
+        };
+        if is_plain && self.terms().blocked_until_ms.is_none() && costs.iter().all(is_covered) {
+            prop_assert!(retry_ms <= now_ms + 1000, "only holds are in the way: {denial:?}");
+        }
+        let ends_ms = Vec::from_iter(denial.limits.iter().map(|(_, one)| one.reset_ms));
+        if retry_ms == LimitDecision::NEVER_MS {
+            return retry.judge_never(&changes_ms, ends_ms.into_iter().filter(|_| is_plain));
+        }
+        for at_ms in retry.list_times_ms(retry_ms) {
+            // The expiry of credits is foreseen only up to the end of the period that the request waits for.
+            let is_unforeseen = |(index, one): (usize, &(Limit, u64))| {
+                let is_foreseen =
+                    is_plain && !is_covered(one) && ends_ms.get(index) == Some(&at_ms);
+                one.0.metered && !is_foreseen && self.preview(&one.0).loses_credits_by(at_ms)
+            };
+            if !costs.iter().enumerate().any(is_unforeseen) {
+                prop_assert_ne!(
+                    retry.is_admitted(at_ms),
+                    Ok(false),
+                    "at its retry time, {}",
+                    at_ms
+                );
+            }
+        }
         Ok(())
     }
 
@@ -548,13 +590,13 @@ impl Oracle {
         prop_assert_eq!(find_rejection(&outcome), rejection);
         if rejection.is_none() {
             made.due_ms = None;
-            self.bill(number, cost.as_ref(), false);
+            self.bill(number, cost.as_ref());
         }
         Ok(())
     }
 
     /// Applies the actual cost of a reservation (rules 13 and 14).
-    fn bill(&mut self, number: usize, cost: Option<&Cost>, is_unsettled: bool) {
+    fn bill(&mut self, number: usize, cost: Option<&Cost>) {
         let now_ms = self.server.now_ms;
         let KnownReservation { made_ms, held, ref costs, .. } = self.reservations[number];
         for (limit, reserved) in costs.clone() {
@@ -563,7 +605,7 @@ impl Oracle {
                 let account = self.account(&limit.key());
                 account.release(number);
                 account.bill(made_ms, cost);
-            } else if !is_unsettled {
+            } else {
                 self.reservations[number].held -=
                     self.unmetered.settle(now_ms, number, cost).most.cast_unsigned();
                 self.unmetered.add(now_ms, cost.saturating_sub(held).into(), None);

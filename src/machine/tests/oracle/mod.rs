@@ -4,7 +4,8 @@
 //! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
 //! - A soft limit reports what it would deny, and affects neither the decision nor its top-level fields.
 //! - So units are conserved, and peeks and denials change nothing: the oracle records neither ([`book`]).
-//! - A denied request is admitted at its retry time, which is tested on a copy of the machine.
+//! - A denied request is admitted at its retry time if all open reservations are released, and not before. Without a
+//!   retry time, it stays denied. Both are tested on a copy of the machine.
 //! - A retried reservation is never reported as active after it has ended.
 //!
 //! [`billing`] covers metered limits, credits and statements.
@@ -29,7 +30,7 @@ use tallykeep_primitives::limit::{Algorithm, Limit, OnExpiry};
 use self::book::{Between, Book};
 use self::steps::{Request, Scenario, Step, scenario};
 use self::terms::{Catalog, Change, Terms, find_cost};
-use super::server::{Server, TYPE, Verdict, locate, parse_limits, run_cases};
+use super::server::{HOUR_MS, Server, TYPE, Verdict, locate, parse_limits, run_cases};
 use crate::format::RESERVATION_KEPT_MS;
 use crate::*;
 
@@ -99,6 +100,17 @@ fn a_commit_after_a_reset_is_refilled_at_the_current_rate() {
 }
 
 #[test]
+fn a_reservation_that_was_charged_on_expiry_is_no_longer_open() {
+    follow(vec![
+        policy("6/24h"),
+        Step::All { requests: vec![costing(5)], reserve: Some((1000, OnExpiry::Charge)) },
+        Step::Wait { ms: HOUR_MS },
+        Step::Wait { ms: HOUR_MS },
+        Step::Check(costing(5)),
+    ]);
+}
+
+#[test]
 fn a_plan_can_be_deleted_after_several_terms_have_ended() {
     let terms = |change| Step::Terms { identifier: 0, change };
     follow(vec![
@@ -143,6 +155,7 @@ struct Oracle {
     catalog: Catalog,
     books: [BTreeMap<String, Book>; 2],
     reservations: Vec<KnownReservation>,
+    has_refunded: bool,
 }
 
 fn check_of(Request { identifier, config, cost }: &Request) -> Check {
@@ -161,6 +174,62 @@ fn decisions(outcome: &Outcome) -> &[Decision] {
 
 fn is_concurrent(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::Concurrency
+}
+
+/// A denied request, on a copy of the machine in which all open reservations have been released.
+struct Retry<'a> {
+    server: Server,
+    operation: &'a Operation,
+    /// Whether any reservation was open.
+    was_held: bool,
+}
+
+impl<'a> Retry<'a> {
+    fn new(
+        server: &Server,
+        operation: &'a Operation,
+        open: impl Iterator<Item = [u8; 16]>,
+    ) -> Self {
+        let (mut server, mut was_held) = (server.clone(), false);
+        for id in open {
+            was_held |= matches!(server.settle(id, Settlement::Release, None), Outcome::Settled(_));
+        }
+        Self { server, operation, was_held }
+    }
+
+    /// Returns whether the request is admitted at a time, or why it has become invalid under other limits.
+    fn is_admitted(&self, at_ms: u64) -> Result<bool, Rejection> {
+        let mut server = self.server.clone();
+        server.wait_until(at_ms);
+        match server.send(self.operation.clone()) {
+            Outcome::Rejected(rejection) | Outcome::CheckRejected { rejection, .. } => {
+                Err(rejection)
+            }
+            outcome => Ok(decisions(&outcome).iter().all(|one| one.limit_decision.allowed)),
+        }
+    }
+
+    /// Returns the times at which clients retry: after `retryAfterMs`, and after `retryAfter` if that differs.
+    fn list_times_ms(&self, retry_ms: u64) -> Vec<u64> {
+        let (now_ms, wait_ms) = (self.server.now_ms, (retry_ms - self.server.now_ms).max(1));
+        let mut times_ms = vec![now_ms + wait_ms, now_ms + wait_ms.next_multiple_of(1000)];
+        times_ms.dedup();
+        times_ms
+    }
+
+    /// Verifies that the request is not admitted at the times `soon_ms`, nor a year after the last of `changes_ms`.
+    fn judge_never(&self, changes_ms: &[u64], soon_ms: impl Iterator<Item = u64>) -> Verdict {
+        let last_ms = changes_ms.iter().copied().fold(self.server.now_ms, u64::max);
+        for at_ms in soon_ms.chain([last_ms + 367 * 24 * HOUR_MS]) {
+            prop_assert_ne!(
+                self.is_admitted(at_ms),
+                Ok(true),
+                "at {}, without a retry time",
+                at_ms
+            );
+        }
+        Ok(())
+    }
 }
 
 /// Verifies that only the enforced limits set the top-level fields (rule 4).
@@ -182,8 +251,8 @@ fn judge_summary(decision: &Decision) -> Verdict {
 
 impl Oracle {
     fn new(start_ms: u64) -> Self {
-        let (catalog, books, reservations) = Default::default();
-        Self { server: Server::new(start_ms), catalog, books, reservations }
+        let (catalog, books, reservations, has_refunded) = Default::default();
+        Self { server: Server::new(start_ms), catalog, books, reservations, has_refunded }
     }
 
     fn step(&mut self, step: Step) -> Verdict {
@@ -207,6 +276,7 @@ impl Oracle {
             Step::Settle { back, settlement } => self.settle(back, settlement)?,
             Step::Repeat { back } => self.repeat(back)?,
             Step::Refund { identifier, amount } => {
+                self.has_refunded = true;
                 for book in self.books[usize::from(identifier)].values_mut() {
                     book.refund(now_ms, find_cost(&amount, book.limit()).unwrap_or(0));
                 }
@@ -266,6 +336,20 @@ impl Oracle {
                     // Nothing is promised about their order, which decides whose units a refund has taken.
                     if are_several {
                         *given = Between { least: 0, most: reserved.cast_signed() };
+                    }
+                }
+            }
+        }
+        // A reservation that is charged on expiry is committed when it is removed. The time of that depends on ticks.
+        for (number, made) in self.reservations.iter_mut().enumerate() {
+            let is_charged =
+                made.state == ReservationState::Expired && made.on_expiry == OnExpiry::Charge;
+            if is_charged && !self.server.has_reservation(&made.id) {
+                made.state = ReservationState::Committed { cost: None };
+                for (identifier, limit, reserved, _) in std::mem::take(&mut made.holds) {
+                    let book = self.books[usize::from(identifier)].get_mut(&Book::title(&limit));
+                    if let Some(book) = book.filter(|_| reserved > 0) {
+                        book.settle(now_ms, number, reserved);
                     }
                 }
             }
@@ -419,52 +503,59 @@ impl Oracle {
         })
     }
 
-    /// Verifies that a denied request is admitted at its retry time, and not before unless a reservation ends.
+    /// Verifies that a denied request is admitted at its retry time and not before, if all reservations are released.
     fn judge_retry(&self, operation: &Operation, requests: &[Request], retry_ms: u64) -> Verdict {
-        // `None` if the request has become invalid, because other limits apply.
-        let is_admitted = |at_ms| {
-            let mut server = self.server.clone();
-            server.wait_until(at_ms);
-            let outcome = server.send(operation.clone());
-            decisions(&outcome).iter().map(|one| one.limit_decision.allowed).min()
-        };
-        let mut all = requests.iter().flat_map(|one| match one.config {
-            Some(_) => Vec::from_iter(self.terms(one)),
-            None => self.catalog.foresee(one.identifier),
+        let open = self.reservations.iter().filter(|made| match made.state {
+            ReservationState::Expired => made.on_expiry == OnExpiry::Charge,
+            _ => made.state == ReservationState::Active,
         });
-        let is_unpredictable = |one: &Limit| !one.soft && (is_concurrent(one) || one.requests == 0);
-        if all.any(|terms| {
-            terms.blocked_until_ms == Some(u64::MAX) || terms.limits.iter().any(is_unpredictable)
-        }) {
-            return Ok(());
+        let retry = Retry::new(&self.server, operation, open.map(|made| made.id));
+        let (now_ms, is_single) = (self.server.now_ms, requests.len() == 1);
+        let by_policy = requests.iter().filter(|one| one.config.is_none());
+        let changes_ms =
+            Vec::from_iter(by_policy.flat_map(|one| self.catalog.list_changes_ms(one.identifier)));
+        // The wait of several checks is only ever extended, although a change of terms may shorten it. And a reservation
+        // that is in the way after a change adds a second.
+        let is_earliest = changes_ms.is_empty() || (is_single && !retry.was_held);
+        if retry_ms == LimitDecision::NEVER_MS {
+            // The request has its best chance in the last whole second before each change.
+            let last_ms =
+                changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
+            return retry.judge_never(&changes_ms, last_ms.filter(|_| is_earliest));
         }
         let is_mixed = |one: &Request| {
             requests
                 .iter()
                 .any(|other| other.identifier == one.identifier && other.config != one.config)
         };
+        let has_limit = |one: &Request, is_it: fn(&Limit) -> bool| {
+            self.terms(one).is_some_and(|terms| terms.limits.iter().any(is_it))
+        };
         // If one count is both soft and enforced in a request, more room can make the soft check take it from the other.
-        let has_soft =
-            |one| self.terms(one).is_some_and(|terms| terms.limits.iter().any(|limit| limit.soft));
-        if requests.iter().any(|one| is_mixed(one) && has_soft(one)) {
+        if requests.iter().any(|one| is_mixed(one) && has_limit(one, |limit| limit.soft)) {
             return Ok(());
         }
-        // `Retry-After` has whole seconds. If no other limit can apply meanwhile, the retry time is exact to the ms.
-        let is_plain =
-            matches!(requests, [one] if self.catalog.next_change_ms(one.identifier).is_none());
-        let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
-        let retry_ms = now_ms + (retry_ms - now_ms).max(1).next_multiple_of(unit_ms);
-        prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
-        let is_held = |made: &KnownReservation| made.state == ReservationState::Active;
+        let times_ms = retry.list_times_ms(retry_ms);
+        for &at_ms in &times_ms {
+            let result = retry.is_admitted(at_ms);
+            prop_assert_ne!(result, Ok(false), "at its retry time, {}", at_ms);
+            let is_impossible = is_single && result == Err(Rejection::CostExceedsLimit);
+            prop_assert!(!is_impossible, "an impossible cost has the retry time {at_ms}");
+        }
+        // After a refill or a refund, a count may overestimate what would remain without its open reservations.
+        let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
+        let is_estimate = retry.was_held
+            && (self.has_refunded || requests.iter().any(|one| has_limit(one, is_bucket)));
+        // If no other limit can apply meanwhile, the retry time of one check is exact to the ms.
+        let before_ms = match is_single && changes_ms.is_empty() {
+            true => times_ms[0] - 1,
+            false => times_ms[times_ms.len() - 1] - 1000,
+        };
+        let soonest_ms = now_ms + if retry.was_held { 1000 } else { 1 };
         // One bucket under two rates at once may be told to wait for the slower one.
-        // The wait of several checks is only ever extended, although a change of terms may shorten it.
-        let may_change = |one: &Request| self.catalog.next_change_ms(one.identifier).is_some();
-        if !self.reservations.iter().any(is_held)
-            && (requests.len() == 1 || !requests.iter().any(may_change))
-            && !requests.iter().any(is_mixed)
-            && retry_ms > now_ms + unit_ms
+        if is_earliest && !is_estimate && !requests.iter().any(is_mixed) && before_ms >= soonest_ms
         {
-            prop_assert_ne!(is_admitted(retry_ms - unit_ms), Some(true), "before its retry time");
+            prop_assert_ne!(retry.is_admitted(before_ms), Ok(true), "before its retry time");
         }
         Ok(())
     }

@@ -238,14 +238,11 @@ impl Catalog {
         Some(Terms { limits, blocked_until_ms: customer.blocked_until_ms })
     }
 
-    /// Returns the terms of an identifier now, and after each change that is due later.
-    pub(super) fn foresee(&self, identifier: u8) -> Vec<Terms> {
-        let (mut later, mut all) = (self.clone(), Vec::from_iter(self.terms(identifier)));
-        while let Some(at_ms) = later.next_change_ms(identifier) {
-            later.wait_until(at_ms);
-            all.extend(later.terms(identifier));
-        }
-        all
+    /// Returns the times of all changes that are due for an identifier, in order.
+    pub(super) fn list_changes_ms(&self, identifier: u8) -> Vec<u64> {
+        let mut later = self.clone();
+        let next = || later.next_change_ms(identifier).inspect(|at_ms| later.wait_until(*at_ms));
+        std::iter::from_fn(next).collect()
     }
 }
 

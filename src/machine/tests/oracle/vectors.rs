@@ -8,7 +8,7 @@ use serde_json::{Value, from_value, json};
 
 use super::decisions;
 use crate::tests::server::{Server, namespace};
-use crate::{Check, CheckLimits, Operation};
+use crate::{Check, CheckLimits, LimitDecision, Operation};
 
 const START_MS: u64 = 1_800_000_000_123;
 
@@ -29,11 +29,13 @@ fn the_fallback_of_the_clients_decides_as_the_machine_does() {
             };
             let limit_decision = decisions(&server.send(Operation::Check(check)))[0].limit_decision;
             let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);
+            let has_wait =
+                !limit_decision.allowed && limit_decision.retry_ms != LimitDecision::NEVER_MS;
             let got = json!([
                 limit_decision.allowed,
                 limit_decision.remaining,
                 limit_decision.reset_ms - START_MS,
-                (!limit_decision.allowed).then(wait_s),
+                has_wait.then(wait_s),
             ]);
             let names = ["allowed", "remaining", "reset_ms", "retry_after_s"];
             let expected = Value::from_iter(names.map(|name| step[name].clone()));
