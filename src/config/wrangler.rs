@@ -64,9 +64,9 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
     }
     if script.has_ratelimits {
         // Cloudflare's `ratelimit` bindings count in a `RateLimiter`, and operators need the admin audit log.
-        let name = script.name.as_deref().ok_or("the file has ratelimits, but no name")?;
-        for default in Bindings::default_for(name).iter() {
+        for default in Bindings::default_for(script.name.as_deref().unwrap_or_default()).iter() {
             if list.iter().all(|one| one.class != default.class && one.name != default.name) {
+                script.name.as_ref().ok_or("the file has ratelimits, but no name")?;
                 list.push(default.clone());
             }
         }
@@ -454,6 +454,47 @@ mod tests {
         assert_eq!(bindings.unsupported(), ["KEYS of the class KeyStore"]);
         let deleted = rejection(&text.replace("created", "deleted"), None);
         assert!(deleted.contains("which exports.AuditLogger deletes"), "{deleted}");
+    }
+
+    const RATELIMITS: &str = r#"
+        [[ratelimits]]
+        name = "API"
+        namespace_id = "1001"
+        simple = { limit = 100, period = 60 }
+    "#;
+
+    #[test]
+    fn a_script_with_only_ratelimits_gets_the_default_bindings() {
+        let defaults = |script: &str| {
+            let (limiter, log) = (format!("{script}-RateLimiter"), format!("{script}-AuditLogger"));
+            pairs([("RATE_LIMITER", limiter.as_str()), ("AUDIT_LOGGER", log.as_str())])
+        };
+        let staging = RATELIMITS.replace("[[", "[[env.staging.");
+        let text = format!("name = \"gate\"{RATELIMITS}{staging}[env.empty]");
+        assert_eq!(keys(&text, None), defaults("gate"));
+        assert_eq!(keys(&text, Some("staging")), defaults("gate-staging"));
+        // As in wrangler, they are not inherited.
+        assert!(rejection(&text, Some("empty")).contains("does not inherit"));
+        let jsonc = r#"// wrangler.jsonc
+            { "name": "gate", "ratelimits": [
+              { "name": "API", "namespace_id": "1001", "simple": { "limit": 100, "period": 60 } },
+            ] }"#;
+        assert_eq!(keys(jsonc, None), defaults("gate"));
+        assert_eq!(rejection(RATELIMITS, None), "the file has ratelimits, but no name");
+        let none = rejection("name = \"gate\"\nratelimits = []", None);
+        assert!(none.contains("no durable_objects.bindings"), "{none}");
+    }
+
+    #[test]
+    fn ratelimits_add_only_the_classes_that_are_missing() {
+        // The guide's file has no name, and needs none.
+        for text in [own(MIGRATIONS), GUIDE.to_owned()] {
+            assert_eq!(keys(&format!("{text}{RATELIMITS}"), None), keys(&text, None));
+        }
+        let text = own(&format!("{MIGRATIONS}{RATELIMITS}")).replace("RateLimiter", "Counter");
+        let both = pairs([("LOG", "gate-AuditLogger"), ("RATE_LIMITER", "gate-RateLimiter")]);
+        assert_eq!(keys(&text, None), both);
+        assert_eq!(parse(&text, None).unwrap().unsupported(), ["LIMITS of the class Counter"]);
     }
 
     #[test]

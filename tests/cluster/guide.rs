@@ -22,7 +22,7 @@ const PORTS: [u16; 6] = [7001, 7002, 7003, 7101, 7102, 7103];
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f-]{27}";
 /// What else differs from run to run: request ids, times, and durations.
 const VOLATILE: &str =
-    r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter":|retry-after: )\d+|elapsed .*"#;
+    r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter(?:Ms)?":|retry-after: )\d+|elapsed .*"#;
 
 #[test]
 fn every_command_of_the_guide_works_as_shown() {

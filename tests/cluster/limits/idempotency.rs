@@ -85,7 +85,7 @@ async fn another_request_under_a_key_is_rejected(api: &Api) {
 
 async fn a_bad_key_is_rejected(api: &Api) {
     let check = check_body("bad", 5, HOUR_MS);
-    for path in ["/check", "/reset", "/log", "/check/batch", "/log/batch"] {
+    for path in ["/check", "/reset", "/log", "/check/batch", "/reserve/batch", "/log/batch"] {
         api.post_with_key(1, path, "a b", check.clone())
             .await
             .problem(400, "invalid_idempotency_key");
@@ -124,8 +124,9 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
             json!({"status": 200, "limit": 200, "allowed": true, "remaining": 199 - place,
                 "resetTime": reset_ms})
         } else {
+            let wait_ms = result["retryAfterMs"].as_u64().expect("a retryAfterMs");
             json!({"status": 429, "limit": 200, "allowed": false, "remaining": 0, "resetTime": reset_ms,
-                "retryAfter": result["retryAfter"]})
+                "retryAfter": wait_ms.div_ceil(1000), "retryAfterMs": wait_ms})
         };
         assert_eq!(result, expected, "{place}");
     }

@@ -65,6 +65,10 @@ async fn responses_for_clients_list_the_limits_that_applied() {
         json!(["login", "staying", "paid", null, null]),
     ];
     assert_eq!(listed(response), expected);
+    let reservations = format!(r#"{{"reservations":[{}]}}"#, checks.join(","));
+    let response = api.post(1, "/reserve/batch", reservations).await;
+    assert_eq!(response.text().matches(r#""policies""#).count(), 1, "no item has its own list");
+    assert_eq!(listed(response), expected);
     let reserved = api.post(1, "/reserve", by_policy("bad", "login")).await;
     assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
@@ -78,8 +82,9 @@ async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
     for round in 0..40 {
         let type_ = format!("new{round}");
         let check = by_policy("u", &type_);
-        let (path, body) = match round % 2 {
+        let (path, body) = match round % 3 {
             0 => ("/check/batch", format!(r#"{{"checks":[{check}]}}"#)),
+            1 => ("/reserve/batch", format!(r#"{{"reservations":[{check}]}}"#)),
             _ => ("/reserve", check),
         };
         put(api, leader, &type_, 5, 60_000).await;
@@ -101,7 +106,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     assert_eq!(api.post(3, "/check", by_policy("u", "wix")).await.assert_allowed(2, 0), reset_ms);
     for id in api.ids() {
         assert_eq!(
-            api.post(id, "/check", by_policy("u", "wix")).await.assert_denied(2).0,
+            api.post(id, "/check", by_policy("u", "wix")).await.assert_denied_by_policy(2),
             reset_ms
         );
     }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Api, Response, TestCluster, wait_until};
+use super::billing::with_token;
+use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -27,6 +28,26 @@ async fn settle(api: &Api, node: u64, id: &str, what: &str, body: Value) -> Resp
 async fn remaining(api: &Api, node: u64, identifier: &str) -> u64 {
     let response = api.post(node, "/check", costing(identifier, 0).to_string()).await;
     response.json()["remaining"].as_u64().expect("a number")
+}
+
+/// Returns the results of a batch.
+fn results(response: &Response) -> Vec<Value> {
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()["results"].as_array().expect("results").clone()
+}
+
+/// Describes each result by its status, followed by its reservation's state or its problem's code.
+fn summarize(results: &[Value]) -> Vec<String> {
+    let describe = |one: &Value| match one["state"].as_str().or(one["code"].as_str()) {
+        Some(word) => format!("{} {word}", one["status"]),
+        None => one["status"].to_string(),
+    };
+    results.iter().map(describe).collect()
+}
+
+async fn settle_all(api: &Api, node: u64, settlements: &Value) -> Vec<Value> {
+    let body = json!({"settlements": settlements});
+    results(&api.post(node, "/settle/batch", body.to_string()).await)
 }
 
 #[tokio::test]
@@ -86,9 +107,122 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
 }
 
 #[tokio::test]
-async fn checks_are_counted_together_or_not_at_all() {
+async fn several_checks_and_reservations_travel_in_one_request() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
+    checks_are_counted_together_or_not_at_all(api).await;
+    items_of_a_batch_are_reserved_and_settled_in_order(api).await;
+    a_denial_states_a_retry_time_only_if_waiting_can_help(api).await;
+}
+
+async fn items_of_a_batch_are_reserved_and_settled_in_order(api: &Api) {
+    let items = json!([
+        costing("a", 6),
+        7,
+        costing("a", 6),
+        {"checks": [costing("b", 1), costing("a", 3)], "ttlMs": HOUR_MS},
+        {"checks": [costing("b", 1), costing("a", 2)]},
+        {"checks": [costing("b", 1), {"identifier": "a", "type": "unknown"}]},
+        {"identifier": "a", "type": "unknown"},
+        costing("a", 11),
+        {"identifier": "a", "type": "unknown", "ttl": 5},
+        costing("a", 1),
+    ]);
+    let made =
+        results(&api.post(1, "/reserve/batch", json!({"reservations": items}).to_string()).await);
+    let expected = [
+        "200 open",
+        "400 malformed_json",
+        "429",
+        "200 open",
+        "429",
+        "400 no_policy",
+        "400 no_policy",
+        "400 cost_exceeds_limit",
+        "400 invalid_field",
+        "200 open",
+    ];
+    assert_eq!(summarize(&made), expected);
+    let first = &made[0];
+    let reserved = json!({"status": 200, "limit": 10, "allowed": true, "remaining": 4, "resetTime": first["resetTime"],
+        "reservation": first["reservation"], "state": "open", "expiresTime": first["expiresTime"]});
+    let denied = json!({"status": 429, "limit": 10, "allowed": false, "remaining": 4, "resetTime": first["resetTime"],
+        "retryAfter": 1, "retryAfterMs": 1000});
+    assert_eq!([first, &made[2]], [&reserved, &denied]);
+    assert_eq!(summarize(made[4]["results"].as_array().expect("results")), ["200", "429"]);
+    let has_index = |at: usize| made[at]["detail"].as_str().unwrap().starts_with("checks[1]: ");
+    assert_eq!([5, 6].map(has_index), [true, false]);
+    assert_eq!((remaining(api, 1, "a").await, remaining(api, 1, "b").await), (0, 9));
+
+    let [single, both, last] = [0, 3, 9].map(|at| &made[at]["reservation"]);
+    let settlements = json!([
+        {"reservation": single, "action": "commit", "cost": 2},
+        {"reservation": "x", "action": "commit"},
+        {"reservation": both, "action": "release", "cost": 1},
+        {"reservation": both, "action": "extend"},
+        {"reservation": both, "action": "release"},
+        {"reservation": both, "action": "commit"},
+        {"reservation": "00000000-0000-7000-8000-000000000000", "action": "release"},
+        {"reservation": last, "action": "commit"},
+    ]);
+    let expected = [
+        "200 committed",
+        "404 unknown_reservation",
+        "400 invalid_field",
+        "400 invalid_field",
+        "200 released",
+        "409 reservation_settled",
+        "404 unknown_reservation",
+        "200 committed",
+    ];
+    let committed = json!({"status": 200, "reservation": single, "state": "committed",
+        "expiresTime": first["expiresTime"], "cost": 2});
+    // Repeating the batch changes nothing.
+    for _ in 0..2 {
+        let settled = settle_all(api, 1, &settlements).await;
+        assert_eq!(summarize(&settled), expected);
+        assert_eq!([&settled[0], &settled[7]["reservation"]], [&committed, last]);
+        assert_eq!((remaining(api, 1, "a").await, remaining(api, 1, "b").await), (7, 10));
+    }
+    for (path, field) in [("/reserve/batch", "reservations"), ("/settle/batch", "settlements")] {
+        for count in [0, 1001] {
+            let body = json!({field: vec![7; count]}).to_string();
+            api.post(1, path, body).await.problem(400, "invalid_field");
+        }
+    }
+}
+
+async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
+    let limit = json!({"name": "tokens", "requests": 10, "windowMs": HOUR_MS, "metered": true});
+    api.put(1, "/admin/policies/paid", &json!({"limits": [limit]})).await;
+    let paid = |cost: u64| json!({"type": "paid", "identifier": "u", "cost": cost});
+    let closed = json!({"identifier": "u", "config": {"requests": 0, "windowMs": HOUR_MS}});
+    for (path, body) in [
+        ("/check", paid(11)),
+        ("/reserve", paid(11)),
+        ("/reserve", closed.clone()),
+        ("/check/batch", json!({"atomic": true, "checks": [paid(1), closed]})),
+    ] {
+        api.post(1, path, body.to_string()).await.assert_denied_for_good();
+    }
+    let batch = api.post(1, "/check/batch", json!({"checks": [closed]}).to_string()).await;
+    assert_eq!(summarize(&results(&batch)), ["429"]);
+    assert!(!batch.text().contains("retryAfter"), "{}", batch.text());
+
+    let id = reserve(api, 1, &paid(10)).await;
+    let held = api.post(1, "/check", paid(1).to_string()).await;
+    assert_eq!((held.header("retry-after"), &held.json()["retryAfterMs"]), ("1", &json!(1000)));
+    settle(api, 1, &id, "commit", json!({})).await;
+    let spent = api.post(1, "/check", paid(1).to_string()).await;
+    assert!(spent.json()["retryAfter"].as_u64() > Some(3000), "{}", spent.text());
+
+    // The guide's request always waits for the end of its window.
+    assert_eq!(api.post(1, "/check", closed.to_string()).await.assert_denied(0).1, 3600);
+    reserve(api, 1, &costing("held", 10)).await;
+    assert!(api.post(1, "/check", costing("held", 1).to_string()).await.assert_denied(10).1 > 3000);
+}
+
+async fn checks_are_counted_together_or_not_at_all(api: &Api) {
     let both =
         |cost| json!({"atomic": true, "checks": [costing("user", 1), costing("team", cost)]});
     let batch = async |cost| api.post(1, "/check/batch", both(cost).to_string()).await;
@@ -127,4 +261,62 @@ async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
         response => Err(response.text()),
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_belong_to_their_token_and_outlive_the_leader() {
+    let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
+    let operator = cluster.api().clone();
+    let own = with_token(&operator, "own", "check", &["a:"]).await;
+    let colleague = with_token(&operator, "colleague", "check", &["a:"]).await;
+    let stranger = with_token(&operator, "stranger", "check", &["b:"]).await;
+    let (leader, follower) = (cluster.leader().await, cluster.a_follower().await);
+    let typed = |type_: &str, cost| {
+        let mut check = costing("u", cost);
+        (check["type"], check["ttlMs"]) = (json!(type_), json!(HOUR_MS));
+        check
+    };
+    let body = json!({"reservations": [typed("a", 4), typed("b", 1), typed("a", 3), typed("a", 2), typed("a", 2)]});
+    let send = async |node| {
+        results(&own.post_with_key(node, "/reserve/batch", "k", body.to_string()).await)
+    };
+    let made = send(leader).await;
+    assert_eq!(
+        summarize(&made),
+        ["200 open", "403 name_not_allowed", "200 open", "200 open", "429"]
+    );
+    let release = |at: usize| json!({"reservation": made[at]["reservation"], "action": "release"});
+    let commit = |at: usize| json!({"reservation": made[at]["reservation"], "action": "commit"});
+
+    // The follower may not have applied the reservations yet. An invalid item must not shift who may do what.
+    let settled = settle_all(&colleague, follower, &json!([{}, release(2)])).await;
+    assert_eq!(summarize(&settled), ["400 invalid_field", "200 released"]);
+    let other = reserve(&stranger, leader, &typed("b", 1)).await;
+    let unknown =
+        json!({"reservation": "00000000-0000-7000-8000-000000000000", "action": "commit"});
+    let probes =
+        json!([unknown, {}, commit(0), {"reservation": other, "action": "commit"}, commit(2)]);
+    for node in [follower, leader] {
+        let probed = settle_all(&stranger, node, &probes).await;
+        assert_eq!(summarize(&probed[..2]), ["404 unknown_reservation", "400 invalid_field"]);
+        assert_eq!(probed[3]["state"], "committed");
+        // Whether it is open or settled, another's reservation looks like one that does not exist.
+        assert_eq!([&probed[2], &probed[4]], [&probed[0]; 2]);
+    }
+
+    cluster.kill(leader);
+    cluster.leader().await;
+    let again = send(follower).await;
+    let expected =
+        ["200 open", "403 name_not_allowed", "409 reservation_settled", "200 open", "200 open"];
+    assert_eq!(summarize(&again), expected);
+    for at in [0, 3] {
+        let mut replayed = made[at].clone();
+        replayed["replayed"] = json!(true);
+        assert_eq!(again[at], replayed);
+    }
+    // The denied item is decided again, and finds only the two open reservations counted.
+    assert_eq!((again[4].get("replayed"), &again[4]["remaining"]), (None, &json!(2)));
+    let settled = settle_all(&own, follower, &json!([commit(0), release(2), release(3)])).await;
+    assert_eq!(summarize(&settled), ["200 committed", "200 released", "200 released"]);
 }

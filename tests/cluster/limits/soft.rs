@@ -4,7 +4,18 @@ use serde_json::json;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 
-use crate::support::{Setup, TestCluster, run, wait_until};
+use crate::support::{Api, Process, Setup, TestCluster, run, wait_until};
+
+/// Starts `tail --would-deny` for `max` requests, and waits until it follows the node.
+async fn follow_would_deny(api: &Api, max: &str) -> Process {
+    let tail = run(&["tail", "--would-deny", "--max", max, "--endpoint", api.url(1)]);
+    wait_until("the command follows the node", async || {
+        let clients = api.metric(1, "tallykeep_tail_clients").await;
+        if clients == Some(1.0) { Ok(()) } else { Err(format!("{clients:?} clients")) }
+    })
+    .await;
+    tail
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_soft_limit_sets_no_top_level_field_and_no_header() {
@@ -44,37 +55,36 @@ async fn a_soft_limit_sets_no_top_level_field_and_no_header() {
 async fn top_and_tail_show_whom_a_soft_limit_would_have_denied() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    cluster.command_ok("policy put api trial=1/1h,soft hard=4/1h").await;
-    let mut tail = run(&["tail", "--would-deny", "--max", "3", "--endpoint", api.url(1)]);
-    wait_until("the command follows the node", async || {
-        let clients = api.metric(1, "tallykeep_tail_clients").await;
-        if clients == Some(1.0) { Ok(()) } else { Err(format!("{clients:?} clients")) }
-    })
-    .await;
-    let [ann, bob, eve] = ["ann", "bob", "eve"].map(|it| json!({"type": "api", "identifier": it}));
+    cluster.command_ok("policy put api trial=1/1h,soft hard=5/1h").await;
+    let mut tail = follow_would_deny(api, "4").await;
+    let [ann, bob, eve, joe] =
+        ["ann", "bob", "eve", "joe"].map(|it| json!({"type": "api", "identifier": it}));
     for (path, body, status) in [
         ("/check", ann.clone(), 200),
         ("/check", ann.clone(), 200),
         ("/check/batch", json!({"checks": [bob, ann]}), 200),
         ("/reserve", json!({"checks": [eve, ann]}), 200),
+        ("/reserve/batch", json!({"reservations": [7, {"checks": [joe, ann]}]}), 200),
         ("/check", ann, 429),
     ] {
         assert_eq!(api.post(1, path, body.to_string()).await.status, status, "{path}");
     }
     let (code, stdout, stderr) = tail.output().await;
-    assert_eq!((code, stdout.lines().count()), (Some(0), 3), "{stderr}");
-    for (line, path) in stdout.lines().zip(["/check ", "/check/batch ", "/reserve "]) {
+    assert_eq!((code, stdout.lines().count()), (Some(0), 4), "{stderr}");
+    for (line, path) in
+        stdout.lines().zip(["/check ", "/check/batch ", "/reserve ", "/reserve/batch "])
+    {
         assert!(line.contains(path) && line.ends_with("api:ann  ann  (would deny)"), "{stdout}");
     }
     let top = cluster.command_ok("objects top").await;
     assert_eq!(
         Vec::from_iter(top.lines().skip(2)),
         [
-            "3 (would deny)  RATE_LIMITER  api:ann  ann",
+            "4 (would deny)  RATE_LIMITER  api:ann  ann",
             "1               RATE_LIMITER  api:ann  ann"
         ]
     );
-    assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(3.0));
+    assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(4.0));
 }
 
 /// Encodes a short field of a protobuf message that contains a text or another message.
@@ -88,18 +98,31 @@ async fn envoy_gets_the_status_of_no_soft_limit() {
     let cluster = TestCluster::start_single().await;
     cluster.command_ok("policy put web/user trial=0/1h,soft hard=5/1h").await;
     cluster.command_ok("policy put web/path 0/1h,soft").await;
+    cluster.command_ok("policy put web/closed 0/1m trial=0/1h,soft").await;
+    let mut tail = follow_would_deny(cluster.api(), "2").await;
+    let ask = async |key: &str| {
+        let descriptor = field(1, [field(1, key), field(2, "u")].concat());
+        let message = [field(1, "web"), field(2, descriptor)].concat();
+        let frame = [vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()], message].concat();
+        let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+        cluster.api().post(1, path, frame).await.body
+    };
+    // If waiting cannot help, Envoy is told to wait for 3,600 s. The tail omits this request, because it is denied.
+    let denied = ask("closed").await;
+    assert!(denied.ends_with(&field(4, [0x08, 0x90, 0x1c])), "{denied:?}");
     // The start of each status: the code OK, the limit if there is one, and the remaining requests.
     let limit = field(2, [vec![0x08, 5, 0x10, 3], field(3, "hard")].concat());
     let with_limit = [vec![0x08, 1], limit, vec![0x18, 4]].concat();
     let without_limit = vec![0x08, 1, 0x18, 0xff, 0xff, 0xff, 0xff, 0x0f];
     for (key, status) in [("user", with_limit), ("path", without_limit)] {
-        let descriptor = field(1, [field(1, key), field(2, "u")].concat());
-        let message = [field(1, "web"), field(2, descriptor)].concat();
-        let frame = [vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()], message].concat();
-        let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-        let body = cluster.api().post(1, path, frame).await.body;
+        let body = ask(key).await;
         // After the frame's header come the overall code OK, and the tag and the length of the status.
         assert_eq!(body[5..8], [0x08, 1, 0x12], "{key}: {body:?}");
         assert!(body[9..].starts_with(&status), "{key}: {body:?}");
+    }
+    let (code, stdout, stderr) = tail.output().await;
+    assert_eq!((code, stdout.lines().count()), (Some(0), 2), "{stderr}");
+    for (line, key) in stdout.lines().zip(["user", "path"]) {
+        assert!(line.ends_with(&format!("web/{key}:u  u  (would deny)")), "{stdout}");
     }
 }

@@ -24,7 +24,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
         // A node that has just denied a check must not repeat the denial from its own state.
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
         let other = node % 3 + 1;
-        check(other).await.assert_denied(node);
+        check(other).await.assert_denied_by_policy(node);
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node + 1)).await;
         check(other).await.assert_allowed(node + 1, 0);
     }
@@ -34,7 +34,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
     post(api, "/terms", terms).await;
     let limiter = "/admin/limiters/RATE_LIMITER/name/api%3Aacme";
     for node in api.ids() {
-        assert_eq!(check(node).await.assert_denied(0).0, until_ms);
+        assert_eq!(check(node).await.assert_denied_by_policy(0), until_ms);
         assert_eq!(api.get_json(node, ACME).await["block"]["expiresTime"], until_ms);
         let shown = &api.get_json(node, limiter).await["limits"][0];
         assert_eq!([&shown["limit"], &shown["remaining"]], [7, 0]);
@@ -45,7 +45,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
     // A delayed attempt must not undo a later change.
     post(api, "/terms", json!({"block": {}})).await;
     assert_eq!(api.post_with_key(2, "/terms", "unblock", unblock).await.status, 200);
-    check(3).await.assert_denied(0);
+    check(3).await.assert_denied_for_good();
     cluster.assert_equal_state().await;
 }
 

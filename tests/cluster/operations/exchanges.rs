@@ -8,7 +8,8 @@ use crate::support::{Api, Response, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Fields whose values depend on the time of the request, or change in a restore.
-const VOLATILE: [&str; 5] = ["retryAfter", "resetTime", "requestId", "cursor", "incomplete"];
+const VOLATILE: [&str; 6] =
+    ["retryAfter", "retryAfterMs", "resetTime", "requestId", "cursor", "incomplete"];
 
 /// A request that changes nothing when it is repeated, and its response.
 #[derive(Default, Serialize, Deserialize)]

@@ -601,3 +601,20 @@ async fn a_node_rejects_other_environments_and_lists_its_members_on_request() {
     let stranger = check(host.api().with_token(None), "/check", "tallykeep-discover", "true").await;
     assert!([allowed, stranger].iter().all(|it| !it.headers.contains_key("tallykeep-members")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrangler_file_may_have_only_ratelimits() {
+    let host = Host::new();
+    let wrangler = r#"{
+        "name": "shop", // Its only binding is Cloudflare's own.
+        "ratelimits": [{ "name": "API", "namespace_id": "1", "simple": { "limit": 5, "period": 60 } }],
+    }"#;
+    let file = host.path("wrangler.jsonc");
+    fs::write(&file, wrangler).unwrap();
+    host.start(&format!("init --wrangler {}", file.display())).succeeds().await;
+    let api = host.api();
+    let request = api.request(Method::POST, 1, "/do/RATE_LIMITER/name/a/check");
+    let request = request.header("tallykeep-script", "shop").body(check_body("a", 5, 600_000));
+    Response::fetch(request).await.unwrap().assert_allowed(5, 4);
+    api.log(1, r#"{"type":"t","action":"a"}"#).await;
+}

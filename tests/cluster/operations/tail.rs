@@ -205,13 +205,24 @@ async fn each_check_of_a_batch_is_shown_and_filtered_by_itself() {
     api.post(1, "/check/batch", format!(r#"{{"checks":[{bob}]}}"#)).await;
     api.post(1, "/check/batch", format!(r#"{{"checks":[{bob},{ann}],"atomic":true}}"#)).await;
     api.post(1, "/reserve", format!(r#"{{"checks":[{bob},{ann}]}}"#)).await;
+    let mut reserved = Tail::of(api, 1, "endpoint=/reserve/batch").await;
+    let eve = a_check("eve", "other", 1);
+    let items =
+        format!(r#"{{"checks":[{eve},{bob}]}},{eve},7,{{"identifier":"joe","type":"none"}},{eve}"#);
+    api.post(1, "/reserve/batch", format!(r#"{{"reservations":[{items}]}}"#)).await;
     let bob = "429 gamma:bob bob";
+    let describe = |check: Value| {
+        let [name, identifier] = ["name", "identifier"].map(|it| check[it].as_str().unwrap_or("-"));
+        format!("{} {name} {identifier}", check["status"])
+    };
+    let eve = "429 other:eve eve";
+    for expected in [eve, bob, "200 other:eve eve", "400 - -", "400 none:joe joe", eve] {
+        assert_eq!(describe(reserved.request().await), expected);
+    }
     for expected in
         ["200 wix:ann ann", bob, "400 - -", "429 wix:ann ann", bob, bob, "429 wix:ann ann"]
     {
-        let check = all.request().await;
-        let [name, identifier] = ["name", "identifier"].map(|it| check[it].as_str().unwrap_or("-"));
-        assert_eq!(format!("{} {name} {identifier}", check["status"]), expected);
+        assert_eq!(describe(all.request().await), expected);
     }
     for endpoint in ["/check/batch", "/check/batch", "/reserve"] {
         let check = refused.request().await;

@@ -14,7 +14,7 @@ use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 use crate::audit::evidence::contains;
 use crate::support::{
-    Api, CLUSTER, Ports, Response, Setup, TestCluster, check_body, make_certificates, run,
+    Api, CLUSTER, Ports, Response, Setup, TestCluster, check_body, make_certificates, now_ms, run,
     run_with, wait_until,
 };
 
@@ -198,6 +198,29 @@ async fn the_routes_at_the_root_serve_every_binding() {
     assert!(team.get(1, "/export?binding=B_LOG&type=t").await.text().contains(&id));
     assert!(!operator.get(1, "/export?type=t").await.text().contains(&id));
     team.get(1, "/export?binding=A_LOG").await.problem(403, "binding_not_allowed");
+
+    // A reservation is known only in its own binding.
+    let batch = format!(r#"{{"reservations":[{}]}}"#, check_body("r", 5, 600_000));
+    let reserved = team.post(1, "/reserve/batch?binding=B", batch).await.json();
+    let commit = json!({"reservation": reserved["results"][0]["reservation"], "action": "commit"});
+    for (binding, status) in [("A", 404), ("B", 200)] {
+        let (path, body) =
+            (format!("/settle/batch?binding={binding}"), json!({"settlements": [commit]}));
+        assert_eq!(
+            operator.post(1, &path, body.to_string()).await.json()["results"][0]["status"],
+            status
+        );
+    }
+
+    let entry = json!({"id": "imported", "timestamp": now_ms() - 2 * 86_400_000, "type": "old", "action": "a"});
+    let import = async |binding: &str| {
+        let path = format!("/admin/import?binding={binding}");
+        operator.post(1, &path, json!({"entries": [entry]}).to_string()).await
+    };
+    assert_eq!(import("B_LOG").await.json()["results"][0]["imported"], true);
+    import("tallykeep.usage").await.problem(403, "protected_object");
+    assert!(team.get(1, "/export?binding=B_LOG&type=old").await.text().contains("imported"));
+    assert!(!operator.get(1, "/export?type=old").await.text().contains("imported"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

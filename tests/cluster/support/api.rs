@@ -308,16 +308,36 @@ impl Response {
         reset_ms
     }
 
-    /// Asserts that this is, byte for byte, the response to a check that was denied under `limit`. Returns the
-    /// `resetTime` and the seconds to wait.
+    /// Asserts that this is, byte for byte, the response to a check with the guide's `config` that was denied under
+    /// `limit`. Returns the `resetTime` and the seconds to wait.
     pub fn assert_denied(&self, limit: u64) -> (u64, u64) {
+        self.assert_denial(limit, "")
+    }
+
+    /// Like [`Self::assert_denied`], for a check by a policy, which also states its wait in ms. Returns the `resetTime`.
+    pub fn assert_denied_by_policy(&self, limit: u64) -> u64 {
+        let wait_ms = self.json()["retryAfterMs"].as_u64().expect("a retryAfterMs");
+        let (reset_ms, seconds) =
+            self.assert_denial(limit, &format!(r#","retryAfterMs":{wait_ms}"#));
+        assert_eq!(seconds, wait_ms.div_ceil(1000));
+        reset_ms
+    }
+
+    /// Asserts that this is a denial that states no retry time, in any field or header.
+    pub fn assert_denied_for_good(&self) {
+        let text = self.text();
+        assert_eq!((self.status, self.header("retry-after")), (429, ""), "{text}");
+        assert!(self.json()["allowed"] == false && !text.contains("retryAfter"), "{text}");
+    }
+
+    fn assert_denial(&self, limit: u64, more_fields: &str) -> (u64, u64) {
         let text = self.text();
         assert_eq!(self.status, 429, "{text}");
         let body = self.json();
         let reset_ms = body["resetTime"].as_u64().expect("a resetTime");
         let seconds = body["retryAfter"].as_u64().expect("a retryAfter");
         let expected = format!(
-            r#"{{"allowed":false,"remaining":0,"resetTime":{reset_ms},"retryAfter":{seconds}}}"#
+            r#"{{"allowed":false,"remaining":0,"resetTime":{reset_ms},"retryAfter":{seconds}{more_fields}}}"#
         );
         assert_eq!(text, expected);
         assert_eq!(self.header("retry-after"), seconds.to_string());

@@ -66,11 +66,16 @@ pub(crate) async fn reserve_batch(
     let policies = check::read_policy_limits(&api, checks.collect()).await?;
     let mut requests = Vec::with_capacity(items.len());
     for item in &items {
-        let (checks, is_single) = item.as_ref().map_or((&[][..], true), |(all, is_single)| {
-            limit_key_ttl(&mut key, all);
-            (&all.checks, *is_single)
+        requests.push(match item {
+            Ok((all, is_single)) => {
+                limit_key_ttl(&mut key, all);
+                AtomicRequest::new(&api, &all.checks, *is_single)
+            }
+            Err(_) => {
+                let subjects = api.tail.capture_subjects([None].into_iter());
+                AtomicRequest { types: Vec::new(), is_single: true, subjects }
+            }
         });
-        requests.push(AtomicRequest::new(&api, checks, is_single));
     }
     let operations = items.into_iter().map(|item| item.map(|(all, _)| Operation::CheckAll(all)));
     let executed = batch::execute_batch(&api, key, operations.collect()).await?;
