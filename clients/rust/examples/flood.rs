@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use tallykeep_client::{Client, Limit};
+use tallykeep_client::{Check, Client, Limit};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -19,7 +19,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (client, identifier) = (client.clone(), identifier.clone());
         tokio::spawn(async move {
             let began = Instant::now();
-            let decision = client.check(&identifier, "login", Limit::new(100, 600_000)).await;
+            let check = Check::new(&identifier, "login").limits(Limit::new(100, 600_000));
+            let decision = client.check(check).await;
             (began.elapsed(), decision.ok().map(|decision| decision.allowed))
         })
     };

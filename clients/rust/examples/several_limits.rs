@@ -1,4 +1,4 @@
-use tallykeep_client::{Algorithm, Client, Limit};
+use tallykeep_client::{Algorithm, Check, Client, Limit};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -9,9 +9,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         algorithm: Algorithm::TokenBucket,
         ..Limit::new(10_000, 60_000)
     };
-    let cost = [("tokens", 1_800)];
-    let decision = client.check_with_cost("user-123", "chat", [requests, tokens], cost).await?;
-    for limit in decision.limits {
+    let check = Check::new("user-123", "chat").limits([requests, tokens]);
+    for limit in client.check(check.cost([("tokens", 1_800)])).await?.limits {
         println!("{:?} {}", limit.name, limit.remaining);
     }
     Ok(())

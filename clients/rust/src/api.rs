@@ -1,67 +1,29 @@
 //! Builds the requests of the client's methods and parses their responses. No I/O.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
 use crate::fallback::Policies;
-use crate::limiter::{Cost, Limit, check_integer, check_limits, check_name};
+use crate::limiter::{check_integer, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
 use crate::response::Response;
 
 const TTL_MS_MAX: u64 = 86_400_000;
 
-/// The body of a check, a charge or a reservation.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Check<'a> {
-    pub(crate) identifier: Cow<'a, str>,
-    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    pub(crate) type_: Option<&'a str>,
-    /// The limits to check. If empty, the type's policy applies.
-    #[serde(rename = "config", skip_serializing_if = "Vec::is_empty")]
-    pub(crate) limits: Vec<Limit>,
-    pub(crate) cost: Cost,
-    /// The time to live. It is set only for a reservation.
-    #[serde(rename = "ttlMs", skip_serializing_if = "Option::is_none")]
-    pub(crate) ttl_ms: Option<u64>,
+pub(crate) fn check_type(type_: Option<&str>) -> Result<()> {
+    type_.map_or(Ok(()), |type_| check_name("type", type_, NAME_BYTES_MAX))
 }
 
-impl<'a> Check<'a> {
-    pub(crate) fn new(
-        identifier: &'a str,
-        type_: Option<&'a str>,
-        limits: impl IntoIterator<Item = Limit>,
-        cost: Cost,
-    ) -> Result<Self> {
-        let limits: Vec<_> = limits.into_iter().collect();
-        check_limits(&limits)?;
-        if limits.is_empty() && type_.is_none() {
-            return Err(Error::argument("a check needs a limit, or a type that has a policy"));
-        }
-        Ok(Self {
-            identifier: limiter_identifier(identifier, type_)?,
-            type_,
-            limits,
-            cost,
-            ttl_ms: None,
-        })
+/// Returns the sanitized identifier of a billing call. An empty one is a mistake: it would select the wallet `-`.
+fn customer(identifier: &str) -> Result<String> {
+    match identifier {
+        "" => Err(Error::argument("identifier must not be empty")),
+        _ => Ok(outside::identifier(identifier).into_owned()),
     }
-
-    /// Serializes a copy of this check with a cost of 0, which counts nothing and needs no other permissions.
-    pub(crate) fn probe(&self) -> Vec<u8> {
-        json(&Self { cost: Cost::All(0), ttl_ms: None, ..self.clone() })
-    }
-}
-
-/// Validates `type_`, and returns the sanitized identifier. The identifier may be untrusted input, and one that the
-/// cluster would reject must not bypass the limit.
-fn limiter_identifier<'a>(identifier: &'a str, type_: Option<&str>) -> Result<Cow<'a, str>> {
-    type_.map_or(Ok(()), |type_| check_name("type", type_, NAME_BYTES_MAX))?;
-    Ok(outside::identifier(identifier))
 }
 
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -76,11 +38,15 @@ pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Kind {
     Checks,
+    Reservations,
+    /// Commits and releases. They have their own queue, so that a flood of checks cannot delay them.
+    Settlements,
+    Charges,
     Entries,
     /// Entries that no caller waits for, and that are resent during an outage.
     BackgroundEntries,
     /// The usage that the fallback has allowed. It is resent too.
-    Charges,
+    Reports,
 }
 
 /// Builds requests for the client's bindings. A binding of `None` selects the cluster's default.
@@ -91,13 +57,14 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    pub(crate) fn limiter_request(&self, path: &[&str], body: Vec<u8>) -> Request {
+    fn limiter_request(&self, path: &[&str], body: Vec<u8>) -> Request {
         Request::post(path, body).parameters([("binding", self.limiter_binding.clone())])
     }
 
     /// Builds a request about one identifier. Null fields of the object `body` are omitted.
     pub(crate) fn post(&self, path: &[&str], identifier: &str, mut body: Value) -> Result<Request> {
-        body["identifier"] = limiter_identifier(identifier, body["type"].as_str())?.into();
+        check_type(body["type"].as_str())?;
+        body["identifier"] = customer(identifier)?.into();
         if let Some(fields) = body.as_object_mut() {
             fields.retain(|_, value| !value.is_null());
         }
@@ -105,11 +72,11 @@ impl Api {
     }
 
     /// Builds a request for usage, grants or terms.
-    pub(crate) fn get(&self, path: &str, parameters: &[(&str, &str)]) -> Request {
+    pub(crate) fn get(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Request> {
         let request = Request::get([path]).parameters([("binding", self.limiter_binding.clone())]);
-        parameters.iter().fold(request, |request, &(name, value)| match name {
-            "identifier" => request.parameter(name, outside::identifier(value)),
-            _ => request.parameter(name, value),
+        parameters.iter().try_fold(request, |request, &(name, value)| match name {
+            "identifier" => Ok(request.parameter(name, customer(value)?)),
+            _ => Ok(request.parameter(name, value)),
         })
     }
 
@@ -121,7 +88,16 @@ impl Api {
         let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]}"].concat();
         match kind {
             Kind::Checks => self.decision_request(&["check", "batch"], body(r#"{"checks":["#)),
-            Kind::Charges => self.limiter_request(&["charge", "batch"], body(r#"{"charges":["#)),
+            Kind::Reservations => {
+                self.decision_request(&["reserve", "batch"], body(r#"{"reservations":["#))
+            }
+            Kind::Settlements => {
+                let body = body(r#"{"settlements":["#);
+                Request { wait_for_ready: true, ..self.settle(&["settle", "batch"], body) }
+            }
+            Kind::Charges | Kind::Reports => {
+                self.limiter_request(&["charge", "batch"], body(r#"{"charges":["#))
+            }
             Kind::Entries | Kind::BackgroundEntries => {
                 self.log_request(Request::post(["log", "batch"], body(r#"{"entries":["#)))
             }
@@ -132,15 +108,17 @@ impl Api {
         Request { asks_for_decision: true, ..self.limiter_request(path, body) }
     }
 
-    /// Builds the request to commit, release or extend a reservation. These requests are idempotent, so they need no
-    /// key.
-    pub(crate) fn settle(&self, id: &str, action: &str, body: &Value) -> Request {
-        let request = self.limiter_request(&["reservations", id, action], json(body)).repeatable();
-        Request { hedge: Hedge::Soon, wait_for_ready: action != "extend", ..request }
+    pub(crate) fn extend(&self, id: &str, ttl_ms: u64) -> Request {
+        self.settle(&["reservations", id, "extend"], json(&json!({"ttlMs": ttl_ms})))
+    }
+
+    /// Builds a request to commit, release or extend reservations. These requests are idempotent, so they need no key.
+    fn settle(&self, path: &[&str], body: Vec<u8>) -> Request {
+        Request { hedge: Hedge::Soon, ..self.limiter_request(path, body).repeatable() }
     }
 }
 
-/// Parses the policies in a response to `POST /reserve`.
+/// Parses the policies in the response to an atomic batch of checks.
 pub(crate) fn parse_policies(response: &Response) -> Result<Policies> {
     #[derive(Deserialize)]
     struct Listed {

@@ -1,4 +1,4 @@
-//! Queues checks or entries into batches, and splits the batch responses. No I/O.
+//! Queues calls into batches, and splits the batch responses. No I/O.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policies;
+use crate::reservation::Reservation;
 use crate::response::Response;
 
 /// Maximum number of items that a node accepts in a batch.
@@ -19,10 +20,16 @@ const BYTES_MAX: usize = (1 << 20) - 2 * ITEMS_MAX;
 const IN_FLIGHT_MAX: usize = 4;
 const WAITING_MAX: usize = 100;
 
-/// The response that an item would have received as a single request, and the policies listed in its batch's response.
-pub(crate) type Outcome = (Response, Arc<Policies>);
+pub(crate) struct Outcome {
+    /// The response that the item would have received as a single request.
+    pub(crate) response: Response,
+    /// The policies that the batch's response lists.
+    pub(crate) policies: Arc<Policies>,
+    /// The reservation that the item has made. It is released unless the caller takes it.
+    pub(crate) reservation: Option<Reservation>,
+}
 
-/// The JSON of a check or an entry, and the channel that returns its outcome to the caller.
+/// The JSON of a call, and the channel that returns its outcome to the caller.
 pub(crate) type Item = (Vec<u8>, oneshot::Sender<Result<Outcome>>);
 
 pub(crate) struct Batch {
@@ -84,7 +91,8 @@ pub(crate) fn split(response: &Response, count: usize) -> Result<Vec<Outcome>> {
             response.protocol_error("has a result without status").with_source(error)
         })?;
         let body = response.body.slice_ref(result.get().as_bytes());
-        Ok((Response::new(status, body), Arc::clone(&policies)))
+        let response = Response::new(status, body);
+        Ok(Outcome { response, policies: Arc::clone(&policies), reservation: None })
     };
     results.into_iter().map(outcome).collect()
 }

@@ -159,6 +159,7 @@ impl Builder {
             new_http: Box::new(new_http),
             outage: Mutex::default(),
             reports: Default::default(),
+            deliveries: Default::default(),
             sessions: Mutex::default(),
             process_id: std::process::id(),
         }))

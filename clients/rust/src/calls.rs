@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::AbortHandle;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::api::{Api, Check, Kind};
+use crate::api::{Api, Kind};
 use crate::batch::{self, Batch, Outcome, Queue};
+use crate::check::Check;
 use crate::error::{Error, Result};
 use crate::failover::Nodes;
 use crate::fallback::FallbackLimiter;
@@ -17,14 +18,15 @@ use crate::lock;
 use crate::outage::Outage;
 use crate::report::Reports;
 use crate::request::Request;
+use crate::reservation::Reservation;
 use crate::response::Response;
 use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.
 const SINGLES_MAX: usize = 64;
-/// How long a batch of [`Kind::BackgroundEntries`] or [`Kind::Charges`] is resent.
-const RESEND_TIME: Duration = Duration::from_secs(300);
-const RESEND_PAUSE: Duration = Duration::from_secs(1);
+/// How long [`Kind::BackgroundEntries`], [`Kind::Reports`] and [`Kind::Settlements`] are resent.
+pub(crate) const RESEND_TIME: Duration = Duration::from_secs(300);
+pub(crate) const RESEND_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a client share.
 pub(crate) struct Calls {
@@ -32,6 +34,8 @@ pub(crate) struct Calls {
     pub(crate) nodes: Nodes,
     pub(crate) local: FallbackLimiter,
     pub(crate) reports: Reports,
+    /// Each task that a flush must wait for holds one receiver, unless it belongs to `reports`.
+    pub(crate) deliveries: watch::Sender<()>,
     pub(crate) timeout: Duration,
     /// How long the cluster remembers an idempotency key after its last possible attempt.
     pub(crate) key_margin: Duration,
@@ -52,7 +56,7 @@ pub(crate) struct Session {
     http: reqwest::Client,
     singles: Semaphore,
     /// One queue for each [`Kind`].
-    queues: [Mutex<Queue>; 4],
+    queues: [Mutex<Queue>; Kind::Reports as usize + 1],
 }
 
 impl Drop for Session {
@@ -107,17 +111,17 @@ impl Calls {
         self.nodes.send_to(node, &self.transport(&session, self.timeout), request, deadline).await
     }
 
-    /// Resends a commit that got no decision, because its cost would otherwise not be billed. Logs `line` if that fails.
-    pub(crate) async fn resend_commit(self: Arc<Self>, request: Request, line: serde_json::Value) {
-        let end = Instant::now() + RESEND_TIME;
-        loop {
-            sleep(RESEND_PAUSE).await;
-            match self.send_single(&request, None).await.and_then(|it| it.error_for_status()) {
-                Ok(()) => return,
-                Err(error) if error.is_outage() && Instant::now() < end => {}
-                Err(_) => return log::error!(target: "tallykeep::usage", "{line}"),
-            }
-        }
+    /// Starts a task that a flush waits for.
+    pub(crate) fn spawn_delivery<T: Send + 'static>(
+        &self,
+        runtime: &Handle,
+        delivery: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        let pending = self.deliveries.subscribe();
+        runtime.spawn(async move {
+            let _pending = pending;
+            delivery.await
+        })
     }
 
     /// Sends an item as part of a batch. A separate task sends the batch, so that no caller depends on another.
@@ -144,19 +148,21 @@ impl Calls {
         }
     }
 
-    async fn send_batch(&self, session: &Session, kind: Kind, batch: Batch) {
+    async fn send_batch(self: &Arc<Self>, session: &Session, kind: Kind, batch: Batch) {
         let awaited = batch.items.into_iter().filter(|(_, caller)| !caller.is_closed());
         let (items, callers): (Vec<_>, Vec<_>) = awaited.unzip();
         if items.is_empty() {
             return;
         }
+        // A reservation whose caller goes away must still be released.
+        let _pending = (kind == Kind::Reservations).then(|| self.deliveries.subscribe());
         let request = self.api.batch(kind, &items);
         let response = match kind {
-            Kind::Checks | Kind::Entries => self.send(session, &request, batch.deadline).await,
             Kind::BackgroundEntries => self.resend(session, &request, Some(batch.deadline)).await,
-            Kind::Charges => self.resend(session, &request, None).await,
+            Kind::Reports => self.resend(session, &request, None).await,
+            _ => self.send(session, &request, batch.deadline).await,
         };
-        let outcomes = match response.and_then(|response| batch::split(&response, items.len())) {
+        let outcomes = match response.and_then(|it| self.split(kind, &it, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.
@@ -168,6 +174,23 @@ impl Calls {
             // The caller may have dropped its call meanwhile.
             let _ = caller.send(outcome);
         }
+    }
+
+    /// Splits the response to a batch of `count` items, and takes ownership of the reservations in it.
+    pub(crate) fn split(
+        self: &Arc<Self>,
+        kind: Kind,
+        response: &Response,
+        count: usize,
+    ) -> Result<Vec<Outcome>> {
+        let mut outcomes = batch::split(response, count)?;
+        if kind == Kind::Reservations {
+            for Outcome { response, reservation, .. } in &mut outcomes {
+                let id = response.reservation_id();
+                *reservation = id.map(|id| Reservation::new(self, id).release_on_drop());
+            }
+        }
+        Ok(outcomes)
     }
 
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection

@@ -1,43 +1,50 @@
 //! The client.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, slice};
 
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{self, Check, Kind};
+use crate::api::{self, Kind};
 use crate::background::PendingItem;
-use crate::batch::{self, Outcome};
+use crate::batch::Outcome;
 use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
+use crate::check::{Check, Group, OnExpiry};
 use crate::connection_string::ConnectionString;
 use crate::entry::{FeedPage, NewEntry, Page};
 use crate::error::{Error, Result};
 use crate::export::{Export, Format};
-use crate::fallback::{Fallback, LOCAL_PREFIX};
+use crate::fallback::Fallback;
 use crate::filter::{Filter, Query};
-use crate::limiter::{Cost, Decision, Limit, Refund, Reserved};
+use crate::limiter::{Cost, Decision, Refund};
 use crate::request::{Request, json};
+use crate::reservation::{Reservation, Reserved};
 use crate::response::Response;
 use crate::stream::Stream;
 use crate::{lock, outside};
 
 const KEY_BYTES_MAX: usize = 255;
 const FEED_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The bounds of the largest random addition to a wait, which is otherwise a tenth of the wait.
+const JITTER_MIN: Duration = Duration::from_millis(5);
+const JITTER_MAX: Duration = Duration::from_secs(1);
 
 /// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, tracks the leader, and
 /// stores the counts of the [`Fallback`]. Clones share all of that.
 ///
-/// Calls need a Tokio runtime with time and I/O enabled. Concurrent checks and log entries are sent in batches. The
-/// cluster may still execute a call whose future is dropped.
+/// Calls need a Tokio runtime with time and I/O enabled. Concurrent checks, reservations, settlements, charges and log
+/// entries are sent in batches. The cluster may still execute a call whose future is dropped.
 ///
 /// A process that forks must create its client after the fork, like its runtime. In the child, all
 /// calls of an older client fail with [`ErrorKind::Argument`].
 ///
-/// An error's [`ErrorKind`] classifies the failure. With [`ErrorKind::Argument`], nothing was sent.
+/// An error's [`ErrorKind`] classifies the failure. With [`ErrorKind::Argument`], nothing was sent. The calls for
+/// grants, terms, usage and refunds fail with that kind if the identifier is empty.
 ///
 /// [`ErrorKind`]: crate::ErrorKind
 /// [`ErrorKind::Argument`]: crate::ErrorKind::Argument
@@ -48,11 +55,13 @@ pub struct Client {
     key: Option<String>,
     /// The index of the endpoint to use, if this clone is pinned to one node.
     node: Option<usize>,
+    /// How long a denied check or reservation waits for its turn.
+    wait: Duration,
 }
 
 impl Client {
     pub(crate) fn from_calls(calls: Calls) -> Self {
-        Self { calls: Arc::new(calls), key: None, node: None }
+        Self { calls: Arc::new(calls), key: None, node: None, wait: Duration::ZERO }
     }
 
     /// Creates a client of these nodes with default settings. [`Client::builder`] can change them.
@@ -102,8 +111,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns a clone that sends each write unbatched, with this idempotency key: `check`, `charge`, `refund`,
-    /// `reserve`, `reset`, `change_terms` and `log`. The cluster executes calls with the same key and the same arguments
+    /// Returns a clone that sends each write unbatched, with this idempotency key: checks, reservations, `charge`,
+    /// `refund`, `reset`, `change_terms` and `log`. The cluster executes calls with the same key and the same arguments
     /// only once. Use the clone for one call and its retries.
     ///
     /// # Errors
@@ -116,6 +125,17 @@ impl Client {
             )));
         }
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })
+    }
+
+    /// Returns a clone whose checks and reservations wait for their turn, for up to `wait` each. After a denial, the
+    /// call sleeps until the retry time, and tries again. It returns the denial at once if waiting cannot help, or would
+    /// take too long. To cancel, drop the future.
+    ///
+    /// Each attempt needs a new key, so a call fails with [`crate::ErrorKind::Argument`] if the clone also has an
+    /// [idempotency key](Client::with_idempotency_key).
+    #[must_use]
+    pub fn with_wait(&self, wait: Duration) -> Self {
+        Self { wait, ..self.clone() }
     }
 
     /// Returns, for each configured endpoint, its URL and a clone that sends requests only to that node, without retries. Use it
@@ -150,93 +170,133 @@ impl Client {
         Ok(Stream::new(body, self.calls.timeout))
     }
 
-    /// Counts a request against the limiter `type:identifier`, or `identifier` without a `type_`.
-    ///
-    /// `type_` is a name that you choose, of 1 to 512 bytes. Limits with the same `type_` share one count. `limits` is
-    /// a [`Limit`], or up to 8 with different names or windows: a request is counted in all of them, or in none. With
-    /// `None`, the cluster applies its stored policy for `type_` (`tallykeep policy`), and it is an error if there is
-    /// none. The `identifier` may be untrusted input, so one that the cluster would reject is sanitized: an empty one
-    /// becomes `-`, control characters are escaped, and a text over 512 bytes is truncated and suffixed with its
-    /// digest.
+    /// Counts a request, if its limits allow it.
     ///
     /// # Errors
-    /// A usage error, such as a wrong token. A request over the limit is not an error, and in an outage the
-    /// [`Fallback`] decides.
-    pub async fn check(
-        &self,
-        identifier: &str,
-        type_: impl Into<Option<&str>>,
-        limits: impl IntoIterator<Item = Limit>,
-    ) -> Result<Decision> {
-        self.check_with_cost(identifier, type_, limits, 1).await
+    /// A usage error, such as a wrong token or a type without a policy. A request over the limit is not an error, and
+    /// in an outage the [`Fallback`] decides. A cost that exceeds a limit and its credits is denied. A cost with a name
+    /// that no limit has is denied too, or is an error with [`Fallback::Fail`].
+    pub async fn check(&self, check: Check<'_>) -> Result<Decision> {
+        Ok(self.wait_for_turn(Group::new(slice::from_ref(&check), false)?).await?.decision)
     }
 
-    /// Like [`Client::check`], but the request counts as `cost` requests: a number, or one for each
-    /// limit name, such as `[("tokens", 1_800)]`.
+    /// Counts 1 to 16 checks atomically: all of them, or none if any is denied. They may have different identifiers and
+    /// types. [`Decision::results`] has the decision of each.
     ///
     /// # Errors
-    /// See [`Client::check`]. A cost that exceeds a limit and its credits is denied. A cost with a name that no limit
-    /// has is denied too, or is an error with [`Fallback::Fail`].
-    pub async fn check_with_cost(
-        &self,
-        identifier: &str,
-        type_: impl Into<Option<&str>>,
-        limits: impl IntoIterator<Item = Limit>,
-        cost: impl Into<Cost>,
-    ) -> Result<Decision> {
-        let check = Check::new(identifier, type_.into(), limits, cost.into())?;
-        Ok(self.decide(&check).await?.decision)
+    /// As [`Client::check`].
+    pub async fn check_all(&self, checks: &[Check<'_>]) -> Result<Decision> {
+        Ok(self.wait_for_turn(Group::new(checks, true)?).await?.decision)
     }
 
-    /// Gets the decision on a check or a reservation from the cluster, or from the fallback in an outage.
-    async fn decide(&self, check: &Check<'_>) -> Result<Reserved> {
+    /// Reserves the cost of `check` for up to `ttl` (1 ms to a day), if its limits allow it. Afterwards,
+    /// [`Reservation::commit`] sets the actual cost.
+    ///
+    /// If the future is dropped, a reservation that still arrives is released. With an
+    /// [idempotency key](Client::with_idempotency_key), it is left for your retry instead.
+    ///
+    /// # Errors
+    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, with this client.
+    pub async fn reserve(
+        &self,
+        check: Check<'_>,
+        ttl: Duration,
+        on_expiry: OnExpiry,
+    ) -> Result<Reserved> {
+        let group = Group::new(slice::from_ref(&check), false)?;
+        self.wait_for_turn(group.reserve(ttl, on_expiry)?).await
+    }
+
+    /// Like [`Client::reserve`], for checks that are counted as by [`Client::check_all`]. They share one reservation.
+    ///
+    /// # Errors
+    /// As [`Client::reserve`].
+    pub async fn reserve_all(
+        &self,
+        checks: &[Check<'_>],
+        ttl: Duration,
+        on_expiry: OnExpiry,
+    ) -> Result<Reserved> {
+        self.wait_for_turn(Group::new(checks, true)?.reserve(ttl, on_expiry)?).await
+    }
+
+    /// Returns a handle to the reservation with this id, which [`Reservation::into_id`] has returned, possibly in
+    /// another process. Dropping the handle does not settle the reservation.
+    pub fn reservation(&self, id: &str) -> Reservation {
+        Reservation::new(&self.calls, id.to_owned())
+    }
+
+    /// Repeats a denied check or reservation at its retry times, for as long as this clone may wait.
+    async fn wait_for_turn(&self, group: Group<'_>) -> Result<Reserved> {
+        if self.key.is_some() && !self.wait.is_zero() {
+            return Err(Error::argument("a call with an idempotency key cannot wait"));
+        }
+        let began = Instant::now();
+        loop {
+            let Reserved { decision, reservation } = self.decide(&group).await?;
+            let left = self.wait.saturating_sub(began.elapsed());
+            let pause = decision.retry_after_ms.map(Duration::from_millis);
+            let Some(pause) = pause.filter(|pause| *pause < left) else {
+                let reservation = reservation.map(|one| one.commit_on_drop(group.checks));
+                return Ok(Reserved { decision, reservation });
+            };
+            // Otherwise, the process that is closest to the leader would get every turn.
+            let jitter = (pause / 10).clamp(JITTER_MIN, JITTER_MAX).mul_f64(fastrand::f64());
+            sleep(left.min(pause + jitter)).await;
+        }
+    }
+
+    /// Gets the decision on a group from the cluster, or from the fallback in an outage.
+    async fn decide(&self, group: &Group<'_>) -> Result<Reserved> {
         self.calls.check_process()?;
         let local = &self.calls.local;
         // A cost may be untrusted input, so one that can never be allowed is a denial, not an error.
-        let deny_name = |error| match local.fallback {
-            Fallback::Fail => Err(error),
-            _ => Ok(local.deny_cost(&error)),
-        };
-        if let Err(error) = check.cost.validate("cost") {
-            return Ok(local.deny_cost(&error));
+        let deny =
+            |error| Ok(Reserved { decision: local.deny_cost(group, &error), reservation: None });
+        let deny_name =
+            |error| if local.fallback == Fallback::Fail { Err(error) } else { deny(error) };
+        if let Err(error) = group.checks.iter().try_for_each(|one| one.cost.validate("cost")) {
+            return deny(error);
         }
-        if let Err(error) = check.cost.validate_names() {
+        if let Err(error) = group.checks.iter().try_for_each(|one| one.cost.validate_names()) {
             return deny_name(error);
         }
-        match self.decide_remotely(check).await {
-            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.deny_cost(&error)),
+        match self.decide_remotely(group).await {
+            Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             // A reservation can expire before its retry arrives, if the first response was lost.
             Err(error) if error.is_outage() || error.code() == Some("reservation_expired") => {
-                // The cluster may have billed a check. A reservation that it has made expires without a cost.
-                let is_unbilled = check.ttl_ms.is_some() || !error.may_be_applied();
-                let reserved = local.decide(check, error)?;
-                if is_unbilled
-                    && reserved.decision.allowed
-                    && let Some(usage) = local.bill(check, reserved.reservation.as_deref())
-                {
-                    usage.report(&self.calls);
+                // The cluster may have billed a check. A reservation that it has made is left to expire.
+                let is_unbilled = group.expiry.is_some() || !error.may_be_applied();
+                let (decision, id) = local.decide(group, error)?;
+                if is_unbilled && decision.allowed {
+                    for usage in local.bill(group, id.as_deref()) {
+                        usage.report(&self.calls, &Handle::current());
+                    }
                 }
-                Ok(reserved)
+                Ok(Reserved { decision, reservation: id.map(|id| self.reservation(&id)) })
             }
             decided => decided,
         }
     }
 
-    async fn decide_remotely(&self, check: &Check<'_>) -> Result<Reserved> {
+    async fn decide_remotely(&self, group: &Group<'_>) -> Result<Reserved> {
         let Calls { api, local, .. } = &*self.calls;
         if local.fallback != Fallback::Fail {
-            self.calls.check_outage(check)?;
+            self.calls.check_outage(&group.checks[0])?;
         }
-        if check.ttl_ms.is_some() {
-            let response = self.call(&api.decision_request(&["reserve"], json(check))).await?;
-            let reserved = response.reserved()?;
-            local.cache_policies(check, &api::parse_policies(&response)?);
-            return Ok(reserved);
-        }
-        let (response, policies) = self.send_item(Kind::Checks, json(check)).await?;
-        local.cache_policies(check, &policies);
-        Ok(Reserved { decision: response.decision()?, reservation: None })
+        let Outcome { response, policies, reservation } = match (group.expiry, group.is_list) {
+            (Some(_), _) => self.send_item(Kind::Reservations, group.to_json()).await?,
+            (None, false) => self.send_item(Kind::Checks, group.to_json()).await?,
+            (None, true) => {
+                let request = api.decision_request(&["check", "batch"], group.to_json());
+                let response = self.call(&request).await?;
+                let policies = Arc::new(api::parse_policies(&response).unwrap_or_default());
+                Outcome { response, policies, reservation: None }
+            }
+        };
+        group.checks.iter().for_each(|check| local.cache_policies(check, &policies));
+        Ok(Reserved { decision: response.decision()?, reservation })
     }
 
     /// Sends an item in a shared batch, or alone if this clone has its own idempotency key or is pinned to a node.
@@ -245,50 +305,34 @@ impl Client {
             return self.calls.send_batched(kind, item).await;
         }
         let response = self.call(&self.calls.api.batch(kind, &[item])).await?;
-        Ok(batch::split(&response, 1)?.remove(0))
+        Ok(self.calls.split(kind, &response, 1)?.remove(0))
     }
 
-    /// Counts the whole `cost` unconditionally, even beyond the limit: `allowed` is always true. Use it for a cost that
-    /// is known only afterwards. Checks are then denied until the limit has capacity again. The arguments are those of
-    /// [`Client::check_with_cost`].
+    /// Counts the whole cost of `check` unconditionally, even beyond the limit: `allowed` is always true. Use it for a
+    /// cost that is known only afterwards. Checks are then denied until the limit has capacity again.
     ///
-    /// With a `cost` by name, an omitted unmetered limit counts 1, as in a check. Give it the cost 0 to avoid that.
+    /// With a cost by name, an omitted unmetered limit counts 1, as in a check. Give it the cost 0 to avoid that.
+    /// `time_ms` is when the usage happened, up to 35 days ago. It then counts only in the metered limits of the policy.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage the cost may or may not have been counted
-    /// ([`Error::may_be_applied`]). To retry safely, use the same key ([`Error::idempotency_key`]).
-    pub async fn charge(
-        &self,
-        identifier: &str,
-        type_: impl Into<Option<&str>>,
-        limits: impl IntoIterator<Item = Limit>,
-        cost: impl Into<Cost>,
-    ) -> Result<Decision> {
-        let charge = Check::new(identifier, type_.into(), limits, cost.into())?;
-        charge.cost.validate("cost")?;
-        self.call(&self.calls.api.limiter_request(&["charge"], json(&charge))).await?.decision()
+    /// ([`Error::may_be_applied`]). To retry safely, send every attempt [with one key](Client::with_idempotency_key).
+    pub async fn charge(&self, check: Check<'_>, time_ms: Option<u64>) -> Result<Decision> {
+        check.validate()?;
+        check.cost.validate("cost")?;
+        let mut charge = json!(check);
+        charge["time"] = time_ms.into();
+        self.send_item(Kind::Charges, json(&charge)).await?.response.decision()
     }
 
-    /// Bills usage that happened at `time_ms`, up to 35 days ago. It counts only in the metered limits of the policy.
-    ///
-    /// # Errors
-    /// As [`Client::charge`].
-    pub async fn charge_at(
-        &self,
-        identifier: &str,
-        type_: &str,
-        cost: impl Into<Cost>,
-        time_ms: u64,
-    ) -> Result<Decision> {
-        let body = json!({"type": type_, "cost": cost.into(), "time": time_ms});
-        self.call(&self.calls.api.post(&["charge"], identifier, body)?).await?.decision()
-    }
-
-    /// Sends the usage that the [`Fallback`] has allowed, and waits for up to the client's timeout. Returns false if
-    /// some is still waiting. Call this before the program exits.
-    pub async fn flush_usage(&self) -> bool {
-        self.calls.reports.pending.send_replace(());
-        tokio::time::timeout(self.calls.timeout, self.calls.reports.pending.closed()).await.is_ok()
+    /// Waits until everything that the client sends in the background is delivered: commits, releases, the entries of
+    /// [`Client::log_in_background`], and the usage that the [`Fallback`] has allowed. Returns false if something is
+    /// still pending after the client's timeout. Call this before the program exits.
+    pub async fn flush(&self) -> bool {
+        let Calls { reports, deliveries, .. } = &*self.calls;
+        reports.pending.send_replace(());
+        let delivered = async { tokio::join!(reports.pending.closed(), deliveries.closed()) };
+        timeout(self.calls.timeout, delivered).await.is_ok()
     }
 
     /// Returns one page of `GET /usage`: `periods`, and a `cursor` if there may be more. The `parameters` are those of
@@ -297,7 +341,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn query_usage(&self, parameters: &[(&str, &str)]) -> Result<Value> {
-        self.call(&self.calls.api.get("usage", parameters)).await?.json()
+        self.call(&self.calls.api.get("usage", parameters)?).await?.json()
     }
 
     /// Grants `amount` credits for the metered `limit`, and returns the grant. Repeating an `id` changes nothing.
@@ -340,7 +384,8 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn list_grants(&self, identifier: &str, type_: &str) -> Result<Value> {
-        let request = self.calls.api.get("grants", &[("type", type_), ("identifier", identifier)]);
+        let request =
+            self.calls.api.get("grants", &[("type", type_), ("identifier", identifier)])?;
         self.call(&request).await?.json()
     }
 
@@ -350,7 +395,8 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn get_terms(&self, identifier: &str, type_: &str) -> Result<Value> {
-        let request = self.calls.api.get("terms", &[("type", type_), ("identifier", identifier)]);
+        let request =
+            self.calls.api.get("terms", &[("type", type_), ("identifier", identifier)])?;
         self.call(&request).await?.json()
     }
 
@@ -376,7 +422,8 @@ impl Client {
     /// not change.
     ///
     /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`. Unlisted limits
-    /// are not refunded. Metered limits are refunded only if the token has the scope `billing`.
+    /// are not refunded. Metered limits are refunded only if the token has the scope `billing`. `time_ms` is when the
+    /// usage happened, up to 35 days ago. Only the metered limits of the policy are then refunded.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage, the same applies as to [`Client::charge`].
@@ -385,136 +432,30 @@ impl Client {
         identifier: &str,
         type_: impl Into<Option<&str>>,
         amount: impl Into<Cost>,
+        time_ms: Option<u64>,
     ) -> Result<Refund> {
         let (type_, amount) = (type_.into(), amount.into());
         amount.validate("amount")?;
-        let body = json!({"type": type_, "amount": amount});
+        let body = json!({"type": type_, "amount": amount, "time": time_ms});
         self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
     }
 
-    /// Refunds usage that happened at `time_ms`, up to 35 days ago. It affects only the metered limits of the policy.
+    /// Resets a limiter's unmetered counts, or only that of the limit with the name `limit`. The local counts of the
+    /// [`Fallback`] are reset even if the call fails.
     ///
     /// # Errors
-    /// As [`Client::refund`].
-    pub async fn refund_at(
-        &self,
-        identifier: &str,
-        type_: &str,
-        amount: impl Into<Cost>,
-        time_ms: u64,
-    ) -> Result<Refund> {
-        let body = json!({"type": type_, "amount": amount.into(), "time": time_ms});
-        self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
-    }
-
-    /// Reserves `cost` requests for up to `ttl` (1 ms to a day), if the limits allow it. Afterwards, [`Client::commit`]
-    /// sets the actual cost. The cluster releases a reservation that is not committed or released in time.
-    ///
-    /// # Errors
-    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, with this client.
-    pub async fn reserve(
+    /// Any [`crate::ErrorKind`]. A metered limit cannot be reset.
+    pub async fn reset(
         &self,
         identifier: &str,
         type_: impl Into<Option<&str>>,
-        limits: impl IntoIterator<Item = Limit>,
-        cost: impl Into<Cost>,
-        ttl: Duration,
-    ) -> Result<Reserved> {
-        let check = Check::new(identifier, type_.into(), limits, cost.into())?;
-        self.decide(&Check { ttl_ms: Some(api::ttl_ms(ttl)?), ..check }).await
-    }
-
-    /// Settles a reservation at its actual cost. Any unused amount is refunded, and any excess is counted, even beyond
-    /// the limit. With a `cost` by name, unlisted limits keep the reserved amount.
-    ///
-    /// A commit is counted once, however often it is repeated.
-    ///
-    /// # Errors
-    /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another
-    /// cost; `unknown_limit` if `cost` names a metered limit that was not reserved, not even with 0. After an outage
-    /// error, the client also resends it in the background for five minutes.
-    pub async fn commit(&self, reservation: &str, cost: impl Into<Cost>) -> Result<()> {
-        let cost = cost.into();
-        cost.validate("cost")?;
-        self.calls.check_process()?;
-        if self.calls.local.counts().names_unreserved(reservation, &cost) {
-            let message = "the cost names a limit that was not reserved";
-            return Err(Error::from_status(message, 400, Some("unknown_limit".to_owned())));
-        }
-        let locally = |now_ms| self.settle_locally(reservation, &cost, now_ms);
-        self.settle(reservation, "commit", json!({"cost": cost}), locally).await
-    }
-
-    /// Releases a reservation, and refunds everything that it has counted.
-    ///
-    /// # Errors
-    /// As [`Client::commit`].
-    pub async fn release(&self, reservation: &str) -> Result<()> {
-        let locally = |now_ms| self.settle_locally(reservation, &0.into(), now_ms);
-        self.settle(reservation, "release", json!({}), locally).await
-    }
-
-    /// Sets a reservation to expire `ttl` from now.
-    ///
-    /// # Errors
-    /// As [`Client::commit`]; `reservation_expired` if it has expired.
-    pub async fn extend(&self, reservation: &str, ttl: Duration) -> Result<()> {
-        let ttl_ms = api::ttl_ms(ttl)?;
-        let locally = |now_ms| self.calls.local.counts().extend(reservation, now_ms + ttl_ms);
-        self.settle(reservation, "extend", json!({"ttlMs": ttl_ms}), locally).await
-    }
-
-    fn settle_locally(&self, reservation: &str, cost: &Cost, now_ms: u64) {
-        if let Some(usage) = self.calls.local.counts().settle(reservation, cost, now_ms) {
-            usage.report(&self.calls);
-        }
-    }
-
-    async fn settle(
-        &self,
-        reservation: &str,
-        action: &str,
-        body: Value,
-        locally: impl FnOnce(u64),
+        limit: Option<&str>,
     ) -> Result<()> {
         self.calls.check_process()?;
-        let Calls { api, local, .. } = &*self.calls;
-        if reservation.starts_with(LOCAL_PREFIX) {
-            locally(local.now_ms());
-            return Ok(());
-        }
-        let request = api.settle(reservation, action, &body);
-        let response = self.call(&request).await;
-        if action == "commit" && response.as_ref().is_err_and(Error::is_outage) {
-            let line = json!({"reservation": reservation, "cost": body["cost"]});
-            tokio::spawn(Arc::clone(&self.calls).resend_commit(request, line));
-        }
-        response?.json::<IgnoredAny>().map(drop)
-    }
-
-    /// Resets a limiter's unmetered counts. The local counts of the [`Fallback`] are reset even if the call fails.
-    ///
-    /// # Errors
-    /// Any [`crate::ErrorKind`].
-    pub async fn reset(&self, identifier: &str, type_: impl Into<Option<&str>>) -> Result<()> {
-        self.reset_limit(identifier, type_, None).await
-    }
-
-    /// Like [`Client::reset`], but only for the limit with the given name. A metered limit cannot be reset.
-    ///
-    /// # Errors
-    /// Any [`crate::ErrorKind`].
-    pub async fn reset_limit(
-        &self,
-        identifier: &str,
-        type_: impl Into<Option<&str>>,
-        limit: impl Into<Option<&str>>,
-    ) -> Result<()> {
-        self.calls.check_process()?;
-        let (type_, limit) = (type_.into(), limit.into());
-        self.calls.local.counts().reset(type_, &outside::identifier(identifier), limit);
+        let (identifier, type_) = (outside::identifier(identifier), type_.into());
+        self.calls.local.counts().reset(type_, &identifier, limit);
         let body = json!({"type": type_, "limit": limit});
-        api::check_success(&self.call(&self.calls.api.post(&["reset"], identifier, body)?).await?)
+        api::check_success(&self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?)
     }
 
     /// Logs an entry. Returns its id once the entry is on the disks of a majority.
@@ -522,7 +463,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn log(&self, entry: &NewEntry) -> Result<String> {
-        api::parse_id(&self.send_item(Kind::Entries, entry.to_json()).await?.0)
+        api::parse_id(&self.send_item(Kind::Entries, entry.to_json()).await?.response)
     }
 
     /// Logs an entry without waiting. During an outage, the entry is resent for up to five minutes, and is stored once.
@@ -532,7 +473,8 @@ impl Client {
     /// entry's JSON goes to the `log` crate, with the target `tallykeep::audit`.
     pub fn log_in_background(&self, entry: &NewEntry) -> JoinHandle<Option<String>> {
         let item = PendingItem(Kind::BackgroundEntries, Some(entry.to_json()));
-        tokio::spawn(item.send(Arc::clone(&self.calls), api::parse_id))
+        let delivery = item.send(Arc::clone(&self.calls), api::parse_id);
+        self.calls.spawn_delivery(&Handle::current(), delivery)
     }
 
     /// Returns a page of the entries that match a filter.

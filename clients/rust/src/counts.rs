@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
-use crate::api::Check;
-use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period};
+use crate::check::Check;
+use crate::error::{Error, Result};
+use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, rank};
 use crate::report::Usage;
 
 /// Maximum number of per-identifier counts, of shared counts, and of unsettled reservations, each.
@@ -69,14 +70,18 @@ impl Count {
 
 /// The amount that a check or a reservation counts against one limit.
 struct LimitCharge {
+    /// The index of the check in its group.
+    position: usize,
     key: Key,
     limit: Limit,
     cost: u64,
     count: Count,
+    /// The earliest retry time, if the limit denies the request.
+    retry_ms: Option<u64>,
 }
 
 /// The reserved usage of a billed reservation, and the names of the metered limits.
-type Bill = (Usage, Vec<String>);
+pub(crate) type Bill = (Usage, Vec<String>);
 
 #[derive(Default)]
 pub(crate) struct Counts {
@@ -85,76 +90,76 @@ pub(crate) struct Counts {
     /// Counts that identifiers share once `own` is full. Evicting a count instead would let a flood reset it.
     shared: BTreeMap<Key, Count>,
     /// The unsettled reservations by id, each with its expiry time.
-    reservations: BTreeMap<String, (Vec<LimitCharge>, u64, Option<Bill>)>,
+    reservations: BTreeMap<String, (Vec<LimitCharge>, u64, Vec<Bill>)>,
     next_sweep_ms: u64,
 }
 
 impl Counts {
-    /// Decides a check, or a reservation with the given id, and counts it against all `limits` or none.
+    /// Decides checks against their limits, and counts all or none. `reservation` is the id and the time to live in ms
+    /// of a reservation to make. Returns the decision of each check.
     pub(crate) fn decide(
         &mut self,
-        check: &Check<'_>,
-        limits: &[Limit],
-        reservation: Option<&str>,
+        checks: &[(&Check<'_>, &[Limit])],
+        reservation: Option<(&str, u64)>,
         now_ms: u64,
-    ) -> Decision {
+    ) -> Vec<Decision> {
         self.sweep(now_ms);
-        let owner = self.hasher.hash_one((check.type_, &*check.identifier));
-        let charge = |limit: &Limit| {
-            let key = (owner, self.hasher.hash_one((check.type_, &limit.name, limit.window())));
-            let count = self.count(key, limit, window_ms(limit, check.ttl_ms), now_ms);
-            LimitCharge { key, limit: limit.clone(), cost: check.cost.for_limit(limit), count }
-        };
-        let enforced = limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits));
-        let mut charges: Vec<_> = enforced.map(charge).collect();
+        let ttl_ms = reservation.map(|(_, ttl_ms)| ttl_ms);
+        let mut charges: Vec<LimitCharge> = Vec::new();
+        for (position, (check, limits)) in checks.iter().enumerate() {
+            let owner = self.hasher.hash_one((check.type_, &*check.identifier));
+            for limit in limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits)) {
+                let key = (owner, self.hasher.hash_one((check.type_, &limit.name, limit.window())));
+                let count = self.count(key, limit, window_ms(limit, ttl_ms), now_ms);
+                let (limit, cost) = (limit.clone(), check.cost.for_limit(limit));
+                // Several checks of a group may use the same count.
+                let earlier = charges.iter().filter(|one| one.key == key).map(|one| one.cost);
+                let retry_ms = count.retry_ms(&limit, cost + earlier.sum::<u64>());
+                charges.push(LimitCharge { position, key, limit, cost, count, retry_ms });
+            }
+        }
         let is_full = reservation.is_some() && self.reservations.len() >= COUNTS_MAX;
         if is_full || !charges.iter().all(|charge| self.has_capacity(charge.key, charges.len())) {
-            return Decision::deny(now_ms);
+            return vec![Decision::deny(now_ms); checks.len()];
         }
-        let retries: Vec<_> = charges
-            .iter()
-            .map(|charge| charge.count.retry_ms(&charge.limit, charge.cost))
-            .collect();
-        let is_allowed = retries.iter().all(Option::is_none);
+        let is_allowed = charges.iter().all(|charge| charge.retry_ms.is_none());
         for charge in charges.iter_mut().filter(|charge| is_allowed && charge.cost > 0) {
-            charge.count = self.add(charge, charge.count, charge.cost, now_ms);
+            let count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
+            charge.count = self.add(charge, count, charge.cost, now_ms);
         }
-        let decision = build_decision(&charges, &retries, now_ms);
-        if let Some(id) = reservation.filter(|_| is_allowed) {
-            let expires_ms = now_ms.saturating_add(check.ttl_ms.unwrap_or(0));
-            self.reservations.insert(id.to_owned(), (charges, expires_ms, None));
+        let decisions = (0..checks.len()).map(|at| build_decision(&charges, at, now_ms)).collect();
+        if let Some((id, ttl_ms)) = reservation.filter(|_| is_allowed) {
+            self.reservations.insert(id.to_owned(), (charges, now_ms + ttl_ms, Vec::new()));
         }
-        decision
+        decisions
     }
 
-    /// Keeps `bill` until its reservation is settled. Logs it if there was no room for the reservation.
-    pub(crate) fn defer(&mut self, reservation: &str, bill: Bill) {
+    /// Keeps `bills` until their reservation is settled. Logs them if there was no room for the reservation.
+    pub(crate) fn defer(&mut self, reservation: &str, bills: Vec<Bill>) {
         match self.reservations.get_mut(reservation) {
-            Some((.., deferred)) => *deferred = Some(bill),
-            None => drop(bill.0.into_item()),
+            Some((.., deferred)) => *deferred = bills,
+            None => bills.into_iter().for_each(|(usage, _)| drop(usage.into_item())),
         }
     }
 
-    /// Returns true if `actual` names a metered limit that the reservation omits (rule 13 of `counting.md`).
-    pub(crate) fn names_unreserved(&self, id: &str, actual: &Cost) -> bool {
-        let (Some((.., Some((usage, metered)))), Cost::ByName(named)) =
-            (self.reservations.get(id), actual)
-        else {
-            return false;
-        };
-        metered.iter().any(|name| named.contains_key(name) && usage.cost.get(name).is_none())
-    }
-
-    /// Corrects the counts of a reservation to its actual cost, and returns the usage to report. Repeated calls have no
-    /// effect.
-    pub(crate) fn settle(&mut self, id: &str, actual: &Cost, now_ms: u64) -> Option<Usage> {
+    /// Corrects the counts of a reservation to its actual cost, by default the reserved one, and returns the usage to
+    /// report. Repeated calls have no effect.
+    pub(crate) fn settle(
+        &mut self,
+        id: &str,
+        actual: Option<&Cost>,
+        now_ms: u64,
+    ) -> Result<Vec<Usage>> {
         self.sweep(now_ms);
-        let (charges, _, bill) = self.reservations.remove(id)?;
+        if let Some(((.., bills), actual)) = self.reservations.get(id).zip(actual) {
+            validate_commit(bills, actual)?;
+        }
+        let (charges, _, bills) = self.reservations.remove(id).unwrap_or_default();
         for charge in charges {
             let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
             let actual = match charge.limit.algorithm {
                 Algorithm::Concurrency => 0,
-                _ => actual.explicit_for(&charge.limit).unwrap_or(charge.cost),
+                _ => actual.and_then(|it| it.explicit_for(&charge.limit)).unwrap_or(charge.cost),
             };
             if actual > charge.cost {
                 self.add(&charge, count, actual - charge.cost, now_ms);
@@ -167,7 +172,11 @@ impl Counts {
                 self.store(charge.key, count, now_ms);
             }
         }
-        bill.map(|(usage, metered)| Usage { cost: usage.cost.settle(actual, &metered), ..usage })
+        let settle = |(usage, metered): Bill| match actual {
+            Some(actual) => Usage { cost: usage.cost.settle(actual, &metered), ..usage },
+            None => usage,
+        };
+        Ok(bills.into_iter().map(settle).collect())
     }
 
     pub(crate) fn extend(&mut self, reservation: &str, until_ms: u64) {
@@ -239,6 +248,26 @@ impl Counts {
     }
 }
 
+/// Rejects the cost of a commit as the cluster would (rule 13 of `counting.md`).
+fn validate_commit(bills: &[Bill], actual: &Cost) -> Result<()> {
+    let metered = bills
+        .iter()
+        .flat_map(|(usage, names)| names.iter().map(move |name| (name, usage.cost.get(name))));
+    let is_unreserved =
+        |name| metered.clone().filter(|one| one.0 == name).map(|one| one.1).max() == Some(None);
+    let reserved = metered.clone().filter_map(|(_, cost)| cost);
+    let (message, code) = match actual {
+        Cost::ByName(named) if named.keys().any(is_unreserved) => {
+            ("the cost names a limit that was not reserved", "unknown_limit")
+        }
+        Cost::All(1..) if reserved.clone().min() != reserved.max() => {
+            ("the cost must name limits that were reserved with different costs", "invalid_field")
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::from_status(message, 400, Some(code.to_owned())))
+}
+
 fn shared_key((owner, limit): Key) -> Key {
     (owner % SHARED_PER_LIMIT, limit)
 }
@@ -259,11 +288,12 @@ fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
     }
 }
 
-/// Combines the per-limit results into one decision, led by the limit with the longest wait, or else with the fewest
+/// Returns the decision of the check at `position`, led by the limit with the longest wait, or else with the fewest
 /// requests left.
-fn build_decision(charges: &[LimitCharge], retries: &[Option<u64>], now_ms: u64) -> Decision {
-    let of_limit = |(LimitCharge { limit, count, .. }, retry_ms): (&LimitCharge, &Option<u64>)| {
+fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Decision {
+    let of_limit = |LimitCharge { limit, count, retry_ms, .. }: &LimitCharge| {
         let used = u64::try_from(count.used.div_ceil(count.units(1))).unwrap_or(u64::MAX);
+        let retry_after_ms = retry_ms.filter(|_| limit.capacity() > 0).map(|at_ms| at_ms - now_ms);
         LimitDecision {
             name: limit.name.clone(),
             limit: limit.capacity(),
@@ -271,16 +301,25 @@ fn build_decision(charges: &[LimitCharge], retries: &[Option<u64>], now_ms: u64)
             remaining: limit.capacity().saturating_sub(used),
             balance: None,
             reset_time_ms: count.available_ms(count.used),
-            retry_after_s: retry_ms.map(|at_ms| (at_ms - now_ms).div_ceil(1000)),
+            retry_after_s: retry_after_ms.map(|wait_ms| wait_ms.div_ceil(1000)),
+            retry_after_ms,
             soft: false,
             would_deny: false,
         }
     };
-    let limits: Vec<_> = charges.iter().zip(retries).map(of_limit).collect();
-    let deciding = limits.iter().zip(retries);
-    let deciding = deciding.min_by_key(|(one, at_ms)| (std::cmp::Reverse(**at_ms), one.remaining));
-    let Some((one, _)) = deciding else { return Decision::allow(&[], now_ms) };
-    let LimitDecision { allowed, remaining, reset_time_ms, retry_after_s, .. } = *one;
-    let limits = if limits.len() > 1 { limits } else { Vec::new() };
-    Decision { allowed, remaining, reset_time_ms, retry_after_s, limits, ..Decision::deny(now_ms) }
+    let own = charges.iter().filter(|charge| charge.position == position);
+    let limits: Vec<_> = own.map(of_limit).collect();
+    let deciding =
+        limits.iter().min_by_key(|one| rank(one.allowed, one.retry_after_ms, one.remaining));
+    let Some(one) = deciding else { return Decision::allow(&[], now_ms) };
+    Decision {
+        allowed: one.allowed,
+        limit: one.limit,
+        remaining: one.remaining,
+        reset_time_ms: one.reset_time_ms,
+        retry_after_s: one.retry_after_s,
+        retry_after_ms: one.retry_after_ms,
+        limits: if limits.len() > 1 { limits } else { Vec::new() },
+        ..Decision::deny(now_ms)
+    }
 }

@@ -9,10 +9,11 @@ use std::time::{Instant, UNIX_EPOCH};
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::api::{Check, millis};
-use crate::counts::Counts;
+use crate::api::millis;
+use crate::check::{Check, Group};
+use crate::counts::{Bill, Counts};
 use crate::error::{Error, Result};
-use crate::limiter::{Cost, Decision, Limit, Reserved};
+use crate::limiter::{Cost, Decision, Limit};
 use crate::lock;
 use crate::report::Usage;
 
@@ -141,52 +142,79 @@ impl FallbackLimiter {
         update_cache(&mut memory.stages, key, stages);
     }
 
-    /// Denies a check or a reservation whose cost can never be allowed.
-    pub(crate) fn deny_cost(&self, reason: &Error) -> Reserved {
+    /// Denies a group with a cost that can never be allowed.
+    pub(crate) fn deny_cost(&self, group: &Group<'_>, reason: &Error) -> Decision {
         let now_ms = self.now_ms();
         if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
             log::warn!("a check is denied because of its cost: {reason}");
         }
-        Reserved { decision: Decision::deny(now_ms), reservation: None }
+        Decision::combine(vec![Decision::deny_forever(now_ms); group.checks.len()], group.is_list)
     }
 
-    /// Decides a check or a reservation that got `error` instead of a decision.
-    pub(crate) fn decide(&self, check: &Check<'_>, error: Error) -> Result<Reserved> {
+    /// Decides a group that got `error` instead of a decision. Also returns the id of the reservation, if one is made.
+    pub(crate) fn decide(
+        &self,
+        group: &Group<'_>,
+        error: Error,
+    ) -> Result<(Decision, Option<String>)> {
         let (mut memory, now_ms) = (lock(&self.memory), self.now_ms());
         let is_logged = is_log_due(&mut memory.next_fallback_log_ms, now_ms);
-        let limits = match check.limits.as_slice() {
-            [] => memory.find_applied_limits(check, now_ms).or_else(|| {
-                Some(self.fallback_limits.as_slice()).filter(|limits| !limits.is_empty())
-            }),
-            own => Some(own),
+        let applied = |check| memory.find_applied_limits(check, now_ms);
+        let checks = group.checks.iter();
+        let checks: Vec<_> =
+            checks.map(|check| (check, applied(check).unwrap_or(&self.fallback_limits))).collect();
+        let is_too_high = |(check, limits): &(&Check<'_>, &[Limit])| {
+            limits
+                .iter()
+                .any(|one| is_hard(one) && check.cost.for_limit(one) > one.capacity().max(1))
         };
-        // Credits may cover a cost above the allowance of a metered limit.
-        let is_too_high = |limit: &Limit| {
-            !limit.metered && !limit.soft && check.cost.for_limit(limit) > limit.capacity().max(1)
-        };
-        let id = check.ttl_ms.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
-        let decision = match (self.fallback, limits) {
-            (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::deny(now_ms),
-            (Fallback::Fail, _) => return Err(error),
-            _ if memory.has_unknown_name(check) => Decision::deny(now_ms),
-            (Fallback::Allow, _) => Decision::allow(limits.unwrap_or_default(), now_ms),
-            (Fallback::Deny, _) | (Fallback::Local, None) => Decision::deny(now_ms),
-            (Fallback::Local, Some(limits)) => {
-                self.counts().decide(check, limits, id.as_deref(), now_ms)
+        let id = group.expiry.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
+        let deny = || vec![Decision::deny(now_ms); checks.len()];
+        let mut results = match self.fallback {
+            _ if checks.iter().any(is_too_high) => deny(),
+            Fallback::Fail => return Err(error),
+            _ if group.checks.iter().any(|check| memory.has_unknown_name(check)) => deny(),
+            Fallback::Allow => checks.iter().map(|one| Decision::allow(one.1, now_ms)).collect(),
+            Fallback::Local if checks.iter().all(|(_, limits)| !limits.is_empty()) => {
+                let reservation = id.as_deref().zip(group.expiry.map(|(ttl_ms, _)| ttl_ms));
+                self.counts().decide(&checks, reservation, now_ms)
             }
+            Fallback::Local | Fallback::Deny => deny(),
         };
+        let is_allowed = results.iter().all(|result| result.allowed);
+        for (result, check) in results.iter_mut().zip(group.checks).filter(|_| !is_allowed) {
+            match memory.is_hopeless(check, now_ms) {
+                true => *result = Decision::deny_forever(now_ms),
+                false => result.shorten_waits(now_ms),
+            }
+        }
         drop(memory);
         if is_logged {
             log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
         }
-        Ok(Reserved { reservation: id.filter(|_| decision.allowed), decision })
+        Ok((Decision::combine(results, group.is_list), id.filter(|_| is_allowed)))
     }
 
-    /// Returns the usage to report for a request that the fallback has allowed, unless it is known to be unmetered.
-    /// That of a reservation is kept until it is settled.
-    pub(crate) fn bill(&self, check: &Check<'_>, reservation: Option<&str>) -> Option<Usage> {
+    /// Returns the usage to report for a group that the fallback has allowed. That of a reservation is kept until it is
+    /// settled.
+    pub(crate) fn bill(&self, group: &Group<'_>, reservation: Option<&str>) -> Vec<Usage> {
+        let bills = group.checks.iter().filter_map(|check| self.find_bill(check));
+        let Some((id, (ttl_ms, _))) = reservation.zip(group.expiry) else {
+            return bills.map(|(usage, _)| usage).collect();
+        };
+        let bills: Vec<_> = bills.collect();
+        if self.fallback == Fallback::Allow && !bills.is_empty() {
+            // This counts nothing, and only stores the reservation.
+            self.counts().decide(&[], Some((id, ttl_ms)), self.now_ms());
+        }
+        self.counts().defer(id, bills);
+        Vec::new()
+    }
+
+    /// Returns the bill for a check, unless it is known to be unmetered.
+    fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
         let type_ = check.type_.filter(|_| check.limits.is_empty())?.to_owned();
-        let (memory, now_ms) = (lock(&self.memory), self.now_ms());
+        let memory = lock(&self.memory);
         let limits = memory.find_plan_limits(check, None);
         if limits.is_some_and(|limits| !limits.iter().any(|one| one.metered)) {
             return None;
@@ -195,15 +223,9 @@ impl FallbackLimiter {
         let time_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let identifier = check.identifier.to_string();
         let usage = Usage { type_, identifier, time_s, cost: check.cost.clone() };
-        let Some(id) = reservation else { return Some(usage) };
         let limits = limits.unwrap_or(&self.fallback_limits);
         let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
-        if self.fallback == Fallback::Allow {
-            // This counts nothing, and only stores the reservation.
-            self.counts().decide(check, &[], reservation, now_ms);
-        }
-        self.counts().defer(id, (usage, metered.collect()));
-        None
+        Some((usage, metered.collect()))
     }
 }
 
@@ -218,14 +240,27 @@ impl PolicyCache {
         self.plans.get(&self.key(check, plan))?.first()?.limits.as_deref()
     }
 
-    /// Returns the limits that result from the identifier's terms at `now_ms`.
-    fn find_applied_limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
+    /// Returns the check's own limits, or else those that result from the identifier's terms at `now_ms`.
+    fn find_applied_limits<'a>(&'a self, check: &'a Check<'_>, now_ms: u64) -> Option<&'a [Limit]> {
+        if !check.limits.is_empty() {
+            return Some(&check.limits);
+        }
         let stages = self.stages.get(&self.key(check, Some(&check.identifier)));
         let is_current = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
         let own = stages.into_iter().flatten().find(is_current).and_then(|stage| {
             stage.limits.as_deref().or_else(|| self.find_plan_limits(check, stage.plan.as_deref()))
         });
         own.or_else(|| self.find_plan_limits(check, None))
+    }
+
+    /// Returns true if the cluster is known to deny the check too, however long the caller waits.
+    fn is_hopeless(&self, check: &Check<'_>, now_ms: u64) -> bool {
+        let denies =
+            |one: &Limit| is_hard(one) && check.cost.for_limit(one).max(1) > one.capacity();
+        let is_denied_at =
+            |at_ms| self.find_applied_limits(check, at_ms).unwrap_or_default().iter().any(denies);
+        // A block or an override may end.
+        self.has_unknown_name(check) || (is_denied_at(now_ms) && is_denied_at(u64::MAX))
     }
 
     /// Returns true if the cost names a limit that the cluster would not recognize. Terms never add or remove a limit.
@@ -236,6 +271,11 @@ impl PolicyCache {
         let Some(known) = own.or_else(|| self.find_plan_limits(check, None)) else { return false };
         !costs.keys().all(|name| known.iter().any(|limit| limit.name.as_ref() == Some(name)))
     }
+}
+
+/// Returns true if no cost above the limit is ever allowed. Credits may cover one above a metered allowance.
+fn is_hard(limit: &Limit) -> bool {
+    !limit.metered && !limit.soft
 }
 
 fn is_log_due(next_ms: &mut u64, now_ms: u64) -> bool {

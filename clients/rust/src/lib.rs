@@ -11,6 +11,7 @@ mod background;
 mod batch;
 mod builder;
 mod calls;
+mod check;
 mod client;
 mod connection_string;
 mod counts;
@@ -27,6 +28,7 @@ mod outage;
 mod outside;
 mod report;
 mod request;
+mod reservation;
 mod response;
 mod retry_after;
 mod stream;
@@ -37,6 +39,7 @@ mod transport;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use builder::Builder;
+pub use check::{Check, OnExpiry};
 pub use client::Client;
 pub use connection_string::ConnectionString;
 pub use entry::{Entry, FeedItem, FeedPage, NewEntry, Page};
@@ -44,10 +47,9 @@ pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};
 pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
-pub use limiter::{
-    Algorithm, Cost, Decision, Limit, LimitDecision, Payment, Period, Refund, Reserved,
-};
+pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Payment, Period, Refund};
 pub use request::Request;
+pub use reservation::{Reservation, Reserved};
 pub use response::Response;
 pub use stream::Stream;
 

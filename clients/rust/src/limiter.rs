@@ -1,5 +1,6 @@
 //! Rate limits and the decisions on requests.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::iter::{Once, once};
 use std::ops::RangeInclusive;
@@ -14,6 +15,8 @@ const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
 const LIMITS_MAX: usize = 8;
 /// Maximum size of a limit's name.
 const LIMIT_NAME_BYTES_MAX: usize = 64;
+/// The longest wait that the fallback states, because the cluster may be back at any moment.
+const OUTAGE_WAIT_MS: u64 = 1_000;
 
 /// A rate limit: how many requests are allowed in a time window.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,6 +248,16 @@ impl Cost {
         Self::ByName(costs)
     }
 
+    /// Returns the `later` cost. If both are costs by name, the names that it omits keep their amounts.
+    pub(crate) fn merge(self, later: Self) -> Self {
+        match (self, later) {
+            (Self::ByName(old), Self::ByName(new)) => {
+                Self::ByName(old.into_iter().chain(new).collect())
+            }
+            (_, later) => later,
+        }
+    }
+
     pub(crate) fn amounts(&mut self) -> Box<dyn Iterator<Item = &mut u64> + '_> {
         match self {
             Self::All(cost) => Box::new(once(cost)),
@@ -306,12 +319,15 @@ pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>)
     }
 }
 
-/// The result of a check or a charge.
+/// The result of a check, a reservation or a charge.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Decision {
     /// Whether the request is within the limit.
     pub allowed: bool,
+    /// Maximum number of requests that are allowed at once; 0 if the request is denied without consulting a limit.
+    #[serde(default)]
+    pub limit: u64,
     /// How many more requests are allowed now.
     pub remaining: u64,
     /// The credits that are neither used nor reserved, which `remaining` includes; with several limits, the smallest
@@ -320,13 +336,20 @@ pub struct Decision {
     /// When all requests are available again, in milliseconds since the Unix epoch.
     #[serde(rename = "resetTime")]
     pub reset_time_ms: u64,
-    /// Whole seconds to wait before the next attempt, at least 1; `None` if allowed.
+    /// Whole seconds to wait before the next attempt, at least 1. `None` if the request is allowed, or if waiting cannot
+    /// help.
     #[serde(rename = "retryAfter")]
     pub retry_after_s: Option<u64>,
+    /// The same wait in milliseconds.
+    pub retry_after_ms: Option<u64>,
     /// The decision of each limit, if the check has several or a soft one. The other fields ignore soft limits. They
     /// are those of the limit with the longest wait, or if the request is allowed, with the fewest requests left.
     #[serde(default)]
     pub limits: Vec<LimitDecision>,
+    /// The decision of each check of `check_all` or `reserve_all`, in order. The other fields are those of the check
+    /// with the longest wait, or if all are allowed, with the fewest requests left.
+    #[serde(default)]
+    pub results: Vec<Decision>,
     /// Whether the request is allowed only because an unmetered limit is soft.
     #[serde(default)]
     pub would_deny: bool,
@@ -345,33 +368,58 @@ impl Decision {
     pub(crate) fn deny(now_ms: u64) -> Self {
         Self {
             allowed: false,
+            limit: 0,
             remaining: 0,
             balance: None,
-            reset_time_ms: now_ms + 1_000,
+            reset_time_ms: now_ms + OUTAGE_WAIT_MS,
             retry_after_s: Some(1),
+            retry_after_ms: Some(OUTAGE_WAIT_MS),
             limits: Vec::new(),
+            results: Vec::new(),
             would_deny: false,
             counted: false,
         }
     }
 
+    /// Creates a denial that is not based on the cluster's count, and that no wait can change.
+    pub(crate) fn deny_forever(now_ms: u64) -> Self {
+        let denied = Self::deny(now_ms);
+        Self { reset_time_ms: now_ms, retry_after_s: None, retry_after_ms: None, ..denied }
+    }
+
     /// Creates a decision to allow that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let enforced = limits.iter().filter(|limit| !limit.soft);
-        let remaining = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
-        let denied = Self::deny(now_ms);
-        Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..denied }
+        let limit = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
+        Self { allowed: true, limit, remaining: limit, ..Self::deny_forever(now_ms) }
+    }
+
+    /// Shortens all times in a denial by the fallback to [`OUTAGE_WAIT_MS`].
+    pub(crate) fn shorten_waits(&mut self, now_ms: u64) {
+        let shorten = |is_allowed: bool, reset_ms: u64, wait_ms: Option<u64>| {
+            let wait_ms = (!is_allowed).then(|| wait_ms.unwrap_or(u64::MAX).min(OUTAGE_WAIT_MS));
+            (reset_ms.min(now_ms + OUTAGE_WAIT_MS), wait_ms, wait_ms.map(|ms| ms.div_ceil(1000)))
+        };
+        (self.reset_time_ms, self.retry_after_ms, self.retry_after_s) =
+            shorten(self.allowed, self.reset_time_ms, self.retry_after_ms);
+        for one in &mut self.limits {
+            (one.reset_time_ms, one.retry_after_ms, one.retry_after_s) =
+                shorten(one.allowed, one.reset_time_ms, one.retry_after_ms);
+        }
+    }
+
+    /// Returns the strictest decision of a group of checks. If the group `is_list`, it contains all `results`.
+    pub(crate) fn combine(results: Vec<Self>, is_list: bool) -> Self {
+        let one =
+            results.iter().min_by_key(|one| rank(one.allowed, one.retry_after_ms, one.remaining));
+        let strictest = one.expect("a group has a check").clone();
+        if is_list { Self { results, ..strictest } } else { strictest }
     }
 }
 
-/// The response to `POST /reserve`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Reserved {
-    /// Whether the request is within the limit.
-    #[serde(flatten)]
-    pub decision: Decision,
-    /// The id of the reservation; `None` if the request is denied.
-    pub reservation: Option<String>,
+/// Returns a key that sorts the strictest decision first: the longest wait, or else the fewest requests left.
+pub(crate) fn rank(is_allowed: bool, wait_ms: Option<u64>, remaining: u64) -> impl Ord {
+    (is_allowed, Reverse(wait_ms.unwrap_or(u64::MAX)), remaining)
 }
 
 /// The response to `POST /refund`.
@@ -415,6 +463,8 @@ pub struct LimitDecision {
     /// See [`Decision::retry_after_s`].
     #[serde(rename = "retryAfter")]
     pub retry_after_s: Option<u64>,
+    /// See [`Decision::retry_after_ms`].
+    pub retry_after_ms: Option<u64>,
     /// Whether the limit is soft. It then allows every request.
     #[serde(default)]
     pub soft: bool,

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::api::Kind;
@@ -40,11 +41,11 @@ impl Usage {
         let Self { type_, identifier, time_s, cost } = self;
         let charge =
             json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost});
-        PendingItem(Kind::Charges, Some(charge.to_string().into()))
+        PendingItem(Kind::Reports, Some(charge.to_string().into()))
     }
 
     /// Adds the usage to its sum, which a task sends.
-    pub(crate) fn report(mut self, calls: &Arc<Calls>) {
+    pub(crate) fn report(mut self, calls: &Arc<Calls>, runtime: &Handle) {
         let mut key = self.clone();
         key.cost.amounts().for_each(|amount| *amount = 0);
         if key == self {
@@ -61,7 +62,7 @@ impl Usage {
             // A runtime that is shutting down drops the task at once, which needs the lock.
             drop(open);
             let sum = OpenSum(Arc::clone(calls), Some(key));
-            tokio::spawn(sum.send(calls.reports.pending.subscribe()));
+            runtime.spawn(sum.send(calls.reports.pending.subscribe()));
         }
     }
 }

@@ -7,7 +7,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::error::{Error, Result};
 use crate::fallback::Policies;
-use crate::limiter::{Decision, Reserved};
+use crate::limiter::Decision;
 
 /// A node's response to a [`Request`](crate::Request): a result or an error.
 #[derive(Debug)]
@@ -20,11 +20,21 @@ pub struct Response {
     /// The header `Tallykeep-Members`: the URLs of all nodes, separated by commas.
     pub(crate) members: Option<String>,
     pub(crate) existed: Option<bool>,
+    /// The header `X-RateLimit-Limit`.
+    pub(crate) limit: Option<u64>,
 }
 
 impl Response {
     pub(crate) fn new(status: u16, body: Bytes) -> Self {
-        Self { status, body, stream: None, is_from_leader: false, members: None, existed: None }
+        Self {
+            status,
+            body,
+            stream: None,
+            is_from_leader: false,
+            members: None,
+            existed: None,
+            limit: None,
+        }
     }
 
     /// Returns whether the limiter had a count, for a response to `POST /reset`. Returns `None` for other requests.
@@ -52,20 +62,28 @@ impl Response {
         self.parse_body()
     }
 
-    /// Parses the decision of a check, whether it was allowed or denied.
+    /// Parses the decision of a check or a reservation, whether it was allowed or denied.
     ///
     /// # Errors
     /// Same as [`Response::json`].
     pub fn decision(&self) -> Result<Decision> {
-        self.parse_decision(|decision: &Decision| decision.allowed)
+        if self.status != 429 || !self.has_decision() {
+            self.error_for_status()?;
+        }
+        let decision: Decision = self.parse_body()?;
+        if decision.allowed != (self.status == 200) {
+            return Err(self.protocol_error("contradicts its status"));
+        }
+        Ok(Decision { limit: self.limit.unwrap_or(decision.limit), ..decision })
     }
 
-    /// Parses the response to `POST /reserve`, which includes a decision.
-    ///
-    /// # Errors
-    /// Same as [`Response::json`].
-    pub fn reserved(&self) -> Result<Reserved> {
-        self.parse_decision(|reserved: &Reserved| reserved.decision.allowed)
+    /// Returns the id of the reservation that the body describes, if there is one.
+    pub fn reservation_id(&self) -> Option<String> {
+        #[derive(Deserialize)]
+        struct Reserved {
+            reservation: Option<String>,
+        }
+        self.parse_body::<Reserved>().ok()?.reservation
     }
 
     /// Returns true if the body contains a limiter's decision. This distinguishes a denial from a 429 of a token's or a
@@ -76,17 +94,6 @@ impl Response {
             allowed: Option<IgnoredAny>,
         }
         self.parse_body::<Decided>().is_ok_and(|decided| decided.allowed.is_some())
-    }
-
-    fn parse_decision<T: DeserializeOwned>(&self, is_allowed: impl Fn(&T) -> bool) -> Result<T> {
-        if self.status != 429 || !self.has_decision() {
-            self.error_for_status()?;
-        }
-        let decided = self.parse_body()?;
-        if is_allowed(&decided) != (self.status == 200) {
-            return Err(self.protocol_error("contradicts its status"));
-        }
-        Ok(decided)
     }
 
     /// Parses the results of a batch of `count` items. Each result has the form of a single request's response, plus

@@ -58,9 +58,10 @@ impl Transport {
         let lost = |error| network_failure(endpoint, error);
         let mut raw = self.send_request(endpoint, request).await.map_err(lost)?;
         let is_true = |name| raw.headers().get(name).map(|value| value == "true");
-        let members = raw.headers().get("tallykeep-members").and_then(|value| value.to_str().ok());
+        let text = |name| raw.headers().get(name).and_then(|value| value.to_str().ok());
         let mut response = Response {
-            members: members.map(str::to_owned),
+            members: text("tallykeep-members").map(str::to_owned),
+            limit: text("x-ratelimit-limit").and_then(|limit| limit.parse().ok()),
             is_from_leader: is_true("tallykeep-leader") == Some(true),
             existed: is_true("x-ratelimit-existed"),
             ..Response::new(raw.status().as_u16(), Bytes::new())

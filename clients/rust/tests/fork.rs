@@ -5,7 +5,7 @@
 
 use std::net::TcpListener;
 
-use tallykeep_client::{Client, ErrorKind, Limit};
+use tallykeep_client::{Check, Client, ErrorKind, Limit};
 
 const LIMIT: Limit = Limit::new(1, 1);
 
@@ -20,7 +20,7 @@ fn the_child_of_a_fork_gets_an_error_and_not_the_responses_of_its_parent() {
     drop(listener);
     let client = Client::new([&endpoint]).unwrap();
     let kind = |client: &Client| {
-        let decided = runtime().block_on(client.check("a", None, LIMIT));
+        let decided = runtime().block_on(client.check(Check::new("a", None).limits(LIMIT)));
         decided.map(|decision| decision.counted).map_err(|error| error.kind())
     };
     assert_eq!(kind(&client), Ok(false));

@@ -150,8 +150,7 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = json!({"ttlMs": ttl, "onExpiry": on_expiry});
     let response = send_check(&check, "reserve", body).await?;
-    let reserved = response.reserved()?;
-    print_decision(&response, &reserved.decision, check.limiter.json, reserved.reservation)
+    print_decision(&response, &response.decision()?, check.limiter.json, response.reservation_id())
 }
 
 /// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.

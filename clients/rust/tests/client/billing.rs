@@ -5,7 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Builder, Client, Cost, Fallback, FeedPage, Filter, Limit, Payment, Period, Query,
+    Builder, Check, Client, Cost, Fallback, FeedPage, Filter, Limit, OnExpiry, Payment, Period,
+    Query,
 };
 
 use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
@@ -46,71 +47,103 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
         assert_eq!(grant["expiresTime"], expires_ms);
     }
     for (client, balance) in [(&local, 450), (&allow, 300)] {
-        let decision = client.check_with_cost(ACME, "api", None, [("a", 150)]).await.unwrap();
+        let decision = client.check(Check::new(ACME, "api").cost([("a", 150)])).await.unwrap();
         assert_eq!((decision.allowed, decision.balance), (true, Some(balance)));
     }
     assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"][0]["balance"], 300);
     let lowered = local.revoke_grant(ACME, "api", "pi_1", 400).await.unwrap();
     assert_eq!([&lowered["removed"], &lowered["balance"]], [100, 200]);
     assert_eq!(local.revoke_grant(ACME, "api", "pi_1", 0).await.unwrap()["state"], "revoked");
-    local.charge_at(ACME, "api", [("b", 7)], start_ms - 1).await.unwrap();
+    local.charge(Check::new(ACME, "api").cost([("b", 7)]), Some(start_ms - 1)).await.unwrap();
     let before = local.query_usage(&[("endTime", &start_ms.to_string())]).await.unwrap();
     assert_eq!(before["periods"][0]["total"], 7);
-    local.reset(ACME, "api").await.unwrap();
-    assert!(!local.check(ACME, "api", None).await.unwrap().allowed);
+    local.reset(ACME, "api", None).await.unwrap();
+    assert!(!local.check(Check::new(ACME, "api")).await.unwrap().allowed);
     assert_eq!(read_totals(&local, ACME).await, [300, 7]);
-    let refund = local.refund(ACME, "api", [("a", 230)]).await.unwrap();
+    let refund = local.refund(ACME, "api", [("a", 230)], None).await.unwrap();
     assert_eq!(refund.metered["a"], Payment { allowance: 30, credits: 200, overage: 0 });
     assert_eq!(local.list_grants(ACME, "api").await.unwrap()["returned"]["a"], 200);
-    assert_eq!(local.refund_at(ACME, "api", [("b", 2)], start_ms - 1).await.unwrap().refunded, 2);
+    assert_eq!(
+        local.refund(ACME, "api", [("b", 2)], Some(start_ms - 1)).await.unwrap().refunded,
+        2
+    );
     assert_eq!(read_totals(&local, ACME).await, [70, 5]);
 
-    let running = local.reserve("s", "api", None, 9, LONG).await.unwrap().reservation.unwrap();
+    let running = local
+        .reserve(Check::new("s", "api").cost(9), LONG, OnExpiry::Release)
+        .await
+        .unwrap()
+        .reservation
+        .unwrap();
     cluster.signal(1, "KILL").await;
     let impatient = cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
-    impatient.commit(&running, 6).await.unwrap_err();
+    impatient.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
     for client in [&local, &allow] {
         // The first request may be written to the dead connection, which leaves its outcome unknown.
-        client.check_with_cost("other", "api", None, 0).await.unwrap();
+        client.check(Check::new("other", "api").cost(0)).await.unwrap();
         for (reserved, actual) in [
             (Cost::All(5), Cost::All(1)),
             (5.into(), [("a", 2)].into()),
-            ([("a", 5), ("b", 0)].into(), 4.into()),
+            ([("a", 5), ("b", 5)].into(), 4.into()),
             ([("a", 8), ("b", 5)].into(), [("b", 9)].into()),
         ] {
-            let id = client.reserve("r", "api", None, reserved, LONG).await.unwrap().reservation;
+            let id = client
+                .reserve(Check::new("r", "api").cost(reserved), LONG, OnExpiry::Release)
+                .await
+                .unwrap()
+                .reservation;
+            let id = id.unwrap().into_id();
             for _ in 0..2 {
-                client.commit(id.as_ref().unwrap(), actual.clone()).await.unwrap();
+                client.reservation(&id).commit(actual.clone()).await.unwrap();
             }
         }
-        let id = client.reserve("r", "api", None, [("a", 1)], LONG).await.unwrap().reservation;
-        let error = client.commit(id.as_ref().unwrap(), [("b", 1)]).await.unwrap_err();
+        let id = client
+            .reserve(Check::new("r", "api").cost([("a", 1)]), LONG, OnExpiry::Release)
+            .await
+            .unwrap()
+            .reservation;
+        let id = id.unwrap().into_id();
+        let error = client.reservation(&id).commit(Cost::from([("b", 1)])).await.unwrap_err();
         assert_eq!(error.code(), Some("unknown_limit"));
-        client.commit(id.as_ref().unwrap(), 3).await.unwrap();
-        let reserve = async || client.reserve("r", "api", None, 3, LONG).await.unwrap().reservation;
-        client.release(&reserve().await.unwrap()).await.unwrap();
-        reserve().await.unwrap();
+        client.reservation(&id).commit(Cost::All(3)).await.unwrap();
+        let reserve = async |cost: Cost| {
+            let check = Check::new("r", "api").cost(cost);
+            client.reserve(check, LONG, OnExpiry::Release).await.unwrap().reservation.unwrap()
+        };
+        reserve(3.into()).await.release().await.unwrap();
+        reserve(3.into()).await.into_id();
+
+        // A number cannot be the cost of limits with different units. The reservation stays open.
+        let id = reserve([("a", 5), ("b", 0)].into()).await.into_id();
+        let error = client.reservation(&id).commit(Cost::All(4)).await.unwrap_err();
+        assert_eq!((error.status(), error.code()), (Some(400), Some("invalid_field")));
+        client.reservation(&id).commit(None).await.unwrap();
+
+        // Each check of a dropped reservation is billed what was recorded, on a thread without a runtime.
+        let checks =
+            [("x", "a"), ("y", "b")].map(|(one, name)| Check::new(one, "api").cost([(name, 9)]));
+        let reserved = client.reserve_all(&checks, LONG, OnExpiry::Release).await.unwrap();
+        let mut reservation = reserved.reservation.unwrap();
+        reservation.record([("b", 2)]);
+        std::thread::spawn(move || drop(reservation)).join().unwrap();
     }
-    let check = async |cost: Cost| local.check_with_cost("c", "api", None, cost).await.unwrap();
+    let check = async |cost: Cost| local.check(Check::new("c", "api").cost(cost)).await.unwrap();
     for index in 0..12 {
         assert_eq!(check([("a", 10)].into()).await.allowed, index < 10);
     }
     assert!(check([("b", 1)].into()).await.allowed);
     assert!(check([("a", 0), ("b", 1)].into()).await.allowed);
-    local.reset("c", "api").await.unwrap_err();
+    local.reset("c", "api", None).await.unwrap_err();
     assert!(!check(0.into()).await.allowed);
-    assert!(allow.check_with_cost("c", "api", None, 1_000).await.unwrap().allowed);
+    assert!(allow.check(Check::new("c", "api").cost(1_000)).await.unwrap().allowed);
 
     cluster.call("start 1").await;
-    assert!(local.flush_usage().await && allow.flush_usage().await);
-    assert_eq!(read_totals(&local, "r").await, [36, 38]);
+    assert!(local.flush().await && allow.flush().await);
+    assert_eq!(read_totals(&local, "r").await, [46, 38]);
+    assert_eq!([read_totals(&local, "x").await, read_totals(&local, "y").await], [[0, 0], [0, 4]]);
     assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
-    let is_resent = async {
-        while read_totals(&local, "s").await != [6, 6] {
-            tokio::time::sleep(LONG / 100).await;
-        }
-    };
-    tokio::time::timeout(LONG, is_resent).await.expect("the commit is resent");
+    wait_for("the commit is resent", async || impatient.flush().await).await;
+    assert_eq!(read_totals(&local, "s").await, [6, 6]);
 }
 
 #[tokio::test]
@@ -147,14 +180,14 @@ async fn a_billing_token_changes_terms_and_follows_the_usage_log() {
 
     // The fallback does not enforce the soft limit, but bills it.
     let client = cluster.builder().timeout(LONG).build().unwrap();
-    let decision = client.check_with_cost(ACME, "api", None, 2).await.unwrap();
+    let decision = client.check(Check::new(ACME, "api").cost(2)).await.unwrap();
     assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
     cluster.signal(1, "KILL").await;
     // The first request may be written to the dead connection, which leaves its outcome unknown.
-    client.check_with_cost(ACME, "api", None, 0).await.unwrap();
-    assert!(client.check_with_cost(ACME, "api", None, 5).await.unwrap().allowed);
+    client.check(Check::new(ACME, "api").cost(0)).await.unwrap();
+    assert!(client.check(Check::new(ACME, "api").cost(5)).await.unwrap().allowed);
     cluster.call("start 1").await;
-    assert!(client.flush_usage().await);
+    assert!(client.flush().await);
     assert_eq!(read_totals(&client, ACME).await, [7, 0]);
 }
 
@@ -176,12 +209,12 @@ async fn a_report_is_resent_with_one_key_and_omits_what_the_cluster_may_have_bil
     let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(Fallback::Allow);
     let client = client.build().unwrap();
     for (identifier, type_) in [("a", "free"), ("sent", "api"), ("unsent", "api"), ("a", "free")] {
-        assert!(client.check(identifier, type_, None).await.unwrap().allowed);
+        assert!(client.check(Check::new(identifier, type_)).await.unwrap().allowed);
     }
-    client.check("config", "api", Limit::new(1, 1)).await.unwrap();
+    client.check(Check::new("config", "api").limits(Limit::new(1, 1))).await.unwrap();
     let reports = || node.requests().into_iter().filter(|one| one.path == "/charge/batch");
     wait_for("the report is sent without a flush", async || reports().count() >= 3).await;
-    assert!(client.flush_usage().await);
+    assert!(client.flush().await);
     let first = reports().next().unwrap();
     assert!(reports().all(|one| one.key() == first.key() && one.body == first.body));
     let charges = serde_json::from_str::<Value>(&first.body).unwrap()["charges"].take();
@@ -220,7 +253,7 @@ fn usage_is_logged_if_it_does_not_fit_or_the_runtime_ends() {
         let client = Client::builder([dead_endpoint().await]).timeout(LONG);
         let client = client.fallback(Fallback::Allow).build().unwrap();
         for index in 0..100_003 {
-            client.check(&index.to_string(), "lost", None).await.unwrap();
+            client.check(Check::new(&index.to_string(), "lost")).await.unwrap();
         }
     });
     assert_eq!(*LOST.0.lock().unwrap(), 3);

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Builder, Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query,
-    Result,
+    Algorithm, Builder, Check, Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry,
+    OnExpiry, Order, Query, Request, Result,
 };
 
 use crate::nodes::Cluster;
@@ -55,7 +55,7 @@ async fn a_real_cluster_takes_every_call() {
 async fn limits(cluster: &Cluster, client: &Client) {
     let mut decisions = Vec::new();
     for _ in 0..7 {
-        decisions.push(client.check("i", "login", FIVE).await.unwrap());
+        decisions.push(client.check(Check::new("i", "login").limits(FIVE)).await.unwrap());
     }
     let remaining: Vec<_> = decisions.iter().map(|one| one.remaining).collect();
     assert_eq!(remaining, [4, 3, 2, 1, 0, 0, 0]);
@@ -65,22 +65,23 @@ async fn limits(cluster: &Cluster, client: &Client) {
         assert_eq!(one.reset_time_ms, decisions[0].reset_time_ms);
     }
     assert!((3_500..=3_600).contains(&decisions[6].retry_after_s.unwrap()));
-    assert_eq!(client.check("i", None, FIVE).await.unwrap().remaining, 4);
-    client.reset("i", "login").await.unwrap();
-    assert_eq!(client.check("i", "login", FIVE).await.unwrap().remaining, 4);
+    assert_eq!(client.check(Check::new("i", None).limits(FIVE)).await.unwrap().remaining, 4);
+    client.reset("i", "login", None).await.unwrap();
+    assert_eq!(client.check(Check::new("i", "login").limits(FIVE)).await.unwrap().remaining, 4);
 
     // Without a limit, the policy of the type applies.
-    let error = client.check("i", "policy", None).await.unwrap_err();
+    let error = client.check(Check::new("i", "policy")).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (ErrorKind::Request, Some("no_policy")));
     cluster.admin("policies/policy", json!({"limits": ONE})).await;
-    assert!(client.check("i", "policy", None).await.unwrap().allowed);
-    assert!(!client.check("i", "policy", None).await.unwrap().allowed);
+    assert!(client.check(Check::new("i", "policy")).await.unwrap().allowed);
+    assert!(!client.check(Check::new("i", "policy")).await.unwrap().allowed);
 
     // A check that one of its limits denies is counted in none.
     for allowed in [true, false] {
         let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
         let (limits, cost) = ([FIVE, tokens], [("tokens", 3)]);
-        let decision = client.check_with_cost("several", None, limits, cost).await.unwrap();
+        let decision =
+            client.check(Check::new("several", None).limits(limits).cost(cost)).await.unwrap();
         assert_eq!((decision.allowed, decision.remaining), (allowed, 2));
         let remaining: Vec<_> = decision.limits.iter().map(|one| one.remaining).collect();
         assert_eq!(remaining, [4, 2]);
@@ -88,36 +89,83 @@ async fn limits(cluster: &Cluster, client: &Client) {
     // A charge is counted beyond the limit, and a refund gives back what was counted.
     let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
     let cost = [("tokens", 4)];
-    let charged = client.charge("several", None, tokens.clone(), cost).await.unwrap();
+    let charged = client
+        .charge(Check::new("several", None).limits(tokens.clone()).cost(cost), None)
+        .await
+        .unwrap();
     assert_eq!((charged.allowed, charged.remaining), (true, 0));
-    assert!(!client.check("several", None, tokens.clone()).await.unwrap().allowed);
-    assert_eq!(client.refund("several", None, [("tokens", 3)]).await.unwrap().refunded, 3);
-    let decision = client.check("several", None, tokens).await.unwrap();
+    assert!(
+        !client.check(Check::new("several", None).limits(tokens.clone())).await.unwrap().allowed
+    );
+    assert_eq!(client.refund("several", None, [("tokens", 3)], None).await.unwrap().refunded, 3);
+    let decision = client.check(Check::new("several", None).limits(tokens)).await.unwrap();
     assert_eq!((decision.allowed, decision.remaining), (true, 0));
 
     // What a reservation has not cost is given back, once.
     let tokens = || Limit { name: Some("tokens".to_owned()), ..FIVE };
     let minute = Duration::from_secs(60);
-    let reserve = || client.reserve("reserved", None, tokens(), 4, minute);
+    let reserve = || {
+        client.reserve(
+            Check::new("reserved", None).limits(tokens()).cost(4),
+            minute,
+            OnExpiry::Release,
+        )
+    };
     let reserved = reserve().await.unwrap();
     assert_eq!((reserved.decision.allowed, reserved.decision.remaining), (true, 1));
-    assert_eq!(reserve().await.unwrap().reservation, None);
-    let id = reserved.reservation.unwrap();
-    client.extend(&id, minute).await.unwrap();
+    assert!(reserve().await.unwrap().reservation.is_none());
+    let id = reserved.reservation.unwrap().into_id();
+    client.reservation(&id).extend(minute).await.unwrap();
     for _ in 0..2 {
-        client.commit(&id, [("tokens", 1)]).await.unwrap();
+        client.reservation(&id).commit(Cost::from([("tokens", 1)])).await.unwrap();
     }
-    let error = client.release(&id).await.unwrap_err();
+    let error = client.reservation(&id).release().await.unwrap_err();
     assert_eq!(error.code(), Some("reservation_settled"));
-    let id = reserve().await.unwrap().reservation.unwrap();
-    client.release(&id).await.unwrap();
-    assert_eq!(client.check("reserved", None, tokens()).await.unwrap().remaining, 3);
+    reserve().await.unwrap().reservation.unwrap().release().await.unwrap();
+    assert_eq!(
+        client.check(Check::new("reserved", None).limits(tokens())).await.unwrap().remaining,
+        3
+    );
+
+    // A dropped reservation frees its slot, and still counts as a request.
+    let slot = Limit { algorithm: Algorithm::Concurrency, ..Limit::new(1, 0) };
+    for remaining in [4, 3] {
+        let check = Check::new("dropped", None).limits([FIVE, slot.clone()]);
+        let reserved = client.reserve(check, minute, OnExpiry::Release).await.unwrap();
+        assert!(reserved.decision.allowed);
+        assert_eq!(reserved.decision.limits[0].remaining, remaining);
+        drop(reserved);
+        assert!(client.flush().await);
+    }
+
+    // A reservation that its process never settles can stay counted.
+    for (on_expiry, remaining) in [(OnExpiry::Charge, 3), (OnExpiry::Release, 5)] {
+        let type_ = format!("{on_expiry:?}");
+        let check = Check::new("expired", type_.as_str()).limits(FIVE);
+        let reserved = client.reserve(check.clone().cost(2), Duration::from_millis(500), on_expiry);
+        let id = reserved.await.unwrap().reservation.unwrap().into_id();
+        wait_for("the reservation expires", async || {
+            let shown = client.call(&Request::get(["reservations", &id])).await.unwrap();
+            let is_open = shown.json::<Value>().unwrap()["state"] == "open";
+            !is_open && client.check(check.clone().cost(0)).await.unwrap().remaining == remaining
+        })
+        .await;
+    }
+
+    // Checks that are counted together report the strictest of them.
+    let both = [Check::new("all", "a").limits(FIVE), Check::new("all", "b").limits(ONE)];
+    for allowed in [true, false] {
+        let decision = client.check_all(&both).await.unwrap();
+        assert_eq!((decision.allowed, decision.limit, decision.remaining), (allowed, 1, 0));
+        let each: Vec<_> = decision.results.iter().map(|one| (one.limit, one.remaining)).collect();
+        assert_eq!(each, [(5, 4), (1, 0)]);
+    }
 
     for identifier in ["", &"x".repeat(600), "a\nb", "\u{85}"] {
-        assert!(client.check(identifier, "odd", ONE).await.unwrap().allowed);
-        assert!(!client.check(identifier, "odd", ONE).await.unwrap().allowed);
-        client.reset(identifier, "odd").await.unwrap();
-        assert!(client.check(identifier, "odd", ONE).await.unwrap().allowed);
+        assert!(client.check(Check::new(identifier, "odd").limits(ONE)).await.unwrap().allowed);
+        assert!(!client.check(Check::new(identifier, "odd").limits(ONE)).await.unwrap().allowed);
+        client.reset(identifier, "odd", None).await.unwrap();
+        assert!(client.check(Check::new(identifier, "odd").limits(ONE)).await.unwrap().allowed);
     }
 }
 
@@ -128,7 +176,8 @@ async fn costs(client: &Client) {
         let named = || serde_json::from_value(cost.clone()).ok().map(Cost::ByName);
         let Some(cost) = cost.as_u64().map(Cost::All).or_else(named) else { continue };
         let (identifier, counts) = (case.to_string(), case["counts"].as_u64());
-        let check = |cost| client.check_with_cost(&identifier, "costs", limit.clone(), cost);
+        let check =
+            |cost| client.check(Check::new(&identifier, "costs").limits(limit.clone()).cost(cost));
         assert_eq!(check(cost).await.unwrap().allowed, counts.is_some(), "{case}");
         let remaining = check(Cost::All(0)).await.unwrap().remaining;
         assert_eq!(limit.requests - remaining, counts.unwrap_or(0), "{case}");
@@ -264,7 +313,7 @@ async fn assert_rejections(cluster: &Cluster, client: &Client) {
     let mut with_path = cluster.connection();
     with_path.endpoints[0] += "/api";
     let with_path = Builder::new(with_path).build().unwrap();
-    let error = with_path.check("i", "login", FIVE).await.unwrap_err();
+    let error = with_path.check(Check::new("i", "login").limits(FIVE)).await.unwrap_err();
     assert!(!error.is_outage());
     assert_eq!(refused(error), (404, "not_found".to_owned()));
 }
@@ -279,18 +328,30 @@ async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
         .unwrap();
 
     let checks = [("bob\u{fffd}", "a"), ("bob", "b"), ("..", "a")];
-    let results = join_all(checks.map(|(identifier, type_)| client.check(identifier, type_, FIVE)));
+    let results = join_all(
+        checks.map(|(identifier, type_)| client.check(Check::new(identifier, type_).limits(FIVE))),
+    );
     let result = |one: Result<tallykeep_client::Decision>| match one {
         Ok(decision) => format!("{} {}", decision.counted, decision.remaining),
         Err(error) => error.code().unwrap().to_owned(),
     };
     let results: Vec<_> = results.await.into_iter().map(result).collect();
     assert_eq!(results, ["true 4", "name_not_allowed", "true 4"]);
-    let reserved = client.reserve("u", "a", FIVE, 2, Duration::from_secs(60)).await.unwrap();
-    client.commit(&reserved.reservation.unwrap(), 1).await.unwrap();
-    assert_eq!(client.charge("u", "a", FIVE, 2).await.unwrap().remaining, 2);
-    assert_eq!(client.refund("u", "a", 5).await.unwrap().refunded, 3);
-    client.reset("u", "a").await.unwrap();
+    let reserved = client
+        .reserve(
+            Check::new("u", "a").limits(FIVE).cost(2),
+            Duration::from_secs(60),
+            OnExpiry::Release,
+        )
+        .await
+        .unwrap();
+    reserved.reservation.unwrap().commit(Cost::All(1)).await.unwrap();
+    assert_eq!(
+        client.charge(Check::new("u", "a").limits(FIVE).cost(2), None).await.unwrap().remaining,
+        2
+    );
+    assert_eq!(client.refund("u", "a", 5, None).await.unwrap().refunded, 3);
+    client.reset("u", "a", None).await.unwrap();
 }
 
 #[tokio::test]
@@ -298,11 +359,11 @@ async fn a_callers_key_holds_across_calls() {
     let cluster = Cluster::start(1).await;
     let client = patient(&cluster);
     let keyed = client.with_idempotency_key("order-17").unwrap();
-    let first = keyed.check("key", None, FIVE).await.unwrap();
+    let first = keyed.check(Check::new("key", None).limits(FIVE)).await.unwrap();
     assert_eq!(first.remaining, 4);
-    assert_eq!(keyed.check("key", None, FIVE).await.unwrap(), first);
-    assert_eq!(client.check("key", None, FIVE).await.unwrap().remaining, 3);
-    let error = keyed.check("other", None, FIVE).await.unwrap_err();
+    assert_eq!(keyed.check(Check::new("key", None).limits(FIVE)).await.unwrap(), first);
+    assert_eq!(client.check(Check::new("key", None).limits(FIVE)).await.unwrap().remaining, 3);
+    let error = keyed.check(Check::new("other", None).limits(FIVE)).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(422)));
 }
 
@@ -321,7 +382,7 @@ impl Load {
 
     async fn check(&self, client: &Client) -> Result<()> {
         while !self.is_over.load(Ordering::Relaxed) {
-            let decision = client.check("load", "login", MANY).await?;
+            let decision = client.check(Check::new("load", "login").limits(MANY)).await?;
             self.remaining.lock().unwrap().push(decision.remaining);
         }
         Ok(())
@@ -421,11 +482,12 @@ async fn without_a_majority_the_fallback_decides_and_with_one_the_cluster_again(
     cluster.signal(1, "KILL").await;
     cluster.signal(2, "KILL").await;
     for allowed in [true, false] {
-        let decision = client.check("a", None, ONE).await.unwrap();
+        let decision = client.check(Check::new("a", None).limits(ONE)).await.unwrap();
         assert_eq!((decision.allowed, decision.counted), (allowed, false));
     }
     cluster.call("start 1").await;
-    let is_counted = async || client.check("b", None, FIVE).await.unwrap().counted;
+    let is_counted =
+        async || client.check(Check::new("b", None).limits(FIVE)).await.unwrap().counted;
     wait_for("checks are decided again", is_counted).await;
 }
 

@@ -10,8 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 /// A response to a batch of one check.
-pub(crate) const ALLOWED: &str =
-    r#"{"results":[{"status":200,"allowed":true,"remaining":95,"resetTime":1634567890000}]}"#;
+pub(crate) const ALLOWED: &str = r#"{"results":[{"status":200,"limit":100,"allowed":true,"remaining":95,"resetTime":1634567890000}]}"#;
 
 /// A request to a node. Header names are in lower case.
 #[derive(Clone, Debug)]
@@ -25,8 +24,13 @@ pub(crate) struct ReceivedRequest {
 impl ReceivedRequest {
     /// The items of a batch of checks.
     pub(crate) fn checks(&self) -> Vec<serde_json::Value> {
+        self.items("checks")
+    }
+
+    /// The items in the list `name` of a batch.
+    pub(crate) fn items(&self, name: &str) -> Vec<serde_json::Value> {
         let body: serde_json::Value = serde_json::from_str(&self.body).unwrap();
-        body["checks"].as_array().unwrap().clone()
+        body[name].as_array().unwrap().clone()
     }
 
     pub(crate) fn key(&self) -> Option<&str> {

@@ -2,12 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Client, Cost, Decision, Fallback, Limit, NewEntry};
+use tallykeep_client::{
+    Check, Client, Cost, Decision, Fallback, Limit, NewEntry, OnExpiry, Period,
+};
 
 use crate::fake::{FakeNode, ReceivedRequest, Reply, allow, dead_endpoint, problem};
 use crate::nodes::Cluster;
@@ -20,8 +22,9 @@ const LONG: Duration = Duration::from_secs(60);
 async fn passing(client: &Client, identifier: &str, type_: &str, limit: Option<Limit>) -> usize {
     let mut passed = 0;
     for _ in 0..10 {
-        let decision = client.check(identifier, type_, limit.clone()).await.unwrap();
-        assert!(!decision.counted && decision.allowed == decision.retry_after_s.is_none());
+        let decision =
+            client.check(Check::new(identifier, type_).limits(limit.clone())).await.unwrap();
+        assert!(!decision.counted && !(decision.allowed && decision.retry_after_s.is_some()));
         passed += usize::from(decision.allowed);
     }
     passed
@@ -52,7 +55,13 @@ async fn the_fallback_decides_whatever_the_cause() {
             let client = client.fallback(fallback).build().unwrap();
             assert_eq!(passing(&client, "a", "t", Some(TWO)).await, passed);
             for cost in [3, u64::MAX] {
-                assert!(!client.check_with_cost("b", "t", TWO, cost).await.unwrap().allowed);
+                assert!(
+                    !client
+                        .check(Check::new("b", "t").limits(TWO).cost(cost))
+                        .await
+                        .unwrap()
+                        .allowed
+                );
             }
         }
     }
@@ -70,15 +79,22 @@ async fn in_a_known_outage_checks_return_at_once_until_a_probe_succeeds() {
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
-    assert!(!client.check("a", None, TWO).await.unwrap().counted);
+    assert!(!client.check(Check::new("a", None).limits(TWO)).await.unwrap().counted);
     for _ in 0..1_000 {
-        client.check("a", None, TWO).now_or_never().expect("it has waited").unwrap();
+        client
+            .check(Check::new("a", None).limits(TWO))
+            .now_or_never()
+            .expect("it has waited")
+            .unwrap();
     }
     wait_for("a probe is sent", async || node.requests().len() > 1).await;
     let costs: Vec<_> = node.requests().iter().map(|one| one.checks()[0]["cost"].clone()).collect();
     assert_eq!(costs, [1, 0]);
     is_back.store(true, Ordering::SeqCst);
-    wait_for("the outage ends", async || client.check("a", None, TWO).await.unwrap().counted).await;
+    wait_for("the outage ends", async || {
+        client.check(Check::new("a", None).limits(TWO)).await.unwrap().counted
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -89,63 +105,87 @@ async fn an_outage_does_not_hide_a_mistake() {
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
-    assert!(!client.check("a", None, TWO).await.unwrap().counted);
-    assert!(client.check("a", None, Limit::new(1, 0)).await.is_err());
-    wait_for("the mistake shows", async || client.check("a", None, TWO).await.is_err()).await;
+    assert!(!client.check(Check::new("a", None).limits(TWO)).await.unwrap().counted);
+    assert!(client.check(Check::new("a", None).limits(Limit::new(1, 0))).await.is_err());
+    wait_for("the mistake shows", async || {
+        client.check(Check::new("a", None).limits(TWO)).await.is_err()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_full_quota_is_no_outage_of_other_limiters() {
     let node = FakeNode::start(|_, asked| match asked.path.as_str() {
-        "/reserve" => problem(507, "reservations_full", ""),
+        "/reserve/batch" => problem(507, "reservations_full", ""),
         _ => allow(),
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
-    assert!(!client.reserve("a", None, TWO, 1, LONG).await.unwrap().decision.counted);
-    assert!(client.check("b", None, TWO).await.unwrap().counted);
+    assert!(
+        !client
+            .reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release)
+            .await
+            .unwrap()
+            .decision
+            .counted
+    );
+    assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
 }
 
 #[tokio::test]
 async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outage() {
     let node = FakeNode::start(|before, asked| match (before, asked.path.as_str()) {
         (0, _) => Reply::Drop,
-        (_, "/reserve") => problem(409, "reservation_expired", ""),
+        (_, "/reserve/batch") => {
+            let results = json!([{"status": 409, "code": "reservation_expired"}]);
+            Reply::Whole(200, String::new(), json!({"results": results}).to_string())
+        }
         _ => allow(),
     })
     .await;
     let builder = Client::builder([&node.endpoint]).timeout(LONG);
     let client = builder.clone().build().unwrap();
-    let decision = client.reserve("a", None, TWO, 1, LONG).await.unwrap().decision;
+    let decision = client
+        .reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release)
+        .await
+        .unwrap()
+        .decision;
     assert!(decision.allowed && !decision.counted);
-    assert!(client.check("b", None, TWO).await.unwrap().counted);
+    assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
     let fail = builder.fallback(Fallback::Fail).build().unwrap();
-    let error = fail.reserve("a", None, TWO, 1, LONG).await.unwrap_err();
+    let error =
+        fail.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release).await.unwrap_err();
     assert_eq!(error.code(), Some("reservation_expired"));
 }
 
 #[tokio::test]
 async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
     let client = Client::new([dead_endpoint().await]).unwrap();
-    let reserve = async || client.reserve("a", "t", TWO, 2, LONG).await.unwrap().reservation;
+    let reserve = async || {
+        client
+            .reserve(Check::new("a", "t").limits(TWO).cost(2), LONG, OnExpiry::Release)
+            .await
+            .unwrap()
+            .reservation
+    };
     let first = reserve().await.unwrap();
-    assert_eq!(reserve().await, None);
-    client.extend(&first, LONG).await.unwrap();
-    client.release(&first).await.unwrap();
-    client.commit(&reserve().await.unwrap(), 1).await.unwrap();
+    assert!(reserve().await.is_none());
+    first.extend(LONG).await.unwrap();
+    first.release().await.unwrap();
+    reserve().await.unwrap().commit(Cost::All(1)).await.unwrap();
     assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 1);
     assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 2);
 
-    assert!(client.reset("a", "t").await.unwrap_err().is_outage());
+    assert!(client.reset("a", "t", None).await.unwrap_err().is_outage());
     assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 2);
     assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 0);
     let named = Limit { name: Some("x".to_owned()), ..TWO };
     for (name, passed) in [("y", 2), ("y", 0), ("x", 2)] {
-        assert!(client.reset_limit("b", "t", name).await.unwrap_err().is_outage());
+        assert!(client.reset("b", "t", Some(name)).await.unwrap_err().is_outage());
         assert_eq!(passing(&client, "b", "t", Some(named.clone())).await, passed);
     }
-    assert!(client.charge("a", "t", TWO, 1).await.unwrap_err().is_outage());
-    assert!(client.refund("a", "t", 1).await.unwrap_err().is_outage());
+    assert!(client.charge(Check::new("a", "t").limits(TWO), None).await.unwrap_err().is_outage());
+    assert!(client.refund("a", "t", 1, None).await.unwrap_err().is_outage());
     assert!(client.log(&NewEntry::new("t", "a")).await.unwrap_err().is_outage());
 }
 
@@ -162,7 +202,7 @@ async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
     let client = builder.clone().build().unwrap();
     let change_and_check = async |identifier, change| {
         client.change_terms(identifier, "login", change).await.unwrap();
-        assert!(client.check(identifier, "login", None).await.unwrap().counted);
+        assert!(client.check(Check::new(identifier, "login")).await.unwrap().counted);
     };
     change_and_check("early", json!({"plan": "pro"})).await;
     change_and_check("soft", json!({"plan": "trial"})).await;
@@ -173,7 +213,10 @@ async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
     // The response for one identifier tells the client the new limits of the whole plan.
     cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
     change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
-    client.reserve("a", "model", None, 1, LONG).await.unwrap();
+    let reserved = client.reserve(Check::new("a", "model"), LONG, OnExpiry::Release).await;
+    reserved.unwrap().reservation.unwrap().release().await.unwrap();
+    let end_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3_600) * 1_000;
+    change_and_check("suspended", json!({"block": {"expiresTime": end_ms}})).await;
 
     cluster.signal(1, "KILL").await;
     for (identifier, passed) in [
@@ -187,10 +230,65 @@ async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
     ] {
         assert_eq!(passing(&client, identifier, "login", None).await, passed, "{identifier}");
     }
+    for (identifier, wait_s) in [("new", Some(1)), ("suspended", Some(1)), ("mallory", None)] {
+        let decision = client.check(Check::new(identifier, "login")).await.unwrap();
+        assert_eq!((decision.allowed, decision.retry_after_s), (false, wait_s), "{identifier}");
+    }
     assert_eq!(passing(&client, "a", "model", None).await, 4);
     assert_eq!(passing(&client, "a", "unknown", None).await, 0);
     let new = builder.fallback_limit(TWO).build().unwrap();
     assert_eq!(passing(&new, "a", "login", None).await, 2);
+}
+
+#[tokio::test]
+async fn a_denial_waits_at_most_a_second_and_not_at_all_if_that_cannot_help() {
+    let builder = Client::builder([dead_endpoint().await]);
+    let month = Limit { period: Some(Period::Month), ..Limit::new(2, 0) };
+    let metered = |requests| Limit { metered: true, requests, ..month.clone() };
+    let own = Check::new("a", "t").limits([month.clone(), TWO]);
+    let by_policy = Check::new("a", "t");
+    for (builder, check, can_retry) in [
+        (builder.clone(), own.clone().cost(2), true),
+        (builder.clone(), by_policy.clone(), true),
+        (builder.clone().fallback(Fallback::Deny), own.clone(), true),
+        (builder.clone().fallback_limit(metered(2)), by_policy.clone().cost(3), true),
+        (builder.clone().fallback_limit(metered(0)), by_policy.clone(), true),
+        // The cluster's policy may be higher than its stand-in.
+        (builder.clone().fallback_limit(TWO), by_policy.clone().cost(3), true),
+        (builder.clone(), own.clone().cost(3), false),
+        (builder.clone(), own.clone().cost(u64::MAX), false),
+        (builder.clone(), own.clone().cost([("other", 1)]), false),
+        (builder.clone(), by_policy.clone().limits(Limit::new(0, 1)), false),
+        (builder.fallback(Fallback::Deny), by_policy.limits(Limit::new(0, 1)), false),
+    ] {
+        let client = builder.build().unwrap();
+        client.check(check.clone()).await.unwrap();
+        let denial = client.check(check.clone()).await.unwrap();
+        let waits = (denial.allowed, denial.retry_after_s, denial.retry_after_ms);
+        assert_eq!(waits, (false, can_retry.then_some(1), can_retry.then_some(1_000)), "{check:?}");
+        let soon_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3) * 1_000;
+        let is_soon = |reset_ms, wait_ms| reset_ms < soon_ms && wait_ms == denial.retry_after_ms;
+        assert!(is_soon(denial.reset_time_ms, denial.retry_after_ms), "{denial:?}");
+        assert!(denial.limits.iter().all(|one| is_soon(one.reset_time_ms, one.retry_after_ms)));
+    }
+}
+
+#[tokio::test]
+async fn the_fallback_counts_all_checks_of_a_group_or_none() {
+    let client = Client::new([dead_endpoint().await]).unwrap();
+    let check = |identifier, cost: u64| Check::new(identifier, "t").limits(TWO).cost(cost);
+    for (checks, allowed, remaining) in [
+        ([check("a", 1), check("b", 2)], true, [1, 0]),
+        ([check("a", 1), check("b", 1)], false, [1, 0]),
+        ([check("a", 1), check("a", 1)], false, [1, 1]),
+        ([check("c", 1), check("c", 1)], true, [1, 0]),
+    ] {
+        let decision = client.check_all(&checks).await.unwrap();
+        assert_eq!((decision.allowed, decision.counted, decision.limit), (allowed, false, 2));
+        assert!(decision.results.iter().map(|one| one.remaining).eq(remaining), "{decision:?}");
+    }
+    let denial = client.check_all(&[check("b", 1), check("d", 3)]).await.unwrap();
+    assert_eq!((denial.allowed, denial.retry_after_ms, denial.results.len()), (false, None, 2));
 }
 
 #[tokio::test]
@@ -199,7 +297,8 @@ async fn a_soft_limit_is_not_enforced() {
     let limits = [Limit { soft: true, ..Limit::new(1, 60_000) }, TWO];
     for (fallback, remaining) in [(Fallback::Local, 0), (Fallback::Allow, 2)] {
         let client = Client::builder([&endpoint]).fallback(fallback).build().unwrap();
-        let decision = client.check_with_cost("a", None, limits.clone(), 2).await.unwrap();
+        let decision =
+            client.check(Check::new("a", None).limits(limits.clone()).cost(2)).await.unwrap();
         assert_eq!((decision.allowed, decision.remaining), (true, remaining));
         assert_eq!(passing(&client, "a", "t", Some(limits[0].clone())).await, 10);
     }
@@ -226,8 +325,8 @@ async fn a_stage_of_terms_that_has_ended_does_not_apply() {
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
-    assert!(client.check("a", "t", None).await.unwrap().counted);
-    assert!(client.check("b", "t", None).await.unwrap().counted);
+    assert!(client.check(Check::new("a", "t")).await.unwrap().counted);
+    assert!(client.check(Check::new("b", "t")).await.unwrap().counted);
     assert_eq!(passing(&client, "a", "t", None).await, 2);
     assert_eq!(passing(&client, "b", "t", None).await, 5);
 }
@@ -251,19 +350,25 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
         Cost::from([]),
     ];
     for cost in &wrong {
-        assert!(fail.check_with_cost("a", "model", None, cost.clone()).await.is_err());
-        assert!(local.charge("a", "model", None, cost.clone()).await.is_err());
-        assert!(local.refund("a", "model", cost.clone()).await.is_err());
+        assert!(fail.check(Check::new("a", "model").cost(cost.clone())).await.is_err());
+        assert!(local.charge(Check::new("a", "model").cost(cost.clone()), None).await.is_err());
+        assert!(local.refund("a", "model", cost.clone(), None).await.is_err());
     }
     for is_up in [true, false] {
         for client in [&local, &allow] {
-            let decision = client.check_with_cost("b", "model", None, named("tokens")).await;
+            let decision = client.check(Check::new("b", "model").cost(named("tokens"))).await;
             assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
             for (cost, limit) in wrong.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))]) {
-                let checked = client.check_with_cost("a", "model", limit.clone(), cost.clone());
-                let reserved = client.reserve("a", "model", limit, cost.clone(), LONG);
+                let checked =
+                    client.check(Check::new("a", "model").limits(limit.clone()).cost(cost.clone()));
+                let reserved = client.reserve(
+                    Check::new("a", "model").limits(limit).cost(cost.clone()),
+                    LONG,
+                    OnExpiry::Release,
+                );
                 for decision in [checked.await.unwrap(), reserved.await.unwrap().decision] {
                     assert!(!decision.allowed && !decision.counted);
+                    assert_eq!(decision.retry_after_ms, None);
                 }
             }
         }
@@ -271,7 +376,7 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
             cluster.signal(1, "KILL").await;
         }
     }
-    assert!(allow.check_with_cost("a", "unseen", None, named("other")).await.unwrap().allowed);
+    assert!(allow.check(Check::new("a", "unseen").cost(named("other"))).await.unwrap().allowed);
 }
 
 #[tokio::test]
@@ -279,9 +384,13 @@ async fn a_batch_that_expires_unsent_begins_no_outage() {
     let (node, timeout) = (FakeNode::start(|_, _| allow()).await, Duration::from_millis(50));
     let client = Client::builder([&node.endpoint]).timeout(timeout).build().unwrap();
     let stall = async { std::thread::sleep(timeout) };
-    let (decision, ()) = tokio::join!(biased; client.check("a", None, TWO), stall);
+    let (decision, ()) =
+        tokio::join!(biased; client.check(Check::new("a", None).limits(TWO)), stall);
     assert!(!decision.unwrap().counted && node.requests().is_empty());
-    assert!(client.check("a", None, TWO).now_or_never().is_none(), "it has not asked the cluster");
+    assert!(
+        client.check(Check::new("a", None).limits(TWO)).now_or_never().is_none(),
+        "it has not asked the cluster"
+    );
 }
 
 #[tokio::test]
@@ -290,9 +399,9 @@ async fn calls_that_find_the_queue_full_do_not_wait() {
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     // Nothing is sent meanwhile, because this task does not yield.
     for _ in 0..100_000 {
-        assert!(client.check("a", None, TWO).now_or_never().is_none());
+        assert!(client.check(Check::new("a", None).limits(TWO)).now_or_never().is_none());
     }
-    let decision = client.check("a", None, TWO).now_or_never().unwrap().unwrap();
+    let decision = client.check(Check::new("a", None).limits(TWO)).now_or_never().unwrap().unwrap();
     assert_eq!((decision.allowed, decision.counted), (true, false));
 }
 
@@ -324,7 +433,9 @@ async fn flood(
     let client = client.timeout(Duration::from_millis(500)).build().unwrap();
     let check = || {
         let client = client.clone();
-        tokio::spawn(async move { client.check("a", "login", Limit::new(100, 600_000)).await })
+        tokio::spawn(async move {
+            client.check(Check::new("a", "login").limits(Limit::new(100, 600_000))).await
+        })
     };
     let mut calls = vec![check()];
     for round in 0..100 {
@@ -357,6 +468,8 @@ async fn a_flood_gets_at_most_one_more_limit() {
         assert!((1..=200).contains(&passed), "{scenario}: {passed}");
     }
     let down = Client::new([dead_endpoint().await]).unwrap();
-    let calls = join_all((0..5_001).map(|_| down.check("a", "login", Limit::new(100, 600_000))));
+    let calls = join_all(
+        (0..5_001).map(|_| down.check(Check::new("a", "login").limits(Limit::new(100, 600_000)))),
+    );
     assert_eq!(calls.await.into_iter().filter(|one| one.as_ref().unwrap().allowed).count(), 100);
 }

@@ -7,8 +7,8 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Algorithm, Builder, Client, Decision, ErrorKind, Fallback, Filter, Format, Limit, NewEntry,
-    Period, Query, Request,
+    Algorithm, Builder, Check, Client, Cost, Decision, ErrorKind, Fallback, Filter, Format, Limit,
+    NewEntry, OnExpiry, Period, Query, Request,
 };
 use tokio::task::JoinHandle;
 
@@ -18,9 +18,12 @@ use crate::wait::wait_for;
 const LIMIT: Limit = Limit::new(100, 60_000);
 const ANSWER: Decision = Decision {
     allowed: true,
+    limit: 100,
     remaining: 95,
     reset_time_ms: 1_634_567_890_000,
     retry_after_s: None,
+    retry_after_ms: None,
+    results: Vec::new(),
     limits: Vec::new(),
     balance: None,
     would_deny: false,
@@ -63,7 +66,10 @@ async fn what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key()
         let broken = node(move |_, _| fault.clone()).await;
         let good = node(|_, _| allow()).await;
         let client = client(&[&broken.endpoint, &good.endpoint], LONG);
-        assert_eq!(client.check("user-123", "login", LIMIT).await.unwrap(), ANSWER);
+        assert_eq!(
+            client.check(Check::new("user-123", "login").limits(LIMIT)).await.unwrap(),
+            ANSWER
+        );
         let (first, second) = (&broken.requests()[0], &good.requests()[0]);
         assert_eq!((first.method.as_str(), first.path.as_str()), ("POST", "/check/batch"));
         assert_eq!(first.body, second.body);
@@ -130,7 +136,7 @@ async fn no_attempt_is_given_up_before_the_deadline() {
     let late = node(|_, _| Reply::Late(Duration::from_millis(700), ALLOWED.to_owned())).await;
     let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
     let client = client(&[&late.endpoint, &hanging[0].endpoint, &hanging[1].endpoint], LONG);
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
     assert_eq!(late.requests().len(), 1);
 }
 
@@ -139,7 +145,7 @@ async fn a_response_that_trickles_is_bounded_as_a_whole() {
     let trickling =
         node(|_, _| Reply::Parts(&[" "; 2_000], Duration::from_millis(50), End::Whole)).await;
     let client = client(&[&trickling.endpoint], Duration::from_millis(300));
-    let error = client.check("a", None, LIMIT).await.unwrap_err();
+    let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::NoResponse, None));
     assert!(error.is_retryable());
 }
@@ -148,7 +154,7 @@ async fn a_response_that_trickles_is_bounded_as_a_whole() {
 async fn if_all_nodes_refuse_the_connection_only_calls_that_are_to_wait_go_on() {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
     let hasty = client(&[&one, &other], Duration::from_secs(600));
-    let call = tokio::time::timeout(LONG, hasty.check("a", None, LIMIT));
+    let call = tokio::time::timeout(LONG, hasty.check(Check::new("a", None).limits(LIMIT)));
     let error = call.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("refused") && error.node_errors().len() == 2, "{error}");
 
@@ -157,9 +163,9 @@ async fn if_all_nodes_refuse_the_connection_only_calls_that_are_to_wait_go_on() 
     let patient = builder.wait_for_ready(true).build().unwrap();
     let took = |result: tallykeep_client::Result<()>| result.err().map(|_| began.elapsed());
     let took = tokio::join!(
-        client.commit("r", 1).map(took),
-        client.release("r").map(took),
-        patient.reset("a", None).map(took),
+        client.reservation("r").commit(Cost::All(1)).map(took),
+        client.reservation("r").release().map(took),
+        patient.reset("a", None, None).map(took),
     );
     // The last pause that ends before the deadline.
     assert!(<[_; 3]>::from(took).iter().all(|took| took.unwrap() > Duration::from_millis(200)));
@@ -170,10 +176,10 @@ async fn a_slow_node_is_overtaken_and_then_asked_last() {
     let (slow, good) = (node(|_, _| Reply::Hang).await, node(|_, _| allow()).await);
     let client = client(&[&slow.endpoint, &good.endpoint], LONG);
     let began = Instant::now();
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
     assert!(began.elapsed() >= Duration::from_millis(200), "it was asked too early");
     assert_eq!(keys(&slow), keys(&good));
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
     assert_eq!((slow.requests().len(), good.requests().len()), (1, 2));
 }
 
@@ -192,7 +198,9 @@ async fn numbering() -> FakeNode {
 
 fn spawn_check(client: &Client, number: u64) -> JoinHandle<tallykeep_client::Result<Decision>> {
     let client = client.clone();
-    tokio::spawn(async move { client.check(&number.to_string(), None, LIMIT).await })
+    tokio::spawn(
+        async move { client.check(Check::new(&number.to_string(), None).limits(LIMIT)).await },
+    )
 }
 
 #[tokio::test]
@@ -207,7 +215,9 @@ async fn concurrent_tasks_travel_together_and_each_gets_its_own_result() {
 
     let mut identifiers: Vec<_> = (0..2_500).map(|number| number.to_string()).collect();
     identifiers[200] = "bad".to_owned();
-    let calls = identifiers.iter().map(|identifier| client.check(identifier, "api", LIMIT));
+    let calls = identifiers
+        .iter()
+        .map(|identifier| client.check(Check::new(identifier, "api").limits(LIMIT)));
     for (number, decision) in (0..).zip(join_all(calls).await) {
         let expected = if number == 200 { Err(Some(400)) } else { Ok(number) };
         assert_eq!(decision.map(|one| one.remaining).map_err(|error| error.status()), expected);
@@ -238,7 +248,7 @@ async fn a_caller_that_is_cancelled_does_not_strand_the_others() {
     let slow = node(|_, asked| Reply::Late(Duration::from_millis(100), remaining(asked))).await;
     let client = client(&[&slow.endpoint], LONG);
     // This one begins the batch, and is dropped before that is sent.
-    assert!(client.check("0", None, LIMIT).now_or_never().is_none());
+    assert!(client.check(Check::new("0", None).limits(LIMIT)).now_or_never().is_none());
     let (first, second) = (spawn_check(&client, 1), spawn_check(&client, 2));
     wait_for("the batch is sent", async || !slow.requests().is_empty()).await;
     first.abort();
@@ -252,11 +262,16 @@ fn a_client_serves_several_runtimes_in_turn() {
     let threads = tokio::runtime::Runtime::new().unwrap();
     let good = threads.block_on(numbering());
     let client = client(&[&good.endpoint], LONG);
-    let check = async || assert_eq!(client.check("7", None, LIMIT).await.unwrap().remaining, 7);
+    let check = async || {
+        assert_eq!(client.check(Check::new("7", None).limits(LIMIT)).await.unwrap().remaining, 7)
+    };
     // It leaves a batch and a connection behind, which stand still while it does not run.
     let idle = runtime();
     idle.block_on(check());
-    assert!(idle.block_on(async { client.check("1", None, LIMIT).now_or_never() }).is_none());
+    assert!(
+        idle.block_on(async { client.check(Check::new("1", None).limits(LIMIT)).now_or_never() })
+            .is_none()
+    );
     for _ in 0..3 {
         runtime().block_on(check());
         threads.block_on(check());
@@ -270,8 +285,10 @@ async fn a_call_that_waits_for_its_turn_keeps_its_deadline() {
     for outage in [Reply::Hang, problem(503, "no_leader", "retry-after: 0\r\n")] {
         let node = node(move |_, _| outage.clone()).await;
         let client = client(&[&node.endpoint], Duration::from_millis(300));
-        let checks = join_all((0..6_000).map(|_| client.check("a", None, LIMIT).map(Result::err)));
-        let resets = join_all((0..200).map(|_| client.reset("a", None).map(Result::err)));
+        let checks = join_all(
+            (0..6_000).map(|_| client.check(Check::new("a", None).limits(LIMIT)).map(Result::err)),
+        );
+        let resets = join_all((0..200).map(|_| client.reset("a", None, None).map(Result::err)));
         let (checks, resets) = tokio::join!(checks, resets);
         assert!(checks.into_iter().chain(resets).all(|error| error.unwrap().is_outage()));
     }
@@ -282,12 +299,12 @@ async fn every_call_names_its_binding() {
     let node = node(|_, _| problem(404, "not_found", "")).await;
     let client = builder(&[&node.endpoint], LONG).limiter_binding("A").log_binding("B");
     let client = client.build().unwrap();
-    client.check("a", None, LIMIT).await.unwrap_err();
-    client.charge("a", None, LIMIT, 1).await.unwrap_err();
-    client.refund("a", None, 1).await.unwrap_err();
-    client.reset("a", None).await.unwrap_err();
-    client.reserve("a", None, LIMIT, 1, LONG).await.unwrap_err();
-    client.commit("r", 1).await.unwrap_err();
+    client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
+    client.charge(Check::new("a", None).limits(LIMIT), None).await.unwrap_err();
+    client.refund("a", None, 1, None).await.unwrap_err();
+    client.reset("a", None, None).await.unwrap_err();
+    client.reserve(Check::new("a", None).limits(LIMIT), LONG, OnExpiry::Release).await.unwrap_err();
+    client.reservation("r").commit(Cost::All(1)).await.unwrap_err();
     client.log(&NewEntry::new("t", "a")).await.unwrap_err();
     client.query(&Query::default()).await.unwrap_err();
     client.export(Format::Json, &Filter::default()).await.unwrap_err();
@@ -322,20 +339,30 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
         (vec![named("a"), LIMIT, named("a")], "different names"),
         (vec![LIMIT; 9], "at most 8"),
     ] {
-        let error = client.check("i", None, limits).await.unwrap_err();
+        let error = client.check(Check::new("i", None).limits(limits)).await.unwrap_err();
         assert!(error.kind() == ErrorKind::Argument && error.to_string().contains(what), "{error}");
     }
     for error in [
-        client.charge("i", None, LIMIT, 1 << 53).await.err(),
-        client.refund("i", None, [("a", 1 << 53)]).await.err(),
-        client.reserve("i", None, LIMIT, 1, Duration::ZERO).await.err(),
-        client.reset("i", "").await.err(),
-        client.reset("i", "é".repeat(257).as_str()).await.err(),
+        client.charge(Check::new("i", None).limits(LIMIT).cost(1 << 53), None).await.err(),
+        client.refund("i", None, [("a", 1 << 53)], None).await.err(),
+        client
+            .reserve(Check::new("i", None).limits(LIMIT), Duration::ZERO, OnExpiry::Release)
+            .await
+            .err(),
+        client.check_all(&[]).await.err(),
+        client.check_all(&vec![Check::new("i", "t"); 17]).await.err(),
+        client.reservation("r").commit(Cost::All(1 << 53)).await.err(),
+        client.grant("", "t", "id", ("a", 1), None).await.err(),
+        client.revoke_grant("", "t", "id", 0).await.err(),
+        client.list_grants("", "t").await.err(),
+        client.get_terms("", "t").await.err(),
+        client.reset("i", "", None).await.err(),
+        client.reset("i", "é".repeat(257).as_str(), None).await.err(),
     ] {
         assert_eq!(error.unwrap().kind(), ErrorKind::Argument);
     }
     let most = Limit::new((1 << 53) - 1, 34_560_000_000);
-    client.check("i", "x".repeat(512).as_str(), [most, LIMIT]).await.unwrap();
+    client.check(Check::new("i", "x".repeat(512).as_str()).limits([most, LIMIT])).await.unwrap();
 }
 
 #[tokio::test]
@@ -353,7 +380,7 @@ async fn a_mistake_of_the_program_is_no_outage() {
     ] {
         let node = node(move |_, _| mistake.clone()).await;
         let client = builder(&[&node.endpoint], LONG).fallback(Fallback::Allow).build().unwrap();
-        let error = client.check("a", None, LIMIT).await.unwrap_err();
+        let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
         assert!(!error.is_outage(), "{error}");
     }
 }
@@ -369,7 +396,7 @@ async fn a_503_or_a_tokens_429_is_asked_of_the_others_and_again_after_its_retry_
         let other = node(move |_, _| problem(status, code, "retry-after: 30\r\n")).await;
         let client = client(&[&busy.endpoint, &other.endpoint], LONG);
         let began = Instant::now();
-        assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+        assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
         assert!(began.elapsed() >= Duration::from_secs(1));
         assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
         assert_eq!(keys(&busy), keys(&other));
@@ -398,7 +425,7 @@ async fn a_retry_after_beyond_the_deadline_is_not_waited_for() {
 async fn a_node_that_says_to_come_back_at_once_is_not_asked_without_a_pause() {
     let busy = node(|_, _| problem(503, "overloaded", "retry-after: 0\r\n")).await;
     let client = client(&[&busy.endpoint], Duration::from_secs(1));
-    assert_eq!(client.reset("a", None).await.unwrap_err().status(), Some(503));
+    assert_eq!(client.reset("a", None, None).await.unwrap_err().status(), Some(503));
     assert!((2..=20).contains(&busy.requests().len()), "{} requests", busy.requests().len());
 }
 
@@ -414,13 +441,20 @@ async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
         whole(429, "{}"),
     ] {
         let node = node(move |before, _| if before == 0 { fault.clone() } else { allow() }).await;
-        assert_eq!(client(&[&node.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
+        assert_eq!(
+            client(&[&node.endpoint], LONG)
+                .check(Check::new("a", None).limits(LIMIT))
+                .await
+                .unwrap(),
+            ANSWER
+        );
         assert_eq!(keys(&node).len(), 1);
     }
     let full =
         node(move |_, _| whole(429, r#"{"allowed":false,"remaining":0,"resetTime":1}"#)).await;
-    let reserved = client(&[&full.endpoint], LONG).reserve("a", None, LIMIT, 1, LONG).await;
-    assert!(reserved.unwrap().decision.counted && full.requests().len() == 1);
+    let checks = [Check::new("a", None).limits(LIMIT)];
+    let decision = client(&[&full.endpoint], LONG).check_all(&checks).await.unwrap();
+    assert!(decision.counted && full.requests().len() == 1);
 }
 
 #[tokio::test]
@@ -429,7 +463,7 @@ async fn a_507_is_the_whole_clusters() {
     for code in ["insufficient_storage", "object_full", "objects_full"] {
         let full = node(move |_, _| problem(507, code, "")).await;
         let client = client(&[&full.endpoint, &other.endpoint], LONG);
-        let error = client.check("a", None, LIMIT).await.unwrap_err();
+        let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
         assert_eq!((error.is_outage(), error.status()), (true, Some(507)));
         assert_eq!((error.code(), error.is_retryable()), (Some(code), false));
         assert_eq!(full.requests().len(), 1);
@@ -446,8 +480,8 @@ async fn a_callers_key_is_sent_and_a_query_has_none() {
     };
     let good = node(move |_, asked| Reply::Whole(200, String::new(), body(asked).to_owned())).await;
     let client = client(&[&good.endpoint], LONG).with_idempotency_key("order-17").unwrap();
-    client.check("a", None, LIMIT).await.unwrap();
-    client.reset("a", "login").await.unwrap();
+    client.check(Check::new("a", None).limits(LIMIT)).await.unwrap();
+    client.reset("a", "login", None).await.unwrap();
     assert_eq!(client.log(&NewEntry::new("t", "a")).await.unwrap(), "i");
     assert_eq!(client.query(&Query::default()).await.unwrap().cursor.as_deref(), Some("c"));
     let requests = good.requests();
@@ -464,7 +498,7 @@ async fn a_token_throttled_until_the_deadline_is_an_error_and_not_a_denial() {
     let headers = "retry-after: 1\r\nx-request-id: r-1\r\n";
     let busy = node(move |_, _| problem(429, "token_rate_limited", headers)).await;
     let client = client(&[&busy.endpoint], Duration::from_millis(500));
-    let error = client.check("a", None, LIMIT).await.unwrap_err();
+    let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     let said = "returned 429: detail of token_rate_limited (request r-1)";
     assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(429)));
@@ -487,14 +521,14 @@ async fn a_foreign_response_is_a_protocol_error() {
     for (status, body) in cases {
         let other = node(move |_, _| Reply::Whole(status, String::new(), body.to_owned())).await;
         let client = client(&[&other.endpoint], LONG);
-        let error = client.check("a", None, LIMIT).await.unwrap_err();
+        let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
         assert_eq!((error.kind(), error.status()), (ErrorKind::Protocol, Some(status)), "{body}");
         assert!(!error.is_retryable());
     }
     let other =
         node(|_, _| Reply::Whole(200, String::new(), r#"{"success":false}"#.to_owned())).await;
     let client = client(&[&other.endpoint], LONG);
-    assert_eq!(client.reset("a", None).await.unwrap_err().kind(), ErrorKind::Protocol);
+    assert_eq!(client.reset("a", None, None).await.unwrap_err().kind(), ErrorKind::Protocol);
     let error = client.log(&NewEntry::new("t", "a")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Protocol);
 }
@@ -503,7 +537,7 @@ async fn a_foreign_response_is_a_protocol_error() {
 async fn a_4xx_is_reported_with_the_clusters_message() {
     let refusing = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
     let client = client(&[&refusing.endpoint], LONG);
-    let error = client.check("a", None, LIMIT).await.unwrap_err();
+    let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!(error.to_string(), "tallykeep returned 422: detail of idempotency_key_reused");
     assert_eq!(error.kind(), ErrorKind::Request);
     assert_eq!((error.status(), error.code()), (Some(422), Some("idempotency_key_reused")));
@@ -516,7 +550,10 @@ async fn a_redirect_is_not_followed_and_the_token_stays_here() {
     let other = node(|_, _| allow()).await;
     let location = format!("location: {}/check\r\n", other.endpoint);
     let moved = node(move |_, _| Reply::Whole(307, location.clone(), String::new())).await;
-    let error = client(&[&moved.endpoint], LONG).check("a", None, LIMIT).await.unwrap_err();
+    let error = client(&[&moved.endpoint], LONG)
+        .check(Check::new("a", None).limits(LIMIT))
+        .await
+        .unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::Protocol, Some(307)));
     assert!(other.requests().is_empty());
 }
@@ -617,13 +654,13 @@ async fn an_error_says_whether_the_call_may_have_been_applied_and_its_key() {
         (problem(503, "no_leader", ""), false),
     ] {
         let node = node(move |_, _| reply.clone()).await;
-        let error = client(&[&node.endpoint], timeout).reset("a", None).await.unwrap_err();
+        let error = client(&[&node.endpoint], timeout).reset("a", None, None).await.unwrap_err();
         assert_eq!(error.may_be_applied(), expected, "{error}");
         let key = error.idempotency_key().expect("it was sent with a key");
         assert!(node.requests()[0].key().unwrap().starts_with(&format!("\"{key}\";ttl=")));
     }
     let dead = dead_endpoint().await;
-    let error = client(&[&dead], timeout).reset("a", None).await.unwrap_err();
+    let error = client(&[&dead], timeout).reset("a", None, None).await.unwrap_err();
     assert!(!error.may_be_applied() && error.node_errors()[0].contains(&dead));
 }
 
@@ -670,6 +707,8 @@ async fn a_background_entry_is_resent_with_the_same_key_and_token() {
     let id = client.log_in_background(&entry);
     wait_for("the entry is sent", async || !node.requests().is_empty()).await;
     client.set_token("new").unwrap();
+    wait_for("a flush ends", async || client.flush().await).await;
+    assert_eq!(node.requests().len(), 3, "the flush has waited for the entry");
     assert_eq!(id.await.unwrap().as_deref(), Some("one"));
     assert_eq!(keys(&node).len(), 1);
     assert!(node.requests()[0].key().unwrap().ends_with(";ttl=360"));

@@ -8,8 +8,11 @@ mod fallback;
 mod faults;
 mod nodes;
 mod readme;
+mod reservations;
+mod scenarios;
 #[cfg(feature = "rustls")]
 mod tls;
 #[path = "../../../../tests/vectors/mod.rs"]
 mod vectors;
 mod wait;
+mod waiting;

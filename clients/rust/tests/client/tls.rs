@@ -1,6 +1,6 @@
 //! `https` endpoints.
 
-use tallykeep_client::{Client, ErrorKind, Limit};
+use tallykeep_client::{Check, Client, ErrorKind, Limit};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
@@ -12,18 +12,22 @@ const LIMIT: Limit = Limit::new(5, 3_600_000);
 async fn a_node_with_tls_is_asked_if_its_ca_is_trusted_and_is_no_outage_if_not() {
     let cluster = Cluster::start(1).await;
     let client = Client::from_url(&cluster.url).unwrap();
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap().remaining, 4);
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap().remaining, 4);
 
     client.set_token("wrong").unwrap();
-    let error = client.check("a", None, LIMIT).await.unwrap_err();
+    let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.status(), error.is_outage()), (Some(401), false), "{error}");
 
     let distrustful = Client::new(cluster.connection().endpoints).unwrap();
-    let error = distrustful.check("a", None, LIMIT).await.unwrap_err();
+    let error = distrustful.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.kind(), error.is_outage()), (ErrorKind::Protocol, false), "{error}");
 
     let in_the_clear = cluster.connection().endpoints[0].replace("https:", "http:");
-    let error = Client::new([in_the_clear]).unwrap().check("a", None, LIMIT).await.unwrap_err();
+    let error = Client::new([in_the_clear])
+        .unwrap()
+        .check(Check::new("a", None).limits(LIMIT))
+        .await
+        .unwrap_err();
     assert_eq!((error.code(), error.is_outage()), (Some("not_tls"), false), "{error}");
 }
 
@@ -37,6 +41,10 @@ async fn a_server_without_tls_at_an_https_endpoint_is_no_outage() {
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         }
     });
-    let error = Client::new([endpoint]).unwrap().check("a", None, LIMIT).await.unwrap_err();
+    let error = Client::new([endpoint])
+        .unwrap()
+        .check(Check::new("a", None).limits(LIMIT))
+        .await
+        .unwrap_err();
     assert_eq!((error.kind(), error.is_outage()), (ErrorKind::Protocol, false), "{error}");
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::vectors;
-use crate::api::Check;
+use crate::check::Check;
 use crate::counts::Counts;
 use crate::{Algorithm, Cost, Decision, Limit};
 
@@ -15,14 +15,13 @@ fn of(algorithm: Algorithm) -> Limit {
 }
 
 fn take(counts: &mut Counts, identifier: &str, limit: &Limit, cost: u64, now_ms: u64) -> Decision {
-    let check = Check::new(identifier, None, limit.clone(), cost.into()).unwrap();
-    counts.decide(&check, &check.limits, None, now_ms)
+    let check = Check::new(identifier, None).limits(limit.clone()).cost(cost);
+    counts.decide(&[(&check, &check.limits)], None, now_ms).remove(0)
 }
 
 fn reserve(counts: &mut Counts, id: &str, limit: &Limit, cost: u64, now_ms: u64) -> Decision {
-    let check = Check::new("a", None, limit.clone(), cost.into()).unwrap();
-    let check = Check { ttl_ms: Some(5_000), ..check };
-    counts.decide(&check, &check.limits, Some(id), now_ms)
+    let check = Check::new("a", None).limits(limit.clone()).cost(cost);
+    counts.decide(&[(&check, &check.limits)], Some((id, 5_000)), now_ms).remove(0)
 }
 
 #[test]
@@ -37,8 +36,9 @@ fn it_decides_as_in_all_clients() {
                 number => Cost::All(number.as_u64().unwrap()),
             };
             let identifier = step["identifier"].as_str().unwrap();
-            let check = Check::new(identifier, Some("t"), limits, cost).unwrap();
-            let got = counts.decide(&check, &check.limits, None, step["time_ms"].as_u64().unwrap());
+            let check = Check::new(identifier, "t").cost(cost);
+            let now_ms = step["time_ms"].as_u64().unwrap();
+            let got = counts.decide(&[(&check, &limits)], None, now_ms).remove(0);
             for (name, value) in [
                 ("allowed", json!(got.allowed)),
                 ("remaining", json!(got.remaining)),
@@ -59,7 +59,7 @@ fn a_settlement_corrects_the_count_once() {
             let mut counts = Counts::default();
             assert_eq!(reserve(&mut counts, "r", &limit, 6, 0).remaining, 4);
             for _ in 0..2 {
-                counts.settle("r", &real.into(), 0);
+                counts.settle("r", Some(&real.into()), 0).unwrap();
                 assert_eq!(take(&mut counts, "a", &limit, 0, 0).remaining, remaining);
             }
         }
@@ -72,7 +72,7 @@ fn a_late_release_gives_back_nothing_that_others_have_used() {
         let mut counts = Counts::default();
         assert!(reserve(&mut counts, "r", &limit, 10, 0).allowed);
         assert!(take(&mut counts, "a", &limit, 10, 10_000).allowed);
-        counts.settle("r", &0.into(), 10_000);
+        counts.settle("r", Some(&0.into()), 10_000).unwrap();
         assert!(!take(&mut counts, "a", &limit, 1, 10_000).allowed);
     }
 }
@@ -83,7 +83,7 @@ fn a_concurrent_request_counts_as_one_until_it_is_settled_or_its_time_is_over() 
         (Counts::default(), Limit { requests: 1, ..of(Algorithm::Concurrency) });
     assert!(reserve(&mut counts, "first", &limit, 500, 0).allowed);
     assert!(!reserve(&mut counts, "second", &limit, 1, 0).allowed);
-    counts.settle("first", &700.into(), 0);
+    counts.settle("first", Some(&700.into()), 0).unwrap();
     assert!(reserve(&mut counts, "third", &limit, 1, 0).allowed);
     assert!(!reserve(&mut counts, "fourth", &limit, 1, 4_999).allowed);
     assert!(reserve(&mut counts, "fifth", &limit, 1, 5_000).allowed);

@@ -1,0 +1,204 @@
+//! How reservations end, and how they and charges are batched.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tallykeep_client::{Check, Client, Cost, Fallback, OnExpiry, Reservation};
+use tokio::runtime::{self, Runtime};
+
+use crate::fake::{FakeNode, ReceivedRequest, Reply, problem};
+use crate::wait::wait_for;
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Returns the response to a batch in which everything succeeds. A reservation's id is its identifier.
+fn accept(asked: &ReceivedRequest) -> String {
+    let allowed = |item: &Value| {
+        let id = item["identifier"].as_str().unwrap_or("list");
+        json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1, "reservation": id})
+    };
+    let items = asked.items(match asked.path.as_str() {
+        "/reserve/batch" => "reservations",
+        "/settle/batch" => "settlements",
+        "/charge/batch" => "charges",
+        other => panic!("unexpected path {other}"),
+    });
+    json!({"results": items.iter().map(allowed).collect::<Vec<_>>()}).to_string()
+}
+
+async fn start(
+    reply: impl Fn(usize, &ReceivedRequest) -> Option<Reply> + Send + Sync + 'static,
+) -> (FakeNode, Client) {
+    let node = FakeNode::start(move |before, asked| {
+        reply(before, asked).unwrap_or_else(|| Reply::Whole(200, String::new(), accept(asked)))
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(Fallback::Fail);
+    (node, client.build().unwrap())
+}
+
+async fn reserve(client: &Client, identifier: &str, cost: impl Into<Cost>) -> Reservation {
+    let check = Check::new(identifier, "t").cost(cost);
+    client.reserve(check, LONG, OnExpiry::Release).await.unwrap().reservation.unwrap()
+}
+
+/// Flushes the client, and returns all settlements that the node has received.
+async fn read_settlements(node: &FakeNode, client: &Client) -> Vec<Value> {
+    assert!(client.flush().await);
+    let batches = node.requests().into_iter().filter(|one| one.path == "/settle/batch");
+    batches.flat_map(|one| one.items("settlements")).collect()
+}
+
+fn commit(id: &str, cost: Value) -> Value {
+    json!({"reservation": id, "action": "commit", "cost": cost})
+}
+
+fn release(id: &str) -> Value {
+    json!({"reservation": id, "action": "release"})
+}
+
+#[tokio::test]
+async fn a_commit_and_a_drop_settle_the_recorded_cost() {
+    let named = || Cost::from([("a", 50), ("b", 60)]);
+    let parts = vec![[("a", 1), ("c", 2)].into(), [("a", 3)].into()];
+    for (reserved, recorded, committed, dropped) in [
+        (Cost::All(5), vec![], Value::Null, Value::Null),
+        (Cost::All(5), vec![Cost::All(1), Cost::All(2)], json!(2), json!(2)),
+        (Cost::All(5), vec![[("a", 1)].into()], json!({"a": 1}), json!({"a": 1})),
+        (named(), vec![], Value::Null, json!({"a": 0, "b": 0})),
+        (named(), vec![Cost::All(0)], json!(0), json!(0)),
+        (named(), parts, json!({"a": 3, "c": 2}), json!({"a": 3, "b": 0, "c": 2})),
+    ] {
+        let (node, client) = start(|_, _| None).await;
+        let prepare = async |id| {
+            let mut reservation = reserve(&client, id, reserved.clone()).await;
+            recorded.iter().for_each(|cost| reservation.record(cost.clone()));
+            reservation
+        };
+        prepare("explicit").await.commit(Cost::All(9)).await.unwrap();
+        prepare("released").await.release().await.unwrap();
+        prepare("committed").await.commit(None).await.unwrap();
+        drop(client.reservation(&prepare("handed over").await.into_id()));
+        drop(prepare("dropped").await);
+        let expected = [
+            commit("explicit", json!(9)),
+            release("released"),
+            commit("committed", committed),
+            commit("dropped", dropped),
+        ];
+        assert_eq!(read_settlements(&node, &client).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_reservation_of_several_checks_commits_0_for_the_names_of_all() {
+    let (node, client) = start(|_, _| None).await;
+    let check = || Check::new("a", "t");
+    let checks = [check().cost([("a", 5)]), check().cost(2), check().cost([("b", 5)]), check()];
+    drop(client.reserve_all(&checks, LONG, OnExpiry::Charge).await.unwrap());
+    assert_eq!(read_settlements(&node, &client).await, [commit("list", json!({"a": 0, "b": 0}))]);
+    let sent = node.requests()[0].items("reservations").remove(0);
+    assert_eq!((&sent["ttlMs"], &sent["onExpiry"]), (&json!(60_000), &json!("charge")));
+}
+
+#[tokio::test]
+async fn a_reservation_is_committed_in_a_panic_on_a_thread_without_a_runtime() {
+    let (node, client) = start(|_, _| None).await;
+    let mut reservation = reserve(&client, "a", 5).await;
+    // This blocks the runtime's only thread, so a drop that waits for its commit would never return.
+    let worker = std::thread::spawn(move || {
+        reservation.record(3);
+        panic!("the call has failed");
+    });
+    assert!(worker.join().is_err());
+    assert_eq!(read_settlements(&node, &client).await, [commit("a", json!(3))]);
+}
+
+#[test]
+fn a_reservation_can_outlive_its_runtime() {
+    let runtime = || runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let threads = Runtime::new().unwrap();
+    let (node, client) = threads.block_on(start(|_, _| None));
+    let [moved, orphan] = ["moved", "orphan"].map(|id| runtime().block_on(reserve(&client, id, 1)));
+    drop(orphan);
+    runtime().block_on(client.reservation("orphan").release()).unwrap();
+    let settlements = threads.block_on(async {
+        drop(moved);
+        read_settlements(&node, &client).await
+    });
+    assert_eq!(settlements, [release("orphan"), commit("moved", Value::Null)]);
+}
+
+#[tokio::test]
+async fn a_settlement_is_sent_and_resent_although_its_future_is_dropped() {
+    let outage = || problem(503, "no_leader", "retry-after: 3600\r\n");
+    let (node, client) = start(move |before, _| (before == 0).then(outage)).await;
+    drop(client.reservation("a").commit(Cost::All(3)));
+    drop(client.reservation("b").release());
+    let mut settlements = read_settlements(&node, &client).await;
+    settlements.sort_by_key(|one| one["reservation"].to_string());
+    let (a, b) = (commit("a", json!(3)), release("b"));
+    assert_eq!(settlements, [a.clone(), a, b.clone(), b]);
+}
+
+#[tokio::test]
+async fn a_reservation_that_its_caller_does_not_receive_is_released() {
+    let late = |asked: &ReceivedRequest| Reply::Late(Duration::from_millis(200), accept(asked));
+    let (node, client) = start(move |_, asked| Some(late(asked))).await;
+    assert!(reserve(&client, "unsent", 1).now_or_never().is_none());
+    {
+        let mut call = pin!(reserve(&client, "in flight", 1));
+        assert!((&mut call).now_or_never().is_none());
+        wait_for("the reservation is sent", async || !node.requests().is_empty()).await;
+    }
+    assert_eq!(read_settlements(&node, &client).await, [release("in flight")]);
+    {
+        let mut call = pin!(reserve(&client, "unread", 1));
+        assert!((&mut call).now_or_never().is_none());
+        // This one is in the same batch, so both have arrived.
+        reserve(&client, "kept", 1).await.into_id();
+    }
+    assert_eq!(read_settlements(&node, &client).await, [release("in flight"), release("unread")]);
+}
+
+#[tokio::test]
+async fn reservations_settlements_and_charges_travel_in_batches_unless_they_have_a_key() {
+    let (node, client) = start(|_, _| None).await;
+    let ids: Vec<_> = (0..20).map(|number| number.to_string()).collect();
+    let reservations = join_all(ids.iter().map(|id| reserve(&client, id, 1))).await;
+    assert!(reservations.iter().map(Reservation::id).eq(&ids));
+    let commits = join_all(reservations.into_iter().map(|one| one.commit(None))).await;
+    assert!(commits.iter().all(Result::is_ok));
+    let keyed = client.with_idempotency_key("order-17").unwrap();
+    let charges = [&client, &client, &client].map(|one| one.charge(Check::new("a", "t"), None));
+    let (charges, alone) =
+        tokio::join!(join_all(charges), keyed.charge(Check::new("b", "t"), None));
+    assert!(charges.iter().all(Result::is_ok) && alone.is_ok());
+
+    let requests = node.requests();
+    assert_eq!(requests.len(), 4);
+    assert_eq!((requests[0].items("reservations").len(), requests[0].key().is_some()), (20, true));
+    assert_eq!((requests[1].items("settlements").len(), requests[1].key()), (20, None));
+    for one in &requests[2..] {
+        let is_keyed = one.key() == Some("\"order-17\"");
+        assert_eq!(one.items("charges").len(), if is_keyed { 1 } else { 3 });
+    }
+}
+
+#[tokio::test]
+async fn a_flood_of_checks_does_not_delay_a_commit() {
+    let (node, client) =
+        start(|_, asked| (asked.path == "/check/batch").then_some(Reply::Hang)).await;
+    let mut hanging = Vec::new();
+    for sent in 1..=4 {
+        let client = client.clone();
+        hanging.push(tokio::spawn(async move { client.check(Check::new("a", "t")).await }));
+        wait_for("the check is sent", async || node.requests().len() == sent).await;
+    }
+    while client.check(Check::new("a", "t")).now_or_never().is_none() {}
+    client.reservation("a").commit(None).await.unwrap();
+    assert!(hanging.iter().all(|check| !check.is_finished()));
+}

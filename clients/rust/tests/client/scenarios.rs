@@ -1,0 +1,213 @@
+//! Runs `tests/scenarios.json` of the repository, which every client must pass.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tallykeep_client::{
+    Check, Client, Cost, Decision, ErrorKind, Filter, Limit, NewEntry, OnExpiry, Query,
+    Reservation, Result,
+};
+
+use crate::nodes::Cluster;
+
+const SCENARIOS: &str = include_str!("../../../../tests/scenarios.json");
+const LONG: Duration = Duration::from_secs(60);
+
+/// One caller in a scenario.
+struct Caller<'a> {
+    client: &'a Client,
+    identifier: &'a str,
+    reservations: BTreeMap<String, Reservation>,
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().unwrap()
+}
+
+fn parse_cost(cost: &Value) -> Option<Cost> {
+    let named = || Cost::ByName(serde_json::from_value(cost.clone()).unwrap());
+    (!cost.is_null()).then(|| cost.as_u64().map_or_else(named, Cost::All))
+}
+
+fn parse_check<'a>(args: &'a Value, identifier: &'a str) -> Check<'a> {
+    let limits: Option<Vec<Limit>> = serde_json::from_value(args["limits"].clone()).unwrap();
+    let check =
+        Check::new(args["identifier"].as_str().unwrap_or(identifier), args["type"].as_str());
+    check.limits(limits.unwrap_or_default()).cost(parse_cost(&args["cost"]).unwrap_or(Cost::All(1)))
+}
+
+fn describe(decision: &Decision) -> Value {
+    json!({
+        "allowed": decision.allowed,
+        "limit": decision.limit,
+        "remaining": decision.remaining,
+        "balance": decision.balance,
+        "retryAfter": decision.retry_after_s,
+        "retryAfterMs": decision.retry_after_ms,
+        "counted": decision.counted,
+        "results": decision.results.iter().map(describe).collect::<Vec<_>>(),
+    })
+}
+
+fn is_match(actual: &Value, expected: &Value) -> bool {
+    match expected {
+        Value::Object(bounds) if bounds.contains_key("min") => {
+            (bounds["min"].as_u64()..=bounds["max"].as_u64()).contains(&actual.as_u64())
+        }
+        Value::Object(fields) => fields.iter().all(|(name, one)| is_match(&actual[name], one)),
+        Value::Array(items) => actual.as_array().is_some_and(|actual| {
+            actual.len() == items.len() && actual.iter().zip(items).all(|(a, b)| is_match(a, b))
+        }),
+        _ => actual == expected,
+    }
+}
+
+impl<'a> Caller<'a> {
+    fn new(client: &'a Client, identifier: &'a str) -> Self {
+        Self { client, identifier, reservations: BTreeMap::new() }
+    }
+
+    async fn run(&mut self, step: &Value) {
+        for _ in 0..step["times"].as_u64().unwrap_or(1) {
+            let result = match step["on"].as_str() {
+                Some(name) => self.settle(name, step).await.map(|()| Value::Null),
+                None => self.call(step).await,
+            };
+            let code = result.as_ref().err().map(|error| match error.kind() {
+                ErrorKind::Argument => "argument",
+                _ => error.code().unwrap_or("no code"),
+            });
+            let context = format!("{}: {step}: {result:?}", self.identifier);
+            assert_eq!(code, step["error"].as_str(), "{context}");
+            if let Some(expected) = step.get("expect") {
+                assert!(is_match(&result.unwrap(), expected), "{context}");
+            }
+        }
+    }
+
+    /// Makes a call on the reservation `name`. Once it is settled, a handle takes its place.
+    async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
+        let (held, cost) =
+            (self.reservations.get_mut(name).unwrap(), parse_cost(&step["args"]["cost"]));
+        if step["call"] == "record" {
+            held.record(cost.unwrap());
+            return Ok(());
+        }
+        let handle = self.client.reservation(held.id());
+        let reservation = std::mem::replace(held, handle);
+        match step["call"].as_str().unwrap() {
+            "commit" | "finish" => reservation.commit(cost).await,
+            "release" => reservation.release().await,
+            "fail" => {
+                drop(reservation);
+                assert!(self.client.flush().await);
+                Ok(())
+            }
+            other => panic!("unknown call {other}"),
+        }
+    }
+
+    async fn call(&mut self, step: &Value) -> Result<Value> {
+        let args = &step["args"];
+        let text = |name: &str| args[name].as_str().unwrap();
+        let identifier = args["identifier"].as_str().unwrap_or(self.identifier);
+        let wait = Duration::from_millis(args["waitMs"].as_u64().unwrap_or(0));
+        let mut client = self.client.with_wait(wait);
+        if let Some(key) = args["idempotencyKey"].as_str() {
+            client = client.with_idempotency_key(&format!("{identifier}{key}"))?;
+        }
+        let check = parse_check(args, identifier);
+        let checks = args["checks"].as_array().into_iter().flatten();
+        let checks: Vec<_> = checks.map(|one| parse_check(one, identifier)).collect();
+        Ok(match step["call"].as_str().unwrap() {
+            "check" => describe(&client.check(check).await?),
+            "checkAll" => describe(&client.check_all(&checks).await?),
+            "charge" => describe(&client.charge(check, args["time"].as_u64()).await?),
+            call @ ("reserve" | "reserveAll") => {
+                let reserved = match call {
+                    "reserve" => client.reserve(check, LONG, OnExpiry::Release).await?,
+                    _ => client.reserve_all(&checks, LONG, OnExpiry::Release).await?,
+                };
+                let name = step["as"].as_str().map(str::to_owned);
+                self.reservations.extend(name.zip(reserved.reservation));
+                describe(&reserved.decision)
+            }
+            "reset" => json!(client.reset(identifier, text("type"), args["limit"].as_str()).await?),
+            "refund" => {
+                let (amount, time_ms) =
+                    (parse_cost(&args["amount"]).unwrap(), args["time"].as_u64());
+                let refund = client.refund(identifier, text("type"), amount, time_ms).await?;
+                let metered = refund.metered.iter();
+                let metered = metered.map(|(name, paid)| (name, json!({"credits": paid.credits})));
+                json!({"refunded": refund.refunded, "metered": metered.collect::<BTreeMap<_, _>>()})
+            }
+            "queryUsage" => {
+                client.query_usage(&[("type", text("type")), ("identifier", identifier)]).await?
+            }
+            "grant" => {
+                let amount = (text("limit"), args["amount"].as_u64().unwrap());
+                client.grant(identifier, text("type"), text("id"), amount, None).await?
+            }
+            "revokeGrant" => client.revoke_grant(identifier, text("type"), text("id"), 0).await?,
+            "listGrants" => client.list_grants(identifier, text("type")).await?,
+            "getTerms" => client.get_terms(identifier, text("type")).await?,
+            "changeTerms" => {
+                client.change_terms(identifier, text("type"), json!({"plan": args["plan"]})).await?
+            }
+            "log" => {
+                let entry = NewEntry::new(text("type"), text("action")).user_id(identifier);
+                json!(client.log(&entry).await?)
+            }
+            "query" => {
+                let [type_, user_id] =
+                    [text("type"), identifier].map(|one| Some(vec![one.to_owned()]));
+                let filter = Filter { type_, user_id, ..Filter::default() };
+                let page = client.query(&Query { filter, ..Query::default() }).await?;
+                let entries = page.entries.iter().map(|entry| json!({"action": entry.action}));
+                json!({"entries": entries.collect::<Vec<_>>()})
+            }
+            other => panic!("unknown call {other}"),
+        })
+    }
+}
+
+async fn lose_leader(cluster: &Cluster, client: &Client, identifier: &str, step: &Value) {
+    let [callers, rounds] = ["callers", "rounds"].map(|name| step["args"][name].as_u64().unwrap());
+    let run_rounds = async |rounds| {
+        let mut caller = Caller::new(client, identifier);
+        for step in (0..rounds).flat_map(|_| list(&step["steps"])) {
+            caller.run(step).await;
+        }
+    };
+    let leader = cluster.leader().await;
+    join_all((0..callers).map(|_| run_rounds(1))).await;
+    // The last round waits for the signal, so that no machine is fast enough to finish before it.
+    let rest = join_all((0..callers).map(|_| run_rounds(rounds - 2)));
+    tokio::join!(rest, cluster.signal(leader, "KILL"));
+    join_all((0..callers).map(|_| run_rounds(1))).await;
+}
+
+#[tokio::test]
+async fn the_scenarios_of_all_clients_pass() {
+    let file: Value = serde_json::from_str(SCENARIOS).unwrap();
+    let cluster = Cluster::start(3).await;
+    for command in list(&file["setup"]) {
+        let words: Vec<_> = list(command).iter().map(|word| word.as_str().unwrap()).collect();
+        cluster.call(&format!("run {}", words.join(" "))).await;
+    }
+    let client = cluster.builder().timeout(LONG).build().unwrap();
+    let mut scenarios: Vec<_> = file["scenarios"].as_object().unwrap().iter().collect();
+    // A JSON object does not keep its order, and the leader must be lost last.
+    scenarios.sort_by_key(|(_, steps)| list(steps).iter().any(|step| step["call"] == "loseLeader"));
+    for (name, steps) in scenarios {
+        let mut caller = Caller::new(&client, name);
+        for step in list(steps) {
+            match step["call"].as_str() {
+                Some("loseLeader") => lose_leader(&cluster, &client, name, step).await,
+                _ => caller.run(step).await,
+            }
+        }
+    }
+}
