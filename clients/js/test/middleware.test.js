@@ -1,11 +1,12 @@
 /** The Express and Hono middlewares, in real servers. */
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import test from "node:test";
 
 import express from "express";
 import { Hono } from "hono";
-import { durableObjects } from "tallykeep-client";
+import { Client, networkOf } from "tallykeep-client";
 import { rateLimit as expressLimit } from "tallykeep-client/express";
 import { rateLimit as honoLimit } from "tallykeep-client/hono";
 
@@ -15,8 +16,9 @@ import { installCluster } from "./support/installed.js";
 import { serve } from "./support/serve.js";
 
 const cluster = await installCluster(test);
+await cluster.run("policy", "put", "model", "tokens=1000/year,metered");
 
-const CONFIG = { requests: 2, windowMs: 60_000 };
+const LIMIT = { requests: 2, windowMs: 60_000 };
 
 /** The guide's answers to two requests that are allowed and one that is not. */
 async function assertLimited(get) {
@@ -37,15 +39,15 @@ async function assertLimited(get) {
 }
 
 test("Express", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const app = express();
-  app.get("/ip", expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
-  const byKey = expressLimit({ env, type: "key", config: CONFIG, identifier: (request) => request.get("X-Api-Key") });
+  app.get("/ip", expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
+  const byKey = expressLimit({ client, type: "key", limits: LIMIT, identifier: (request) => request.get("X-Api-Key") });
   app.get("/key", byKey, (_, response) => response.send("hello"));
   const broken = expressLimit({
-    env,
+    client,
     type: "key",
-    config: CONFIG,
+    limits: LIMIT,
     identifier: () => {
       throw new Error("mine");
     },
@@ -65,9 +67,9 @@ test("Express", async (t) => {
 });
 
 test("Express counts an IPv6 network as one client, and each IPv4 address by itself", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const app = express().set("trust proxy", "loopback");
-  app.use(expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
+  app.use(expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
   const url = await serve(t, app);
   const clients = [
     ["2001:db8::1", "2001:db8::2", "2001:db8:0:0:a:b:c:d"],
@@ -82,13 +84,29 @@ test("Express counts an IPv6 network as one client, and each IPv4 address by its
   }
 });
 
+test("networkOf groups IPv6 addresses by a shorter prefix", () => {
+  for (const [prefixLength, network] of [
+    [64, "2001:db8:1:2ff::/64"],
+    [63, "2001:db8:1:2fe::/63"],
+    [56, "2001:db8:1:200::/56"],
+    [48, "2001:db8:1:0::/48"],
+    [20, "2001:0:0:0::/20"],
+    [1, "0:0:0:0::/1"],
+  ]) {
+    assert.equal(networkOf("2001:db8:1:2ff:a:b:c:d", { prefixLength }), network);
+    assert.equal(networkOf("::ffff:1.2.3.4", { prefixLength }), "1.2.3.4");
+  }
+  for (const prefixLength of [0, 65, 56.5, "56"])
+    assert.throws(() => networkOf("1.2.3.4", { prefixLength }), TypeError);
+});
+
 test("Express 4, which does not look at promises, is told of errors", async () => {
-  const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
+  const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   const error = new Error("mine");
   const limit = expressLimit({
-    env,
+    client,
     type: "a",
-    config: CONFIG,
+    limits: LIMIT,
     identifier: () => {
       throw error;
     },
@@ -98,11 +116,14 @@ test("Express 4, which does not look at promises, is told of errors", async () =
   assert.deepEqual(told, [error]);
 });
 
-/** Both middlewares, each in front of a handler that says hello. The returned function sends a request with a plan. */
+/**
+ * Both frameworks, with a middleware for each set of options in front of a handler that says hello. The returned
+ * function sends a request with a plan.
+ */
 const servers = {
-  Express: async (t, options) => {
+  Express: async (t, ...all) => {
     const app = express();
-    app.get("/", expressLimit(options), (_, response) => response.send("hello"));
+    app.get("/", ...all.map(expressLimit), (_, response) => response.send("hello"));
     // Express's own handler takes the status from the error too.
     app.use((error, request, response, next) =>
       response.status(error.status ?? error.statusCode ?? 500).send(`${error.name}: ${error.message}`),
@@ -110,21 +131,33 @@ const servers = {
     const url = await serve(t, app);
     return (plan = "free") => fetch(url, { headers: { "X-Plan": plan } });
   },
-  Hono: async (t, { bindings, ...options }) => {
+  Hono: async (t, ...all) => {
     const app = new Hono();
-    app.use(honoLimit({ identifier: () => "a", ...options }));
+    for (const options of all) app.use(honoLimit({ identifier: () => "a", ...options }));
     app.get("/", (c) => c.text("hello"));
     app.onError((error, c) => c.text(`${error.name}: ${error.message}`, 500));
-    return async (plan = "free") => app.request("/", { headers: { "X-Plan": plan } }, bindings);
+    return async (plan = "free") => app.request("/", { headers: { "X-Plan": plan } });
   },
 };
+
+/** Returns the status of a response, and its headers about rate limits. */
+function summarize({ status, headers }) {
+  return { status, ...Object.fromEntries([...headers].filter(([name]) => /ratelimit|retry/.test(name))) };
+}
+
+/** Returns the options of a middleware with a count of its own, and the headers of the IETF draft. */
+function createOptions(client, type, requests, windowMs = 600_000) {
+  const identifier = randomUUID();
+  return { client, type, limits: { requests, windowMs }, identifier: () => identifier, standardHeaders: "draft-12" };
+}
+
 const planOf = { Express: (request) => request.get("X-Plan"), Hono: (c) => c.req.header("X-Plan") };
 
 for (const [name, start] of Object.entries(servers)) {
   test(`${name}: an identifier that is looked up has its own count`, async (t) => {
     const identifier = async (request) => planOf[name](request);
-    const env = durableObjects({ url: cluster.url });
-    const get = await start(t, { env, type: name, config: CONFIG, identifier });
+    const client = new Client({ url: cluster.url });
+    const get = await start(t, { client, type: name, limits: LIMIT, identifier });
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
@@ -136,16 +169,89 @@ for (const [name, start] of Object.entries(servers)) {
       ["allow", [200, 200, 200]],
       ["deny", [429, 429, 429]],
     ]) {
-      const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "api", config: CONFIG });
+      const get = await start(t, { client: new Client({ endpoints, fallback }), type: "api", limits: LIMIT });
       for (const status of statuses) {
-        const { status: seen, headers } = await get();
-        assert.deepEqual([seen, headers.has("retry-after")], [status, status === 429], fallback);
-        assert.deepEqual(
-          [...headers.keys()].filter((header) => header.includes("ratelimit")),
-          [],
-        );
+        assert.deepEqual(summarize(await get()), { status, ...(status === 429 && { "retry-after": "1" }) }, fallback);
       }
     }
+  });
+
+  test(`${name}: a denial has no Retry-After if waiting cannot help`, async (t) => {
+    errorLines(t);
+    const [live, dead] = [new Client({ url: cluster.url }), new Client({ endpoints: [await deadEndpoint()] })];
+    for (const client of [live, dead]) {
+      for (const cost of [3, -1, { unknown: 1 }]) {
+        const get = await start(t, { ...createOptions(client, "api", 2), cost: () => cost });
+        assert.deepEqual(summarize(await get()), { status: 429 });
+      }
+      const closed = summarize(await (await start(t, createOptions(client, "api", 0)))());
+      assert.deepEqual([closed.status, closed["retry-after"]], [429, undefined]);
+    }
+    const get = await start(t, { client: live, type: "model", identifier: () => "a", cost: () => ({ tokens: 1_001 }) });
+    const denied = summarize(await get());
+    assert.deepEqual([denied.status, denied["retry-after"], denied["x-ratelimit-remaining"]], [429, undefined, "1000"]);
+  });
+
+  test(`${name}: a denial that only a reservation causes says to retry in a second`, async (t) => {
+    const client = new Client({ url: cluster.url });
+    const { reservation } = await client.reserve({ identifier: name, type: "model", cost: { tokens: 900 } });
+    const options = { client, type: "model", identifier: () => name, standardHeaders: "draft-12" };
+    const get = await start(t, { ...options, cost: () => ({ tokens: 200 }) });
+    const denied = summarize(await get());
+    assert.deepEqual([denied.status, denied["retry-after"]], [429, "1"]);
+    assert.match(denied.ratelimit, /;a=100;w=1$/);
+    await reservation.release();
+    assert.equal((await get()).status, 200);
+  });
+
+  test(`${name}: several middlewares report the strictest limit, and list all`, async (t) => {
+    const client = new Client({ url: cluster.url });
+    for (const order of [(all) => all, (all) => all.reverse()]) {
+      const soft = { ...createOptions(client, "soft"), limits: { requests: 1, windowMs: 600_000, soft: true } };
+      const get = await start(t, ...order([createOptions(client, "api", 9), soft, createOptions(client, "login", 1)]));
+      const allowed = summarize(await get());
+      assert.deepEqual(
+        [allowed.status, allowed["x-ratelimit-limit"], allowed["x-ratelimit-remaining"]],
+        [200, "1", "0"],
+      );
+      assert.equal(allowed["ratelimit-policy"], order(['"api";q=9;w=600', '"login";q=1;w=600']).join(", "));
+      assert.equal(allowed.ratelimit.replace(/;w=\d+/g, ""), order(['"api";a=8', '"login";a=0']).join(", "));
+      const denied = summarize(await get());
+      assert.deepEqual([denied.status, denied["x-ratelimit-limit"], denied["x-ratelimit-remaining"]], [429, "1", "0"]);
+      assert.match(denied.ratelimit, new RegExp(`"login";a=0;w=${denied["retry-after"]}$`));
+    }
+  });
+
+  test(`${name}: no header of an earlier middleware contradicts a later one`, async (t) => {
+    errorLines(t);
+    const client = new Client({ url: cluster.url });
+    const endpoints = [await deadEndpoint()];
+    for (const [later, wanted] of [
+      [createOptions(new Client({ endpoints, fallback: "deny" }), "login", 1), { status: 429, "retry-after": "1" }],
+      [createOptions(new Client({ endpoints }), "login", 1), { status: 200 }],
+      [{ ...createOptions(client, "login", 1), cost: () => 2 }, { status: 429 }],
+    ]) {
+      const get = await start(t, createOptions(client, "api", 9), later);
+      assert.deepEqual(summarize(await get()), wanted);
+    }
+    const unlisted = { ...createOptions(client, "login", 1), standardHeaders: undefined };
+    const get = await start(t, createOptions(client, "api", 9), unlisted);
+    assert.match(summarize(await get()).ratelimit, /^"api";a=8;w=\d+$/);
+    const denied = summarize(await get());
+    assert.deepEqual([denied.status, denied["x-ratelimit-remaining"], denied.ratelimit], [429, "0", undefined]);
+  });
+
+  test(`${name}: a retry also waits for an earlier limit that the denied request has exhausted`, async (t) => {
+    const client = new Client({ url: cluster.url });
+    // The bucket has room again after one hour, and is full after two.
+    const limits = { requests: 2, windowMs: 7_200_000, algorithm: "token-bucket" };
+    const login = { ...createOptions(client, "login", 1), message: ({ retryAfter }) => `${retryAfter}` };
+    const get = await start(t, { ...createOptions(client, "api"), limits }, login);
+    assert.equal((await get()).status, 200);
+    const response = await get();
+    const { status, "retry-after": waitS, "x-ratelimit-limit": limit } = summarize(response);
+    assert.deepEqual([status, limit, await response.text()], [429, "2", waitS]);
+    assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_600, waitS);
   });
 
   test(`${name}: the application's own mistake is a 500 for its users`, async (t) => {
@@ -155,7 +261,7 @@ for (const [name, start] of Object.entries(servers)) {
       [403, "scope_missing"],
     ]) {
       const node = await fakeNode(t, (_, response) => problem(response, status, code));
-      const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api" });
+      const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "api" });
       const answer = await get();
       assert.equal(answer.status, 500);
       assert.equal(await answer.text(), `TallykeepError: the check failed: ${status} detail of ${code}`);
@@ -163,9 +269,9 @@ for (const [name, start] of Object.entries(servers)) {
   });
 
   test(`${name}: the headers of the IETF's draft are added on request`, async (t) => {
-    const env = durableObjects({ url: cluster.url });
-    const config = [CONFIG, { requests: 9, windowMs: 3_600_000, name: "hour" }];
-    const get = await start(t, { env, type: "api", config, identifier: () => name, standardHeaders: "draft-12" });
+    const client = new Client({ url: cluster.url });
+    const limits = [LIMIT, { requests: 9, windowMs: 3_600_000, name: "hour" }];
+    const get = await start(t, { client, type: "api", limits, identifier: () => name, standardHeaders: "draft-12" });
     for (const [status, left] of [
       [200, 1],
       [200, 0],
@@ -185,10 +291,10 @@ for (const [name, start] of Object.entries(servers)) {
   test(`${name}: a denied request gets a body of one's own, and a skipped one is not counted`, async (t) => {
     const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
     const node = await checkingNode(t, () => denied);
-    const env = durableObjects({ endpoints: [node.endpoint] });
+    const client = new Client({ endpoints: [node.endpoint] });
     const skip = async (request) => planOf[name](request) === "gold";
     const message = async ({ retryAfter }, request) => ({ plan: planOf[name](request), retryAfter });
-    const get = await start(t, { env, type: "api", config: CONFIG, skip, message });
+    const get = await start(t, { client, type: "api", limits: LIMIT, skip, message });
     const refused = await get();
     assert.deepEqual([refused.status, await refused.json()], [429, { plan: "free", retryAfter: 45 }]);
     assert.match(refused.headers.get("content-type"), /^application\/json/);
@@ -200,15 +306,15 @@ for (const [name, start] of Object.entries(servers)) {
     );
     assert.equal(node.requests.length, 1);
 
-    const getText = await start(t, { env, type: "api", config: CONFIG, message: "Slow down" });
+    const getText = await start(t, { client, type: "api", limits: LIMIT, message: "Slow down" });
     assert.equal(await (await getText()).text(), "Slow down");
   });
 
   test(`${name}: the limit may be the request's own, or the policy of the type`, async (t) => {
     const node = await checkingNode(t, () => ({ allowed: true, remaining: 4, resetTime: 1634567890000 }));
-    const config = async (request) => (planOf[name](request) === "gold" ? CONFIG : undefined);
+    const limits = async (request) => (planOf[name](request) === "gold" ? LIMIT : undefined);
     const cost = async (request) => (planOf[name](request) === "gold" ? undefined : 5);
-    const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api", config, cost });
+    const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "api", limits, cost });
     const [gold, free] = [await get("gold"), await get("free")];
     assert.deepEqual(
       [gold, free].map(({ headers }) => headers.get("x-ratelimit-limit")),
@@ -219,51 +325,52 @@ for (const [name, start] of Object.entries(servers)) {
       ["4", "4"],
     );
     const [first, second] = node.requests.map(({ body }) => JSON.parse(body).checks[0]);
-    assert.deepEqual([first.config, first.type, second.config, second.type], [CONFIG, "api", undefined, "api"]);
+    assert.deepEqual([first.config, first.type, second.config, second.type], [LIMIT, "api", undefined, "api"]);
     assert.deepEqual([first.cost, second.cost], [undefined, 5]);
   });
 }
 
 test("Hono", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const identifier = (c) => c.req.header("CF-Connecting-IP");
   const app = new Hono();
-  app.use("/own/*", honoLimit({ type: "own", config: CONFIG, identifier }));
-  app.use("/given/*", honoLimit({ env, type: "given", config: CONFIG, identifier }));
+  app.use("/own/*", honoLimit({ client: (c) => c.env.client, type: "own", limits: LIMIT, identifier }));
+  app.use("/given/*", honoLimit({ client, type: "given", limits: LIMIT, identifier }));
   app.get("/own/text", (c) => c.text("hello"));
   // A response that the handler made itself, and one whose headers cannot be changed.
   app.get("/given/response", () => new Response("hello"));
   app.get("/given/fixed", () => fetch("data:text/plain,hello"));
 
   const get = (path, ip, bindings) => async () => app.request(path, { headers: { "CF-Connecting-IP": ip } }, bindings);
-  await assertLimited(get("/own/text", "1.1.1.1", env));
+  await assertLimited(get("/own/text", "1.1.1.1", { client }));
   await assertLimited(get("/given/response", "1.1.1.1"));
   await assertLimited(get("/given/fixed", "2.2.2.2"));
 });
 
-test("Hono without the binding in the context's env is an error", async (t) => {
-  const get = await servers.Hono(t, { type: "api", config: CONFIG, bindings: {} });
-  const answer = await get();
-  assert.equal(answer.status, 500);
-  assert.match(await answer.text(), /^TypeError: env has no RATE_LIMITER/);
+test("Hono leaves the headers of the handler's own denial alone", async () => {
+  const app = new Hono();
+  app.use(honoLimit(createOptions(new Client({ url: cluster.url }), "api", 9)));
+  app.get("/", (c) => c.text("no credits", 429, { "X-RateLimit-Remaining": "0" }));
+  assert.deepEqual(summarize(await app.request("/")), { status: 429, "x-ratelimit-remaining": "0" });
 });
 
 test("options out of bounds are TypeErrors at the start", () => {
-  const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
+  const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   for (const options of [
-    { env, type: "", config: CONFIG },
-    { env, type: "a", config: { requests: 1 } },
-    { env: null, type: "a", config: CONFIG },
-    { env: {}, type: "a", config: CONFIG },
-    { env, type: "a", config: CONFIG, failOpen: false },
-    { env, type: "a", config: CONFIG, identifier: "ip" },
-    { env, type: "a", config: CONFIG, cost: 5 },
-    { env, type: "a", config: CONFIG, skip: true },
-    { env, type: "a", config: CONFIG, message: 7 },
-    { env, type: "a", config: CONFIG, standardHeaders: true },
+    { client, type: "", limits: LIMIT },
+    { client, type: "a", limits: { requests: 1 } },
+    { client: null, type: "a", limits: LIMIT },
+    { client: {}, type: "a", limits: LIMIT },
+    { client, type: "a", limits: LIMIT, failOpen: false },
+    { client, type: "a", limits: LIMIT, identifier: "ip" },
+    { client, type: "a", limits: LIMIT, cost: 5 },
+    { client, type: "a", limits: LIMIT, skip: true },
+    { client, type: "a", limits: LIMIT, message: 7 },
+    { client, type: "a", limits: LIMIT, standardHeaders: true },
   ]) {
     assert.throws(() => expressLimit(options), TypeError);
   }
-  assert.throws(() => honoLimit({ type: "a", config: CONFIG }), { name: "TypeError", message: /identifier/ });
-  assert.throws(() => honoLimit({ type: "a", config: {}, identifier: () => "a" }), TypeError);
+  assert.throws(() => honoLimit({ client, type: "a" }), { name: "TypeError", message: /identifier/ });
+  assert.throws(() => honoLimit({ type: "a", identifier: () => "a" }), { name: "TypeError", message: /client/ });
+  assert.throws(() => honoLimit({ client, type: "a", limits: {}, identifier: () => "a" }), TypeError);
 });

@@ -1,28 +1,38 @@
-/** Correct and incorrect configurations in each runtime, against a cluster that is installed as moving-in.md says. */
+/** The scenarios of all clients, and incorrect configurations, inside the request handler of each runtime's server. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { createServer } from "node:net";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import test from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { deadEndpoint } from "./support/fake.js";
+import { Client } from "tallykeep-client";
+
+import { deadEndpoint, fakeNode } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
+import { start, stop } from "./support/processes.js";
+import { waitFor } from "./support/wait.js";
 import { startWorker } from "./support/workerd.js";
 
-const read = (path) => readFile(new URL(path, import.meta.url), "utf8");
-const page = await read("../../../docs/guide/moving-in.md");
-// Inside the package, so that `tallykeep-client` is this one.
-const folder = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
+const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
+const read = (path) => readFile(resolve(path), "utf8");
+const { setup, scenarios } = JSON.parse(await read("../../../tests/scenarios.json"));
+
+const cluster = await installCluster(test, 3, "--wrangler", resolve("../../../cluster/wrangler.toml"));
+for (const command of setup) await cluster.run(...command);
+const url = await cluster.createToken(["check", "log", "read", "billing"], "--connection-string");
+
+const folder = await mkdtemp(join(tmpdir(), "tallykeep-runtimes-"));
 test.after(() => rm(folder, { recursive: true, force: true }));
-const [, name, bindings] = /<<'END'\n(.*?)\n(.*?)END/s.exec(page);
-await writeFile(join(folder, "wrangler.toml"), `${name}\n[env.production]\n${bindings}`);
-const init = /`tallykeep init (.*?)`/.exec(page)[1].split(" ");
-const cluster = await installCluster(test, 1, ...init.map((word) => word.replace("../gate", folder)));
+const caches = { DENO_DIR: folder, DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
+const env = { ...process.env, TALLYKEEP_URL: cluster.url, NO_PROXY: "*", ...caches };
+/** This is below the timeout of the cases, so a call that waits despite a refused connection fails the test. */
+const TIME_LIMIT_MS = 60_000;
 
 // Like a node that dies during the TLS handshake, or a TCP proxy without a node behind it.
 const closing = createServer((socket) => socket.on("error", () => {}).once("data", () => socket.end()));
@@ -33,7 +43,7 @@ const failsWith = (code) => [code, code, false, code];
 const OUTAGE = ["outage", false, false, "outage"];
 /** The options of each case, the outcomes of its calls, and the line that `stub.fetch` logs. */
 const CASES = {
-  correct: [{ scriptName: "gate-production" }, [4, 3, true, 1], /^$/],
+  correct: [{ scriptName: "wix-gamma-integration" }, [4, 3, true, 1], /^$/],
   staging: [{ scriptName: "gate-staging" }, failsWith("script_not_allowed"), /another environment/],
   wrongToken: [{ token: "wrong" }, failsWith("unauthenticated"), /401/],
   wrongScope: [{ token: await cluster.createToken(["metrics"]) }, failsWith("scope_missing"), /403.*scope/],
@@ -43,25 +53,42 @@ const CASES = {
 };
 const UNTRUSTED = { untrusted: [{ url: withoutCa }, failsWith("not_tallykeep"), /certificate/] };
 
-/** Returns the source of an expression that runs the cases. */
-function buildCall(type, cases, defaults) {
-  const options = Object.entries(cases).map(([name, [own]]) => [name, { ...defaults, ...own }]);
-  return `tryAll("${type}", ${JSON.stringify(Object.fromEntries(options))})`;
+/** Returns the options of each case. */
+function listOptions(cases, defaults) {
+  return Object.fromEntries(Object.entries(cases).map(([name, [own]]) => [name, { ...defaults, ...own }]));
 }
 
-function assertResults(output, cases) {
-  const results = JSON.parse(/^.*"outcomes".*$/m.exec(output)?.[0] ?? assert.fail(output));
+function assertResults(results, cases) {
   for (const [name, [, outcomes, line]] of Object.entries(cases)) {
     assert.deepEqual(results[name].outcomes, outcomes, `${name}: ${JSON.stringify(results[name])}`);
     assert.match(results[name].errors[0] ?? "", line);
   }
 }
 
-/** The time limit is below the calls' timeout, so a call that waits despite a refused connection fails the test. */
-async function run(program, args, variables) {
-  const caches = { DENO_DIR: join(folder, "deno"), DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
-  const env = { ...process.env, TALLYKEEP_URL: cluster.url, NO_PROXY: "*", ...caches, ...variables };
-  return (await promisify(execFile)(program, args, { cwd: folder, env, timeout: 60_000 })).stdout;
+/** Sends a request to an application, and returns its result. */
+async function call(routeUrl, body) {
+  const init = body && { method: "POST", body: JSON.stringify(body) };
+  const response = await fetch(routeUrl, { ...init, signal: AbortSignal.timeout(TIME_LIMIT_MS) });
+  const result = await response.json();
+  assert.equal(response.status, 200, result);
+  return result;
+}
+
+/** Runs each scenario in a request of its own, and then restarts the node that they have killed. */
+async function runScenarios(t, serverUrl) {
+  // The leader is looked up beforehand, so that it dies while calls are in flight.
+  const leader = await cluster.leader();
+  const killer = await fakeNode(t, async (_, response) => {
+    await cluster.signal(leader, "SIGKILL");
+    response.end();
+  });
+  await call(`${serverUrl}/prepare`, { url, scenarios, killUrl: killer.endpoint });
+  try {
+    for (const name of Object.keys(scenarios)) await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`);
+  } finally {
+    if (killer.requests.length > 0) await cluster.start(leader);
+  }
+  assert.equal(killer.requests.length, 1);
 }
 
 for (const [program, ...args] of [
@@ -69,38 +96,68 @@ for (const [program, ...args] of [
   ["deno", "run", "--no-lock", "--allow-net", "--allow-env=TALLYKEEP_URL"],
   ["bun"],
 ]) {
-  test(program, async () => {
+  test(program, async (t) => {
+    const child = start(program, [...args, resolve("support/server.js")], { env, stdio: ["pipe", "pipe", "inherit"] });
+    t.after(() => stop(child));
+    let output = "";
+    child.stdout.on("data", (chunk) => (output += chunk));
+    const serverUrl = `http://127.0.0.1:${await waitFor("the server listens", () => /^(\d+)\n/.exec(output)?.[1])}`;
+
+    await runScenarios(t, serverUrl);
     const cases = { ...CASES, ...UNTRUSTED };
-    const source = `
-      import { tryAll } from "../support/application.js";
-      console.log(JSON.stringify(await ${buildCall(program, cases)}));`;
-    await writeFile(join(folder, "main.js"), source);
-    const output = await run(program, [...args, "main.js"]);
-    assertResults(output, cases);
+    assertResults(await call(`${serverUrl}/cases`, { type: program, cases: listOptions(cases) }), cases);
+
+    child.stdin.end();
+    await once(child, "close", { signal: AbortSignal.timeout(TIME_LIMIT_MS) });
     assert.match(output, /"action":"dead"}\n$/, "an entry that waits to be resent is written at the exit");
   });
 }
 
+test("workerd", async (t) => {
+  const modules = {
+    "worker.js": `
+      import { handle } from "application.js";
+      export default { fetch: (request, _, ctx) => handle(request, ctx) };`,
+    "application.js": await read("support/application.js"),
+    "scenarios.js": await read("support/scenarios.js"),
+  };
+  for (const [cases, ca] of [[CASES, cluster.ca], [UNTRUSTED]]) {
+    const worker = await startWorker(t, modules, { ca });
+    if (ca !== undefined) await runScenarios(t, worker.url);
+    const results = await call(`${worker.url}/cases`, { type: "workerd", cases: listOptions(cases, { url }) });
+    assertResults(results, cases);
+  }
+});
+
+test("in workerd, a commit with ctx survives the end of its request", async (t) => {
+  const source = `
+    import { Client } from "tallykeep-client";
+    // The commit leaves only after the response, when workerd has dropped all work that ctx does not wait for.
+    async function fetchLate(input, init) {
+      if (String(input).includes("/settle/")) await scheduler.wait(100);
+      return fetch(input, init);
+    }
+    const client = new Client({ url: "${url}", timeoutMs: 60_000, fetch: fetchLate });
+    export default {
+      async fetch(request, _, ctx) {
+        if (request.method !== "POST") return new Response();
+        const { reservation } = await client.reserve({ identifier: "late", type: "model", cost: { tokens: 20 }, ctx });
+        reservation.commit({ tokens: 7 });
+        return Response.json("served");
+      },
+    };`;
+  const worker = await startWorker(t, { "worker.js": source }, { ca: cluster.ca });
+  await call(worker.url, {});
+  const client = new Client({ url });
+  const queryTotal = async () => (await client.queryUsage({ identifier: "late", type: "model" })).periods[0]?.total;
+  assert.equal(await waitFor("the commit is billed", queryTotal), 7);
+});
+
 test("the edge runtime", async () => {
   for (const [cases, variables] of [[CASES, { NODE_EXTRA_CA_CERTS: cluster.ca }], [UNTRUSTED]]) {
-    assertResults(await run("node", ["../support/edge.js", buildCall("edge", cases)], variables), cases);
+    const args = [resolve("support/edge.js"), `tryAll("edge", ${JSON.stringify(listOptions(cases))})`];
+    const options = { env: { ...env, ...variables }, timeout: TIME_LIMIT_MS };
+    const { stdout } = await promisify(execFile)("node", args, options);
+    assertResults(JSON.parse(/^.*"outcomes".*$/m.exec(stdout)?.[0] ?? assert.fail(stdout)), cases);
   }
-});
-
-test("workerd", async (t) => {
-  for (const [cases, ca] of [[CASES, cluster.ca], [UNTRUSTED]]) {
-    const source = `
-      import { tryAll } from "application.js";
-      const run = () => ${buildCall("workerd", cases, { url: cluster.url })};
-      export default { fetch: async ({ method }) => Response.json(method === "GET" && (await run())) };`;
-    const modules = { "worker.js": source, "application.js": await read("support/application.js") };
-    const worker = await startWorker(t, modules, { ca });
-    assertResults(await (await fetch(worker.url)).text(), cases);
-  }
-});
-
-test("the program of moving-in.md is counted in the cluster", async () => {
-  const source = /```js\n(.*?)```/s.exec(page)[1].replace('"gate"', '"gate-production"');
-  assert.match(await run("node", ["--input-type=module", "--eval", source]), /remaining: 99.*remaining: 98/s);
-  assert.match(await cluster.runFromPage(page, "objects limiter"), /^100\/1m +2 /m);
 });

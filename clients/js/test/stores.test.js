@@ -14,7 +14,7 @@ import { rateLimit } from "express-rate-limit";
 import fastify from "fastify";
 import { Hono } from "hono";
 import { rateLimiter } from "hono-rate-limiter";
-import { durableObjects } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 import { TallykeepStore } from "tallykeep-client/express";
 import { tallykeepStore } from "tallykeep-client/fastify";
 import { TallykeepStore as HonoStore } from "tallykeep-client/hono";
@@ -96,51 +96,51 @@ async function statuses(get, count, path) {
 }
 
 test("exactly the limit passes in all processes together, while the leader is killed", async (t) => {
-  const [limit, requests] = [300, 400];
+  const [limit, requests] = [150, 200];
+  const leader = await cluster.leader();
+  const limiters = [];
   for (const [name, start] of Object.entries(servers)) {
-    await t.test(name, async (t) => {
-      const leader = await cluster.leader();
-      // Like two processes: each has its own connections.
-      const gets = await Promise.all(
-        [0, 1].map(() => {
-          const env = durableObjects({ url: cluster.url, timeoutMs: 30_000 });
-          return start(t, { env, type: name }, { limit, windowMs: 600_000 });
-        }),
-      );
-      let sent = 0;
-      const counts = { 200: 0, 429: 0 };
-      let killed;
-      const lane = async (_, index) => {
-        while (sent < requests) {
-          sent += 1;
-          const answer = await gets[index % gets.length]();
-          await answer.text();
-          counts[answer.status] = (counts[answer.status] ?? 0) + 1;
-          if (counts[200] >= limit / 3) killed ??= cluster.signal(leader, "SIGKILL");
-        }
-      };
-      await Promise.all(Array.from({ length: 16 }, lane));
-      assert.deepEqual(counts, { 200: limit, 429: requests - limit });
-      await killed;
-      await cluster.start(leader);
-    });
+    // Like two processes: each has its own connections.
+    const gets = await Promise.all(
+      [0, 1].map(() => {
+        const client = new Client({ url: cluster.url, timeoutMs: 30_000 });
+        return start(t, { client, type: name }, { limit, windowMs: 600_000 });
+      }),
+    );
+    limiters.push({ name, gets, counts: { 200: 0, 429: 0 } });
   }
+  let sent = 0;
+  let killed;
+  // The limiters take turns, so that all have requests in flight when the leader dies.
+  const lane = async (_, index) => {
+    while (sent < requests * limiters.length) {
+      const { gets, counts } = limiters[sent++ % limiters.length];
+      const answer = await gets[index % gets.length]();
+      await answer.text();
+      counts[answer.status] = (counts[answer.status] ?? 0) + 1;
+      if (counts[200] >= limit / 3) killed ??= cluster.signal(leader, "SIGKILL");
+    }
+  };
+  await Promise.all(Array.from({ length: 32 }, lane));
+  await killed;
+  await cluster.start(leader);
+  for (const { name, counts } of limiters) assert.deepEqual(counts, { 200: limit, 429: requests - limit }, name);
 });
 
 test("what the limiters ask of their stores", async (t) => {
-  const env = durableObjects({ url: cluster.url });
+  const client = new Client({ url: cluster.url });
   const two = { limit: 2, windowMs: 60_000 };
 
   await t.test("express-rate-limit: it has nothing to say against the store", async (t) => {
     const said = [];
     const logger = { warn: (...all) => said.push(all), error: (...all) => said.push(all) };
-    const get = await servers["express-rate-limit"](t, { env, type: "valid" }, two, {
+    const get = await servers["express-rate-limit"](t, { client, type: "valid" }, two, {
       logger,
       standardHeaders: "draft-8",
     });
     // A second limiter that counts the same request.
     const both = express().use(get.limiter);
-    both.use(rateLimit({ logger, store: new TallykeepStore({ env, type: "valid too" }) }));
+    both.use(rateLimit({ logger, store: new TallykeepStore({ client, type: "valid too" }) }));
     both.use((_, response) => response.send("hello"));
     const url = await serve(t, both);
     const answer = await fetch(url);
@@ -150,7 +150,7 @@ test("what the limiters ask of their stores", async (t) => {
   });
 
   await t.test("express-rate-limit: a key can be read and reset", async (t) => {
-    const get = await servers["express-rate-limit"](t, { env, type: "key" }, two);
+    const get = await servers["express-rate-limit"](t, { client, type: "key" }, two);
     const key = "127.0.0.1";
     assert.equal(await get.limiter.getKey(key), undefined);
     assert.deepEqual(await statuses(get, 3), [200, 200, 429]);
@@ -162,7 +162,7 @@ test("what the limiters ask of their stores", async (t) => {
   });
 
   await t.test("express-rate-limit: failed requests are given back, and denied ones too", async (t) => {
-    const get = await servers["express-rate-limit"](t, { env, type: "skip" }, two, { skipFailedRequests: true });
+    const get = await servers["express-rate-limit"](t, { client, type: "skip" }, two, { skipFailedRequests: true });
     const hits = async () => (await get.limiter.getKey("127.0.0.1"))?.totalHits ?? 0;
     for (const _ of [1, 2, 3]) {
       assert.deepEqual(await statuses(get, 1, "/fail"), [500]);
@@ -174,7 +174,7 @@ test("what the limiters ask of their stores", async (t) => {
   });
 
   await t.test("hono-rate-limiter: failed requests are given back", async (t) => {
-    const get = await servers["hono-rate-limiter"](t, { env, type: "hono" }, two, { skipFailedRequests: true });
+    const get = await servers["hono-rate-limiter"](t, { client, type: "hono" }, two, { skipFailedRequests: true });
     assert.deepEqual(await statuses(get, 3, "/fail"), [500, 500, 500]);
     assert.deepEqual(await statuses(get, 4), [200, 200, 429, 429]);
   });
@@ -194,13 +194,13 @@ test("what the limiters ask of their stores", async (t) => {
         [1, Infinity, [200, 429]],
       ]) {
         const type = `${name}: ${limit} in ${windowMs}`;
-        const get = await start(t, { env, type }, { limit, windowMs });
+        const get = await start(t, { client, type }, { limit, windowMs });
         assert.deepEqual(await statuses(get, wanted.length), wanted, type);
       }
     });
 
     await t.test(`${name}: requests pass again when the window ends`, async (t) => {
-      const get = await start(t, { env, type: `${name} window` }, { limit: 1, windowMs: 1_000 });
+      const get = await start(t, { client, type: `${name} window` }, { limit: 1, windowMs: 1_000 });
       await waitFor("one passes, and the next does not", async () => (await statuses(get, 2)).join() === "200,429");
       await waitFor("one passes again", async () => (await get()).status === 200);
     });
@@ -215,7 +215,7 @@ test("what the limiters ask of their stores", async (t) => {
         max: 2,
         timeWindow: 60_000,
         ban: 1,
-        store: tallykeepStore({ env, type: "routes" }),
+        store: tallykeepStore({ client, type: "routes" }),
       });
       const hello = async () => "hello";
       const own = { max: 1, timeWindow: 60_000 };
@@ -237,7 +237,7 @@ test("what the limiters ask of their stores", async (t) => {
   await t.test("@fastify/rate-limit: a request can be given back, and looked at", async (t) => {
     const app = fastify();
     t.after(() => app.close());
-    await app.register(fastifyRateLimit, { global: false, store: tallykeepStore({ env, type: "manual" }) });
+    await app.register(fastifyRateLimit, { global: false, store: tallykeepStore({ client, type: "manual" }) });
     const limit = app.createRateLimit({ max: 2, timeWindow: 60_000 });
     app.get("/", async (request) => {
       const all = [];
@@ -263,7 +263,7 @@ test("what the limiters ask of their stores", async (t) => {
 
   await t.test("@fastify/rate-limit: settings that the store cannot honour are rejected", async () => {
     for (const setting of ["continueExceeding", "exponentialBackoff"]) {
-      const options = { [setting]: true, store: tallykeepStore({ env, type: "refused" }) };
+      const options = { [setting]: true, store: tallykeepStore({ client, type: "refused" }) };
       await assert.rejects(async () => fastify().register(fastifyRateLimit, options), {
         name: "TypeError",
         message: /continueExceeding/,
@@ -272,7 +272,7 @@ test("what the limiters ask of their stores", async (t) => {
   });
 
   await t.test("@nestjs/throttler: a key is blocked for blockDuration, and not longer", async () => {
-    const storage = new TallykeepStorage({ env, type: "block" });
+    const storage = new TallykeepStorage({ client, type: "block" });
     // Blocks the key after a window of a millisecond. What is asked then has a limit that is not used up.
     const block = (key, blockDuration) => storage.increment(key, 1, 0, blockDuration, "default");
     const ask = (key, blockDuration, name = "default") => storage.increment(key, 60_000, 5, blockDuration, name);
@@ -288,8 +288,20 @@ test("what the limiters ask of their stores", async (t) => {
     assert.ok(performance.now() - beganMs >= 499);
   });
 
+  await t.test("@nestjs/throttler: a limit of 0 says to retry after a window", async () => {
+    const storage = new TallykeepStorage({ client, type: "closed" });
+    assert.equal((await storage.increment("a", 60_000, 0, 0, "default")).timeToBlockExpire, 60);
+  });
+
+  await t.test("the hit of an empty key is refunded too", async () => {
+    const store = new TallykeepStore({ client, type: "empty" });
+    await store.increment("");
+    await store.decrement("");
+    assert.equal(await store.get(""), undefined);
+  });
+
   await t.test("@nestjs/throttler: no blockDuration lets requests pass before the window ends", async () => {
-    const storage = new TallykeepStorage({ env, type: "short block" });
+    const storage = new TallykeepStorage({ client, type: "short block" });
     for (const blockDuration of [0, 1]) {
       const ask = () => storage.increment(`${blockDuration}`, 60_000, 1, blockDuration, "default");
       const { timeToExpire, ...first } = await ask();
@@ -305,7 +317,7 @@ test("what the limiters ask of their stores", async (t) => {
 const LIMIT = { limit: 2, windowMs: 60_000 };
 
 for (const [name, start] of Object.entries(servers)) {
-  test(`${name}: in an outage the fallback decides`, async (t) => {
+  test(`${name}: in an outage the fallback decides, and a denial says to retry in a second`, async (t) => {
     errorLines(t);
     const endpoints = [await deadEndpoint()];
     for (const [fallback, wanted] of [
@@ -313,17 +325,29 @@ for (const [name, start] of Object.entries(servers)) {
       ["allow", [200, 200, 200]],
       ["deny", [429, 429, 429]],
     ]) {
-      const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "a" }, LIMIT);
-      assert.deepEqual(await statuses(get, 3), wanted, fallback);
+      const get = await start(t, { client: new Client({ endpoints, fallback }), type: "a" }, LIMIT);
+      for (const status of wanted) {
+        const { status: seen, headers } = await get();
+        // The library subtracts the current time, so a pause of this process can leave 0.
+        const isRetrySoon = ["0", "1"].includes(headers.get("retry-after"));
+        assert.deepEqual([seen, isRetrySoon], [status, status === 429], fallback);
+      }
     }
   });
 
   test(`${name}: the application's wrong token is a 500 for its users`, async (t) => {
     const node = await fakeNode(t, (_, response) => problem(response, 401, "unauthenticated"));
-    const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "a" }, LIMIT);
+    const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "a" }, LIMIT);
     assert.deepEqual(await statuses(get, 1), [500]);
   });
 }
+
+test("in an outage an allowed hit keeps its window, in which express-rate-limit refunds it", async (t) => {
+  errorLines(t);
+  const store = new TallykeepStore({ client: new Client({ endpoints: [await deadEndpoint()] }), type: "a" });
+  rateLimit({ store, ...LIMIT });
+  assert.ok((await store.increment("a")).resetTime > Date.now() + 30_000);
+});
 
 test("a hit without a decision is given back in the process, and never in the cluster", async (t) => {
   errorLines(t);
@@ -333,7 +357,7 @@ test("a hit without a decision is given back in the process, and never in the cl
     ["allow", 1],
     ["deny", Number.MAX_SAFE_INTEGER],
   ]) {
-    const store = new TallykeepStore({ env: durableObjects({ endpoints: [node.endpoint], fallback }), type: "a" });
+    const store = new TallykeepStore({ client: new Client({ endpoints: [node.endpoint], fallback }), type: "a" });
     for (const _ of [1, 2]) {
       assert.equal((await store.increment("a")).totalHits, totalHits);
       await store.decrement("a");
@@ -346,15 +370,15 @@ test("a hit without a decision is given back in the process, and never in the cl
 });
 
 test("options out of bounds are TypeErrors", () => {
-  const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
+  const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   const makers = [(o) => new TallykeepStore(o), (o) => tallykeepStore(o), (o) => new TallykeepStorage(o)];
   for (const make of makers) {
     for (const wrong of [
-      { env },
+      { client },
       { type: "a" },
-      { env: {}, type: "a" },
-      { env, type: "" },
-      { env, type: "a", prefix: "b" },
+      { client: {}, type: "a" },
+      { client, type: "" },
+      { client, type: "a", prefix: "b" },
     ]) {
       assert.throws(() => make(wrong), TypeError);
     }

@@ -2,8 +2,8 @@
 
 import type { NextFunction, Request, Response } from "express";
 
-import { requireNamespace } from "../env.js";
-import { type Identifier, type LimitOptions, createChecker } from "./middleware.js";
+import { getLimiter } from "../client.js";
+import { type Identifier, type LimitOptions, collectHeaders, createChecker } from "./middleware.js";
 import { networkOf } from "../limits/network.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
@@ -27,13 +27,15 @@ export interface ExpressRateLimitOptions<Req extends Request = Request> extends 
 export function rateLimit<Req extends Request = Request>(
   options: ExpressRateLimitOptions<Req>,
 ): (request: Req, response: Response, next: NextFunction) => Promise<void> {
-  const { env, identifier = (request: Req) => networkOf(request.ip) } = options;
+  const { client, identifier = (request: Req) => networkOf(request.ip) } = options;
   const check = createChecker(options, identifier);
-  requireNamespace(env, "RATE_LIMITER");
+  getLimiter(client);
   return async (request, response, next) => {
     try {
-      const { headers, denial } = await check(request, env);
-      response.set(headers);
+      const earlier = collectHeaders(request);
+      const denial = await check(request, client);
+      for (const name of Object.keys(earlier)) response.removeHeader(name);
+      response.set(collectHeaders(request));
       if (denial !== undefined) return void response.status(429).send(denial.message);
     } catch (error) {
       // Express 4 ignores the returned promise.

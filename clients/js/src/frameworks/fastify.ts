@@ -18,9 +18,9 @@ interface PluginSettings {
 
 /** The plugin's `FastifyRateLimitStore`. */
 export interface FastifyStore {
-  incr(key: string | number, callback: Callback, timeWindow: number): void;
-  read(key: string | number, callback: Callback, timeWindow: number): void;
-  decr(key: string | number, callback: Callback, timeWindow: number): void;
+  incr(key: string | number, callback: Callback, timeWindow: number, max?: number): void;
+  read(key: string | number, callback: Callback, timeWindow: number, max?: number): void;
+  decr(key: string | number, callback: Callback, timeWindow: number, max?: number): void;
   child(settings: object): FastifyStore;
 }
 
@@ -42,16 +42,16 @@ export function tallykeepStore(options: StoreOptions): new (settings: object) =>
       }
     }
 
-    incr(key: string, callback: Callback, timeWindow: number): void {
-      reportHits(callback, this.#hits.count(key, timeWindow, 1));
+    incr(key: string, callback: Callback, timeWindow: number, max?: number): void {
+      reportHits(callback, this.#hits.count(key, timeWindow, 1, max));
     }
 
-    read(key: string, callback: Callback, timeWindow: number): void {
-      reportHits(callback, this.#hits.count(key, timeWindow, 0));
+    read(key: string, callback: Callback, timeWindow: number, max?: number): void {
+      reportHits(callback, this.#hits.count(key, timeWindow, 0, max));
     }
 
-    decr(key: string, callback: Callback, timeWindow: number): void {
-      const hits = this.#hits.refund(key).then(() => this.#hits.count(key, timeWindow, 0));
+    decr(key: string, callback: Callback, timeWindow: number, max?: number): void {
+      const hits = this.#hits.refund(key).then(() => this.#hits.count(key, timeWindow, 0, max));
       reportHits(callback, hits);
     }
 

@@ -2,17 +2,21 @@
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import { requireNamespace, type RateLimiterEnv, type WaitUntil } from "../env.js";
+import { type Client, getLimiter } from "../client.js";
+import type { WaitUntil } from "../env.js";
 import { IS_WORKERS } from "../util/platform.js";
-import { type Identifier, type LimitOptions, createChecker } from "./middleware.js";
+import { type Identifier, type LimitOptions, collectHeaders, createChecker } from "./middleware.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
-export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOptions<Context<E>>, "env"> {
-  /** The `env` that contains the rate limiter binding. The default is the context's `env`. */
-  env?: RateLimiterEnv | undefined;
+export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOptions<Context<E>>, "client"> {
+  /**
+   * The client, or a function that returns it, for a Worker whose connection string is in the context's `env`. The
+   * function must return the same client each time, because a client keeps the counts of its fallback.
+   */
+  client: Client | ((context: Context<E>) => Client);
   /**
    * The identifier to count. There is no default, because the header that can be trusted depends on your proxy. On
    * Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
@@ -22,26 +26,29 @@ export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOpt
 
 /**
  * Creates middleware that counts each request, and responds with a 429 if it is over the limit. Both allowed and denied
- * requests get the guide's headers. Configuration errors, such as a missing `RATE_LIMITER` or an invalid token, are
+ * requests get the guide's headers. Configuration errors, such as a `type` without a policy or an invalid token, are
  * thrown.
  *
  * @throws {TypeError} if an option is invalid.
  */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>): MiddlewareHandler<E> {
-  const { env, identifier } = options;
+  const { client, identifier } = options;
   const check = createChecker(options, identifier);
-  if (env !== undefined) requireNamespace(env, "RATE_LIMITER");
+  if (typeof client !== "function") getLimiter(client);
   return async (context, next) => {
-    const bindings = env ?? (context.env as RateLimiterEnv);
-    const { headers, denial } = await check(context, bindings, IS_WORKERS ? findCtx(context) : undefined);
+    const ctx = IS_WORKERS ? findCtx(context) : undefined;
+    const denial = await check(context, typeof client === "function" ? client(context) : client, ctx);
     if (denial !== undefined) {
       const { message } = denial;
+      const headers = collectHeaders(context);
       return typeof message === "string" ? context.text(message, 429, headers) : context.json(message, 429, headers);
     }
     await next();
+    // A later middleware or the handler has denied the request, and these headers could contradict its own.
+    if (context.res.status === 429) return;
     // Set the headers only now, because the handler may have created its own response.
-    for (const [name, value] of Object.entries(headers)) context.header(name, value);
+    for (const [name, value] of Object.entries(collectHeaders(context))) context.header(name, value);
   };
 }
 

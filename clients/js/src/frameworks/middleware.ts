@@ -1,10 +1,10 @@
 /** The framework-independent part of the Express and Hono middleware. */
 
+import type { Client } from "../client.js";
 import { validateConfig, validateName, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
-import type { RateLimiterEnv, WaitUntil } from "../env.js";
+import type { WaitUntil } from "../env.js";
 import { throwWithoutStatus } from "../error.js";
 import { rejectUnknownOptions } from "../options.js";
-import { checkRateLimit } from "../limits/rate-limit.js";
 import { validateRevision, rateLimitHeaders, type StandardHeaders } from "../limits/headers.js";
 
 /** A value, or a promise of it. */
@@ -12,16 +12,16 @@ type Awaitable<Value> = Value | Promise<Value>;
 
 /** The options shared by all middleware. Options that are functions may be async. */
 export interface LimitOptions<Request> {
-  /** The result of `durableObjects(…)`, or any other `env` with a `RATE_LIMITER` binding. */
-  env: RateLimiterEnv;
+  /** The client that counts the requests. Its `fallback` option applies during an outage. */
+  client: Client;
   /** A name that you choose. Limits with the same `type` share one counter. */
   type: string;
   /**
    * The limit, an array of limits, or a function that returns them for a request. If omitted, the cluster applies its
    * stored policy for `type`.
    */
-  config?: Limits | ((request: Request) => Awaitable<Limits | undefined>) | undefined;
-  /** Returns the cost of a request, in the same format as for `checkRateLimit`. */
+  limits?: Limits | ((request: Request) => Awaitable<Limits | undefined>) | undefined;
+  /** Returns the cost of a request, in the same format as for `client.check`. */
   cost?: ((request: Request) => Awaitable<Cost | undefined>) | undefined;
   /** Returns true if a request should pass without being counted. */
   skip?: ((request: Request) => Awaitable<boolean>) | undefined;
@@ -40,27 +40,32 @@ export type Identifier = Awaitable<string | undefined>;
 /** A response body: a string, or an object that is sent as JSON. */
 export type Message = string | object;
 
-/** The decision for a request, and the headers to set on its response. */
-export interface Verdict {
-  headers: Record<string, string>;
-  /** The body of the 429 response, or undefined if the request is allowed. */
-  denial?: { message: Message };
+/** The decision of one middleware. */
+interface Verdict {
+  readonly result: RateLimitResult;
+  readonly headers: Record<string, string>;
+  /** Decides whether another request would be allowed, without counting it. */
+  readonly recheck: () => Promise<Verdict>;
 }
 
-const OPTION_NAMES = ["env", "type", "config", "cost", "identifier", "skip", "message", "standardHeaders"];
+const OPTION_NAMES = ["client", "type", "limits", "cost", "identifier", "skip", "message", "standardHeaders"];
+
+/** The decisions of all middleware that a request has passed through, because they share one response. */
+const verdictsByRequest = new WeakMap<object, Verdict[]>();
 
 /**
- * Returns a function that checks requests. That function throws in the same cases as `checkRateLimit`.
+ * Returns a function that checks a request, and returns the body of the 429 response if it is denied. That function
+ * throws in the same cases as `client.check`.
  * @throws {TypeError} if an option is invalid.
  */
-export function createChecker<Request>(
-  options: Omit<LimitOptions<Request>, "env">,
+export function createChecker<Request extends object>(
+  options: Omit<LimitOptions<Request>, "client">,
   identifier: (request: Request) => Identifier,
 ) {
   rejectUnknownOptions(options, OPTION_NAMES);
-  const { type, config, cost, skip, standardHeaders, message = "Rate limit exceeded" } = options;
+  const { type, limits, cost, skip, standardHeaders, message = "Rate limit exceeded" } = options;
   validateName("type", type);
-  if (config !== undefined && typeof config !== "function") validateConfig(config);
+  if (limits !== undefined && typeof limits !== "function") validateConfig(limits);
   if (typeof identifier !== "function") throw new TypeError("identifier must be a function");
   for (const [name, option] of Object.entries({ cost, skip })) {
     if (option !== undefined && typeof option !== "function") throw new TypeError(`${name} must be a function`);
@@ -69,13 +74,62 @@ export function createChecker<Request>(
     throw new TypeError("message must be a string, an object or a function");
   }
   validateRevision(standardHeaders);
-  return async (request: Request, env: RateLimiterEnv, ctx?: WaitUntil): Promise<Verdict> => {
-    if (await skip?.(request)) return { headers: {} };
-    const limit = typeof config === "function" ? await config(request) : config;
-    const checked = checkRateLimit(env, (await identifier(request)) ?? "", type, limit, await cost?.(request), ctx);
-    const result = await checked.catch(throwWithoutStatus);
-    const headers = rateLimitHeaders(result, limit, { standardHeaders, type });
-    if (result.allowed) return { headers };
-    return { headers, denial: { message: typeof message === "function" ? await message(result, request) : message } };
+  return async (request: Request, client: Client, ctx?: WaitUntil): Promise<{ message: Message } | undefined> => {
+    if (await skip?.(request)) return undefined;
+    const own = typeof limits === "function" ? await limits(request) : limits;
+    const subject = (await identifier(request)) ?? "";
+    const decide = (cost: Cost | undefined) =>
+      client.check({ identifier: subject, type, limits: own, cost, ctx }).catch(throwWithoutStatus);
+    const amount = await cost?.(request);
+    const toVerdict = (result: RateLimitResult): Verdict => ({
+      result,
+      headers: rateLimitHeaders(result, own, { standardHeaders, type }),
+      recheck: async () => toVerdict(result.remaining === 0 ? await decide(0) : predictRepeat(result, amount)),
+    });
+    const verdict = toVerdict(await decide(amount));
+    let verdicts = verdictsByRequest.get(request) ?? [];
+    // If this request has exhausted the limit of an earlier middleware, a retry must wait for that limit too.
+    if (verdict.result.retryAfterMs !== undefined) verdicts = await Promise.all(verdicts.map((one) => one.recheck()));
+    verdicts.push(verdict);
+    verdictsByRequest.set(request, verdicts);
+    if (verdict.result.allowed) return undefined;
+    const { result } = verdicts.reduce(selectStricter);
+    return { message: typeof message === "function" ? await message(result, request) : message };
   };
+}
+
+/**
+ * Returns the headers for the decisions on a request so far. They describe the strictest decision, except that the
+ * headers of the IETF draft list all limits.
+ */
+export function collectHeaders(request: object): Record<string, string> {
+  const verdicts = verdictsByRequest.get(request);
+  if (verdicts === undefined) return {};
+  const { result, headers } = verdicts.reduce(selectStricter);
+  // A list of only the other limits would promise requests that are denied.
+  if (!result.counted || (!result.allowed && headers.RateLimit === undefined)) return headers;
+  const merged = { ...headers };
+  for (const name of ["RateLimit-Policy", "RateLimit"]) {
+    const items = verdicts.flatMap((verdict) => verdict.headers[name] ?? []);
+    if (items.length > 0) merged[name] = items.join(", ");
+  }
+  return merged;
+}
+
+/** Denies until the reset if what remains is less than `cost`. Asking the cluster could count that cost again. */
+function predictRepeat(result: RateLimitResult, cost: Cost | undefined): RateLimitResult {
+  if (!result.counted || typeof cost !== "number" || cost <= result.remaining) return result;
+  const retryAfterMs = Math.max(1, result.resetTime - Date.now());
+  return { ...result, allowed: false, retryAfterMs, retryAfter: Math.ceil(retryAfterMs / 1000) };
+}
+
+/** Returns the denial with the longer wait or, if both are allowed, the decision with fewer remaining requests. */
+function selectStricter(a: Verdict, b: Verdict): Verdict {
+  if (a.result.allowed !== b.result.allowed) return a.result.allowed ? b : a;
+  if (!a.result.allowed) return (a.result.retryAfterMs ?? Infinity) > (b.result.retryAfterMs ?? Infinity) ? a : b;
+  // What remains after a decision of the fallback is unknown, so it may be less. Soft limits have no headers.
+  const remainingOf = ({ result, headers }: Verdict) =>
+    result.counted ? Number(headers["X-RateLimit-Remaining"] ?? Infinity) : -1;
+  if (remainingOf(a) !== remainingOf(b)) return remainingOf(a) < remainingOf(b) ? a : b;
+  return a.result.resetTime > b.result.resetTime ? a : b;
 }

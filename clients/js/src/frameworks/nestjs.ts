@@ -14,7 +14,7 @@ export interface ThrottlerRecord {
 
 /**
  * A storage whose counters are exact and shared by all processes: `ThrottlerModule.forRoot({ throttlers, storage: new
- * TallykeepStorage({ env, type: "api" }) })`.
+ * TallykeepStorage({ client, type: "api" }) })`.
  */
 export class TallykeepStorage {
   readonly #options: StoreOptions;
@@ -27,7 +27,7 @@ export class TallykeepStorage {
 
   /**
    * Counts a request, unless it exceeds the limit or the key is blocked. Times are in milliseconds.
-   * @throws {TallykeepError} in the same cases as `checkRateLimit`.
+   * @throws {TallykeepError} in the same cases as `client.check`.
    */
   async increment(
     key: string,
@@ -52,9 +52,12 @@ export class TallykeepStorage {
       return { totalHits, timeToExpire, isBlocked: false, timeToBlockExpire: 0 };
     }
     const block = blocked?.allowed ? await checkKey(options, key, blocking) : blocked;
-    // Wait for the window or the block, whichever ends later.
-    const waitS = Math.max(own.retryAfter ?? 0, block?.retryAfter ?? blocking.windowMs / 1000);
-    return { totalHits: requests + 1, timeToExpire, isBlocked: true, timeToBlockExpire: Math.ceil(waitS) };
+    // Waiting cannot help with a limit of 0, but the throttler always sends a time. It gets a whole window.
+    const ownMs = own.allowed ? 0 : (own.retryAfterMs ?? hits.windowMs);
+    // Wait for the window or the block, whichever ends later, unless the cluster does not know of either.
+    const blockedMs = Math.max(ownMs, block?.retryAfterMs ?? blocking.windowMs);
+    const waitMs = result.counted ? blockedMs : (result.retryAfterMs ?? blockedMs);
+    return { totalHits: requests + 1, timeToExpire, isBlocked: true, timeToBlockExpire: Math.ceil(waitMs / 1000) };
   }
 }
 

@@ -3,6 +3,7 @@
  * cluster.
  */
 
+import { type Client, getLimiter } from "../client.js";
 import {
   validateName,
   buildCheck,
@@ -11,30 +12,28 @@ import {
   type RateLimitResult,
   WINDOW_MS_MAX,
 } from "../limits/check.js";
-import { requireNamespace, type RateLimiterEnv } from "../env.js";
 import { isUndecided, throwWithoutStatus } from "../error.js";
-import { getLimiter } from "../limits/limiter.js";
+import { RETRY_MS_MAX } from "../limits/fallback.js";
 import { rejectUnknownOptions } from "../options.js";
-import { checkRateLimit, refundRateLimit, resetRateLimit } from "../limits/rate-limit.js";
 
 /** The options shared by all stores. */
 export interface StoreOptions {
-  /** The result of `durableObjects(…)`, or any other `env` with a `RATE_LIMITER` binding. */
-  env: RateLimiterEnv;
+  /** The client that counts the hits. */
+  client: Client;
   /** A name that you choose. Stores with the same `type` share their counters. */
   type: string;
 }
 
 /** @throws {TypeError} if an option is invalid. */
 export function validateStoreOptions(options: StoreOptions): void {
-  rejectUnknownOptions(options, ["env", "type"]);
-  requireNamespace(options.env, "RATE_LIMITER");
+  rejectUnknownOptions(options, ["client", "type"]);
+  getLimiter(options.client);
   validateName("type", options.type);
 }
 
-/** Calls `checkRateLimit` with a store's options. Errors are rethrown without their HTTP status. */
-export function checkKey(options: StoreOptions, key: string, config: Limits, cost?: Cost): Promise<RateLimitResult> {
-  return checkRateLimit(options.env, key, options.type, config, cost).catch(throwWithoutStatus);
+/** Calls `client.check` with a store's options. Errors are rethrown without their HTTP status. */
+export function checkKey(options: StoreOptions, key: string, limits: Limits, cost?: Cost): Promise<RateLimitResult> {
+  return options.client.check({ identifier: key, type: options.type, limits, cost }).catch(throwWithoutStatus);
 }
 
 /** Rounds a library's duration up to a window that the cluster accepts. */
@@ -44,7 +43,7 @@ export function clampWindow(durationMs: number): number {
 
 /** Returns true if the `allow` fallback allowed the request without counting it. */
 export function isUncounted({ allowed, counted, limit }: RateLimitResult): boolean {
-  return allowed && counted === false && limit === undefined;
+  return allowed && !counted && limit === undefined;
 }
 
 /** The number of hits of a key in its current window, and the end of that window. */
@@ -73,13 +72,14 @@ export class HitCounter {
 
   /** Refunds a hit without changing the window. If the cluster does not respond, the hit stays counted. */
   async refund(key: string): Promise<void> {
-    const { env, type } = this.#options;
-    const { fallback } = getLimiter(env);
-    if (fallback.counts.refundOne(buildCheck(key, type))) return;
+    const { client, type } = this.#options;
+    const { fallback } = getLimiter(client);
+    const check = buildCheck(key, type);
+    if (fallback.counts.refundOne(check)) return;
     // The cluster may never have counted this hit, and would then refund the hit of another request.
     if (performance.now() < this.#uncountedUntilMs) return;
     try {
-      await refundRateLimit(env, key, type, 1);
+      await client.refund({ identifier: check.identifier, type, amount: 1 });
     } catch (error) {
       if (!isUndecided(error)) throwWithoutStatus(error);
       fallback.failures.recordFailure(error);
@@ -88,27 +88,33 @@ export class HitCounter {
 
   /** Deletes the hits of a key. */
   reset(key: string): Promise<void> {
-    return resetRateLimit(this.#options.env, key, this.#options.type).catch(throwWithoutStatus);
+    return this.#options.client.reset({ identifier: key, type: this.#options.type }).catch(throwWithoutStatus);
   }
 
-  /** Counts a hit, or none, and returns the hits of the key. The window of a key starts with its first hit. */
-  async count(key: string, durationMs: number, hits: 0 | 1): Promise<Hits> {
+  /**
+   * Counts a hit, or none, and returns the hits of the key. The window of a key starts with its first hit.
+   * @param limit The number of hits that the library allows, if it is known.
+   */
+  async count(key: string, durationMs: number, hits: 0 | 1, limit = 0): Promise<Hits> {
     const windowMs = clampWindow(durationMs);
-    const { env, type } = this.#options;
+    const { client, type } = this.#options;
     const result = await checkKey(this.#options, key, { requests: REQUESTS_MAX, windowMs }, hits);
-    if (result.counted === false && hits > 0 && !getLimiter(env).fallback.counts.hasOwnCounter(buildCheck(key, type))) {
+    if (!result.counted && hits > 0 && !getLimiter(client).fallback.counts.hasOwnCounter(buildCheck(key, type))) {
       this.#uncountedUntilMs = performance.now() + windowMs;
     }
     const totalHits = isUncounted(result) ? hits : REQUESTS_MAX - result.remaining;
-    return { totalHits, resetTime: new Date(result.resetTime) };
+    // The library derives `Retry-After` from this time, and the cluster may be back at any moment. An allowed hit keeps
+    // its window, because express-rate-limit does not refund it after this time.
+    const latestMs = !result.counted && totalHits > limit ? Date.now() + RETRY_MS_MAX : Infinity;
+    return { totalHits, resetTime: new Date(Math.min(result.resetTime, latestMs)) };
   }
 }
 
 /**
  * A store for express-rate-limit and hono-rate-limiter, whose counters are exact and shared by all processes:
- * `rateLimit({ store: new TallykeepStore({ env, type: "api" }) })`.
+ * `rateLimit({ store: new TallykeepStore({ client, type: "api" }) })`.
  *
- * If the cluster returns no decision, the `fallback` option of `durableObjects` applies. Only `resetKey` fails then.
+ * If the cluster returns no decision, the client's `fallback` option applies. Only `resetKey` fails then.
  */
 export class TallykeepStore {
   /** Tells the library that the keys are shared with other processes. */
@@ -118,6 +124,8 @@ export class TallykeepStore {
   readonly #hits: HitCounter;
   /** The window length. Both libraries default to one minute. */
   #windowMs = 60_000;
+  /** The library's limit, unless a function computes it for each request. */
+  #limit: number | undefined;
 
   /** @throws {TypeError} if an option is invalid. */
   constructor(options: StoreOptions) {
@@ -126,19 +134,20 @@ export class TallykeepStore {
   }
 
   /** Receives the limiter's options. The library calls this method. */
-  init({ windowMs }: { windowMs: number }): void {
+  init({ windowMs, limit }: { windowMs: number; limit?: unknown }): void {
     this.#windowMs = windowMs;
+    this.#limit = typeof limit === "number" ? limit : undefined;
   }
 
   /** Returns the hits of a key, or undefined if there are none. */
   async get(key: string): Promise<Hits | undefined> {
-    const hits = await this.#hits.count(key, this.#windowMs, 0);
+    const hits = await this.#hits.count(key, this.#windowMs, 0, this.#limit);
     return hits.totalHits === 0 ? undefined : hits;
   }
 
   /** Counts a hit, and returns the key's total. */
   increment(key: string): Promise<Hits> {
-    return this.#hits.count(key, this.#windowMs, 1);
+    return this.#hits.count(key, this.#windowMs, 1, this.#limit);
   }
 
   /** Refunds a hit. */

@@ -1,6 +1,7 @@
 /** Rate limit response headers: those of the guide, and those of the IETF draft. */
 
-import { validateChoice, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult } from "./check.js";
+import type { GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./check.js";
+import { validateChoice } from "./check.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";
@@ -18,19 +19,20 @@ const INTEGER_MAX = 999_999_999_999_999;
 
 /**
  * Returns the response headers that the guide's callers set: `X-RateLimit-Remaining`, `X-RateLimit-Reset` (ISO 8601),
- * and `Retry-After` if the request is denied. Adds `X-RateLimit-Limit` if the result or the `config` contains the
- * limit. Soft limits get no headers. If the cluster did not decide the check, returns at most `Retry-After`.
+ * and `Retry-After` if the request is denied and waiting can help. Adds `X-RateLimit-Limit` if the result or the
+ * `config` contains the limit. Soft limits get no headers. If the cluster did not decide the check, returns at most
+ * `Retry-After`.
  *
  * @throws {TypeError} if `standardHeaders` is an unsupported revision.
  */
 export function rateLimitHeaders(
-  result: RateLimitResult,
+  result: GuideResult & Partial<RateLimitResult>,
   config?: Limits,
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
-  const { allowed, remaining, resetTime, retryAfter, counted } = result;
+  const { remaining, resetTime, retryAfter, counted } = result;
   const limits = result.limits?.filter(({ soft }) => !soft);
-  const wait = allowed ? {} : { "Retry-After": String(retryAfter ?? 60) };
+  const wait = retryAfter === undefined ? {} : { "Retry-After": String(retryAfter) };
   if (counted === false || limits?.length === 0) return wait;
   // If there are several limits, find the limit that determined the result.
   const decided = limits?.find((one) => one.remaining === remaining && one.resetTime === resetTime);
@@ -54,7 +56,7 @@ export function validateRevision(revision: StandardHeaders | undefined): void {
  * `RateLimit: "api";a=99;w=42` means that up to 99 requests are allowed in the next 42 seconds.
  */
 function buildStandardHeaders(
-  result: RateLimitResult,
+  result: GuideResult,
   limits: readonly LimitResult[] | undefined,
   config: readonly RateLimitConfig[],
   { standardHeaders, type }: RateLimitHeadersOptions,
@@ -83,7 +85,7 @@ function limitName(limits: readonly { name?: string | null | undefined }[], inde
 }
 
 /** Returns the seconds until more requests are available: at least 1, and equal to `Retry-After` for a denial. */
-function secondsUntilRefill({ retryAfter, resetTime }: Omit<LimitResult, "name" | "limit">): number {
+function secondsUntilRefill({ retryAfter, resetTime }: GuideResult): number {
   return retryAfter ?? Math.max(1, Math.ceil((resetTime - Date.now()) / 1000));
 }
 

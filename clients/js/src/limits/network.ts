@@ -1,21 +1,32 @@
 /** Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new address per request. */
 
+import { validateInteger } from "./check.js";
+
 /**
  * Returns the identifier by which to limit a client's IP address. For IPv4, including IPv4-mapped addresses such as
- * `::ffff:1.2.3.4`, this is the address itself. For IPv6, it is the /64 network, such as `2001:db8:0:0::/64`. A port is
- * ignored. All invalid addresses map to `unknown`, and share one counter.
+ * `::ffff:1.2.3.4`, this is the address itself. For IPv6, it is the network with a prefix of `prefixLength` bits, such
+ * as `2001:db8:0:0::/64` or `2001:db8:1:200::/56`. A port is ignored. All invalid addresses map to `unknown`, and share
+ * one counter.
+ *
+ * @throws {TypeError} unless `prefixLength` is an integer from 1 to 64.
  */
-export function networkOf(address: string | null | undefined): string {
+export function networkOf(
+  address: string | null | undefined,
+  { prefixLength = 64 }: { prefixLength?: number | undefined } = {},
+): string {
+  validateInteger("prefixLength", prefixLength, 1, 64);
   const [, bracketed, dotted] = /^\[(.*)\](?::\d+)?$|^([\d.]+)(?::\d+)?$/.exec(address ?? "") ?? [];
   const text = dotted === undefined ? (bracketed ?? address ?? "").replace(/%.*/, "") : `::ffff:${dotted}`;
   const groups = parseIpv6(text);
   if (groups === undefined) return "unknown";
-  if (groups.slice(0, 6).join(":") !== "0:0:0:0:0:ffff") return `${groups.slice(0, 4).join(":")}::/64`;
-  return groups
-    .slice(6)
-    .map((group) => parseInt(group, 16))
-    .flatMap((bits) => [bits >> 8, bits & 0xff])
-    .join(".");
+  const words = groups.map((group) => parseInt(group, 16));
+  const isIpv4 = groups.slice(0, 6).join(":") === "0:0:0:0:0:ffff";
+  if (isIpv4) return [words[6]! >> 8, words[6]! & 0xff, words[7]! >> 8, words[7]! & 0xff].join(".");
+  const prefix = words.slice(0, 4).map((word, index) => {
+    const hostBits = Math.min(Math.max(16 * (index + 1) - prefixLength, 0), 16);
+    return ((word >> hostBits) << hostBits).toString(16);
+  });
+  return `${prefix.join(":")}::/${prefixLength}`;
 }
 
 /**

@@ -1,8 +1,38 @@
 /** The application that runtimes.test.js runs in each runtime. */
 
-import { checkRateLimit, durableObjects, exportAudit, logAudit } from "tallykeep-client";
+import { Client, checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
+
+import { runScenario } from "./scenarios.js";
 
 const config = { requests: 5, windowMs: 600_000 };
+/** The scenarios, and the client that they share, as the requests of an application do. */
+let prepared;
+
+const ROUTES = {
+  "/cases": async (request) => {
+    const { type, cases } = await request.json();
+    return tryAll(type, cases);
+  },
+  "/prepare": async (request) => {
+    const { url, scenarios, killUrl } = await request.json();
+    const killLeader = async () => (await fetch(killUrl)).text();
+    prepared = { client: new Client({ url, timeoutMs: 60_000 }), scenarios, killLeader };
+  },
+  // This route reads no body, because any I/O before the first call would hide denoland/deno#34369.
+  "/scenario": (request, ctx) => {
+    const { client, scenarios, killLeader } = prepared;
+    return runScenario(client, scenarios[new URL(request.url).searchParams.get("name")], { ctx, killLeader });
+  },
+};
+
+/** The request handler of the application. */
+export async function handle(request, ctx) {
+  try {
+    return Response.json((await ROUTES[new URL(request.url).pathname]?.(request, ctx)) ?? null);
+  } catch (error) {
+    return Response.json(`${error.message}\n${error.stack}`, { status: 500 });
+  }
+}
 
 /** Makes each kind of call with each set of options. Returns the results or error codes, and the logged errors. */
 export async function tryAll(type, cases) {
@@ -11,14 +41,15 @@ export async function tryAll(type, cases) {
   for (const [name, options] of Object.entries(cases)) {
     const errors = [];
     console.error = (line) => errors.push(line);
-    const env = durableObjects({ timeoutMs: 120_000, ...options });
+    const client = new Client({ timeoutMs: 120_000, ...options });
+    const env = durableObjects({ client });
     const stub = env.RATE_LIMITER.getByName(`${type}:a`);
     const init = { method: "POST", body: JSON.stringify({ identifier: "a", config }) };
     const outcomes = [
       await stub.fetch("https://any/check", init).then(async (response) => (await response.json()).remaining, getCode),
       await checkRateLimit(env, "a", type, config).then((result) => result.counted ?? result.remaining, getCode),
       (await logAudit(env, { type, action: name })).success,
-      await exportAudit(env, "json", { type }).then(async (body) => (await new Response(body).json()).count, getCode),
+      await client.export({ type }).then(async (body) => (await new Response(body).json()).count, getCode),
     ];
     results[name] = { outcomes, errors };
   }

@@ -5,13 +5,13 @@ import { ThrottlerModule } from "@nestjs/throttler";
 import { rateLimit } from "express-rate-limit";
 import { fastify } from "fastify";
 import { rateLimiter } from "hono-rate-limiter";
-import { durableObjects } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 import { TallykeepStore } from "tallykeep-client/express";
 import { tallykeepStore } from "tallykeep-client/fastify";
 import { TallykeepStore as SameStore } from "tallykeep-client/hono";
 import { TallykeepStorage } from "tallykeep-client/nestjs";
 
-const options = { env: durableObjects({ endpoints: ["http://127.0.0.1:7001"] }), type: "api" };
+const options = { client: new Client({ endpoints: ["http://127.0.0.1:7001"] }), type: "api" };
 
 export const all = [
   rateLimit({ store: new TallykeepStore(options) }),

@@ -5,14 +5,14 @@ import { ThrottlerModule, type ThrottlerStorage } from "@nestjs/throttler";
 import { rateLimit, type Store as ExpressStore } from "express-rate-limit";
 import fastify from "fastify";
 import { rateLimiter, type Store as HonoStore } from "hono-rate-limiter";
-import { durableObjects } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 import { TallykeepStore } from "tallykeep-client/express";
 import { tallykeepStore } from "tallykeep-client/fastify";
 import { TallykeepStore as SameStore } from "tallykeep-client/hono";
 import { TallykeepStorage } from "tallykeep-client/nestjs";
 
-const env = durableObjects({ endpoints: ["http://127.0.0.1:7001"] });
-const options = { env, type: "api" };
+const client = new Client({ endpoints: ["http://127.0.0.1:7001"] });
+const options = { client, type: "api" };
 
 export const express: ExpressStore = new TallykeepStore(options);
 export const hono: HonoStore = new SameStore(options);
@@ -24,8 +24,8 @@ export const middlewares = [
 ];
 await fastify().register(fastifyRateLimit, { max: 100, store: tallykeepStore(options) });
 // @ts-expect-error
-new TallykeepStore({ env });
+new TallykeepStore({ client });
 // @ts-expect-error
 tallykeepStore({ type: "api" });
 // @ts-expect-error
-new TallykeepStorage({ env, type: "api", prefix: "a" });
+new TallykeepStorage({ client, type: "api", prefix: "a" });
