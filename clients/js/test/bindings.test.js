@@ -6,22 +6,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import test from "node:test";
 
-import {
-  chargeRateLimit,
-  checkRateLimit,
-  checkRateLimits,
-  durableObjects,
-  exportAudit,
-  logAudit,
-  queryAudit,
-  refundRateLimit,
-  reserveRateLimit,
-  resetRateLimit,
-} from "tallykeep-client";
+import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
 
 import { installCluster } from "./support/installed.js";
 
-const CONFIG = { requests: 10, windowMs: 600_000 };
+const LIMIT = { requests: 10, windowMs: 600_000 };
+const TEAM = { limiterBinding: "LIMITS", logBinding: "LOG", scriptName: "shop" };
 const BINDINGS = {
   LIMITS: { className: "RateLimiter", scriptName: "shop" },
   LOG: { className: "AuditLogger", scriptName: "shop" },
@@ -39,48 +29,56 @@ test("bindings of a team", async (t) => {
     (await readFile(new URL("../../../cluster/wrangler.toml", import.meta.url), "utf8")) + tables.join(""),
   );
   const cluster = await installCluster(t, 1, "--wrangler", wrangler);
-  const connect = async (name, members, bindings) => {
+  const connect = async (name, members, options) => {
     const answer = await cluster.fetch("/admin/tokens", {
       method: "POST",
       headers: { "Content-Type": "application/json" },
       body: JSON.stringify({ name, ...members }),
     });
     const { token } = await answer.json();
-    return durableObjects({ url: cluster.url, token, bindings, fallback: "deny", timeoutMs: 60_000 });
+    return new Client({ url: cluster.url, token, fallback: "deny", timeoutMs: 60_000, ...options });
   };
   const guide = await connect("guide", { scopes: ["check", "read"] });
 
-  await t.test("a token with a prefix can use all limiter functions, and another name fails alone", async () => {
-    const { LIMITS } = await connect(
-      "limits",
-      { scopes: ["check"], bindings: ["LIMITS"], namePrefixes: ["a:"] },
-      BINDINGS,
-    );
-    const env = { RATE_LIMITER: LIMITS };
-    const identifier = "bob\ufffd";
-    const check = { identifier, type: "a", config: CONFIG };
-    const [own, other] = await Promise.allSettled(
-      ["a", "b"].map((type) => checkRateLimit(env, identifier, type, CONFIG)),
-    );
+  await t.test("a token with a prefix can make all limiter calls, and another name fails alone", async () => {
+    const client = await connect("limits", { scopes: ["check"], bindings: ["LIMITS"], namePrefixes: ["a:"] }, TEAM);
+    const subject = { identifier: "bob\ufffd", type: "a" };
+    const check = { ...subject, limits: LIMIT };
+    const [own, other] = await Promise.allSettled(["a", "b"].map((type) => client.check({ ...check, type })));
     assert.deepEqual([own.value.remaining, other.reason.code], [9, "name_not_allowed"]);
-    assert.equal((await checkRateLimits(env, [check])).remaining, 8);
-    await (await reserveRateLimit(env, check)).reservation.commit(3);
-    assert.equal((await chargeRateLimit(env, identifier, "a", CONFIG)).remaining, 4);
-    assert.deepEqual(await refundRateLimit(env, identifier, "a", 2), { refunded: 2 });
-    assert.equal((await LIMITS.getByName(`a:${identifier}`).count(CONFIG, { key: identifier })).remaining, 5);
-    assert.equal((await checkRateLimit(guide, identifier, "a", CONFIG, 0)).remaining, 10);
-    await resetRateLimit(env, identifier, "a");
-    assert.equal((await checkRateLimit(env, identifier, "a", CONFIG)).remaining, 9);
+    assert.equal((await client.checkAll({ checks: [check] })).remaining, 8);
+    await (await client.reserve(check)).reservation.commit(3);
+    assert.equal((await client.charge(check)).remaining, 4);
+    assert.deepEqual(await client.refund({ ...subject, amount: 2 }), { refunded: 2 });
+    const stub = durableObjects({ client, bindings: BINDINGS }).LIMITS.getByName(`a:${subject.identifier}`);
+    assert.equal((await stub.count(LIMIT, { key: subject.identifier })).remaining, 5);
+    assert.equal((await guide.check({ ...check, cost: 0 })).remaining, 10);
+    await client.reset(subject);
+    assert.equal((await client.check(check)).remaining, 9);
   });
 
   await t.test("its log is written and read", async () => {
-    const env = { AUDIT_LOGGER: (await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, BINDINGS)).LOG };
-    const { id } = await logAudit(env, { type: "order", action: "paid" });
+    const client = await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, TEAM);
+    const id = await client.log({ type: "order", action: "paid" });
     assert.deepEqual(
-      (await queryAudit(env)).entries.map((entry) => entry.id),
+      (await client.query()).entries.map((entry) => entry.id),
       [id],
     );
-    assert.match(await new Response(await exportAudit(env, "csv")).text(), new RegExp(`\r\n${id},`));
-    assert.deepEqual((await queryAudit(guide, { type: "order" })).entries, []);
+    assert.match(await new Response(await client.export({ format: "csv" })).text(), new RegExp(`\r\n${id},`));
+    assert.deepEqual((await guide.query({ type: "order" })).entries, []);
   });
+});
+
+test("a wrangler file with only ratelimits serves a ratelimit binding", async (t) => {
+  const folder = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
+  t.after(() => rm(folder, { recursive: true, force: true }));
+  const wrangler = join(folder, "wrangler.toml");
+  const table = '[[ratelimits]]\nname = "RATE_LIMITER"\nnamespace_id = "1001"\nsimple = { limit = 1, period = 60 }\n';
+  await writeFile(wrangler, `name = "gate"\n${table}`);
+  const { url } = await installCluster(t, 1, "--wrangler", wrangler);
+  const client = new Client({ url, scriptName: "gate", fallback: "deny", timeoutMs: 60_000 });
+  const options = { namespaceId: "1001", simple: { limit: 1, period: 60 } };
+  const limiter = rateLimitBinding(client, options);
+  for (const success of [true, false]) assert.deepEqual(await limiter.limit({ key: "a" }), { success });
+  assert.throws(() => rateLimitBinding(durableObjects({ client }).RATE_LIMITER, options), /must be a Client/);
 });

@@ -5,8 +5,10 @@ import test from "node:test";
 
 import { durableObjects, LimiterStub } from "tallykeep-client";
 
+import { errorLines } from "./support/console.js";
 import { deadEndpoint } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
+import { waitFor } from "./support/wait.js";
 import { startWorker } from "./support/workerd.js";
 
 const cluster = await installCluster(test);
@@ -22,16 +24,16 @@ const WORKER = `
     #count(limit, key = "") {
       const hits = this.#hits[key] ?? 0;
       if (hits < limit) this.#hits[key] = hits + 1;
-      return { allowed: hits < limit, remaining: Math.max(0, limit - hits - 1) };
+      return { allowed: hits < limit };
     }
-    hit(limit, windowMs) { return this.#count(limit).allowed; }
-    checkLimit(limit, windowMs) { return this.#count(limit); }
-    limit(limit, period) { return { success: this.#count(limit).allowed }; }
-    consume(capacity, refillPerSecond) { return this.#count(capacity); }
+    hit(limit, seconds) { return this.#count(limit).allowed; }
     attempt(key) { return { ok: this.#count(2, key).allowed }; }
   }
 
   class Limiter extends LimiterStub {
+    async hit(limit, seconds) {
+      return (await this.count({ requests: limit, windowMs: seconds * 1000 })).allowed;
+    }
     async attempt(key) {
       return { ok: (await this.count({ requests: 2, windowMs: 60_000 }, { key })).allowed };
     }
@@ -39,12 +41,11 @@ const WORKER = `
 
   async function ask(env) {
     const results = {};
-    for (const [method, ...args] of [
-      ["hit", 2, 60_000], ["checkLimit", 2, 60_000], ["limit", 2, 60], ["consume", 2, 0.001], ["attempt", "a"], ["attempt", "b"],
-    ]) {
+    for (const [method, ...args] of [["hit", 2, 60], ["attempt", "a"], ["attempt", "b"]]) {
       const stub = env.RATE_LIMITER.getByName(method);
       results[[method, ...args]] = [await stub[method](...args), await stub[method](...args), await stub[method](...args)];
     }
+    results.unknown = await env.RATE_LIMITER.getByName("a").consume(2).catch(String);
     return results;
   }
 
@@ -65,21 +66,13 @@ test("a Worker gets the same results from its own class and from the cluster", a
     return answer.json();
   };
   const own = await ask({});
-  assert.deepEqual(own["hit,2,60000"], [true, true, false]);
+  assert.deepEqual(own["hit,2,60"], [true, true, false]);
   assert.deepEqual(own["attempt,b"], [{ ok: true }, { ok: true }, { ok: false }]);
-  const ours = await ask({ url: cluster.url });
-  assert.deepEqual(Object.keys(ours), Object.keys(own));
-  // The cluster's results also say when to come back.
-  const pick = (result, { ...members }) => Object.fromEntries(Object.keys(members).map((name) => [name, result[name]]));
-  for (const [call, results] of Object.entries(own)) {
-    const same = ours[call].map((result, index) =>
-      typeof result === "boolean" ? result : pick(result, results[index]),
-    );
-    assert.deepEqual(same, results, call);
-  }
+  assert.deepEqual(await ask({ url: cluster.url }), own);
+  await waitFor("the unknown method is logged", () => /configuration error: .*"consume"/.test(worker.output()));
 });
 
-test("requests are counted by object, by key and by cost, and the limits are checked", async (t) => {
+test("requests are counted by object, by key and by cost, and a denial says when to retry", async () => {
   const { RATE_LIMITER } = durableObjects({ url: cluster.url, scriptName: "tallykeep" });
   const config = { requests: 10, windowMs: 60_000 };
   const left = async (stub, options) => (await stub.count(config, options)).remaining;
@@ -88,16 +81,63 @@ test("requests are counted by object, by key and by cost, and the limits are che
   // The same object by its id, and another one.
   assert.equal(await left(RATE_LIMITER.get(RATE_LIMITER.idFromString(`${stub.id}`))), 3);
   assert.equal(await left(RATE_LIMITER.getByName("b")), 9);
-  const refused = await stub.checkLimit(1, 60_000);
-  assert.deepEqual([refused.allowed, refused.remaining], [false, 0]);
-  assert.ok(refused.retryAfter > 0 && refused.retryAfter <= 60);
-  await assert.rejects(stub.hit("a", 1, 60_000), { name: "TypeError", message: /config.requests must be an integer/ });
-  await assert.rejects(stub.consume(10, 0), { name: "TypeError", message: /config.windowMs must be an integer/ });
+  const denied = await stub.count({ requests: 1, windowMs: 60_000 });
+  assert.deepEqual([denied.allowed, denied.remaining], [false, 0]);
+  assert.ok(denied.retryAfter > 0 && denied.retryAfter <= 60);
 });
 
-test("in an outage, methods throw as those of a Durable Object do", async () => {
+test("a call that the node does not understand is logged, and its response is unchanged", async (t) => {
+  const post = (body) => ({ method: "POST", body });
+  const lines = errorLines(t);
+  for (const [binding, path, init, status] of [
+    ["RATE_LIMITER", "/", post(), 404],
+    ["RATE_LIMITER", "/log", post('{"type":"t","action":"a"}'), 404],
+    ["RATE_LIMITER", "/check", undefined, 405],
+    ["RATE_LIMITER", "/check", post("3 per minute"), 400],
+    ["RATE_LIMITER", "/check", post('{"max":3,"windowSec":60}'), 400],
+    ["RATE_LIMITER", "/check", post(" ".repeat(2 ** 20 + 1)), 413],
+    ["AUDIT_LOGGER", "/log", post('{"event":"login"}'), 400],
+  ]) {
+    const stub = durableObjects({ url: cluster.url, timeoutMs: 60_000 })[binding].getByName("wrong");
+    const known = lines().length;
+    // The second call is not logged, because it follows within 10 s.
+    for (const _ of [1, 2]) {
+      const response = await stub.fetch(`https://any${path}`, init);
+      assert.deepEqual([response.status, (await response.json()).status], [status, status]);
+    }
+    assert.equal(lines().length, known + 1, path);
+    assert.match(lines().at(-1), new RegExp(`configuration error: the call \\w+ ${path} failed: ${status} `));
+  }
+});
+
+test("a denial and a missing entry are no configuration errors", async (t) => {
+  const lines = errorLines(t);
+  const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
+  assert.equal((await RATE_LIMITER.getByName("none").count({ requests: 0, windowMs: 60_000 })).allowed, false);
+  const proof = await AUDIT_LOGGER.getByName("empty").fetch("https://any/proof?id=a&timestamp=1");
+  assert.equal((await proof.json()).code, "unknown_entry");
+  assert.deepEqual(lines(), []);
+});
+
+test("a call of an unknown method, or with other arguments, is rejected and logged", async (t) => {
+  const lines = errorLines(t);
+  for (const [binding, method, message] of [
+    ...["hit", "checkLimit", "limit", "consume"].map((name) => ["RATE_LIMITER", name, `the method "${name}"`]),
+    ["RATE_LIMITER", "count", "must be"],
+    ["AUDIT_LOGGER", "count", 'the method "count"'],
+  ]) {
+    const stub = await durableObjects({ url: cluster.url })[binding].getByName("a");
+    const known = lines().length;
+    await assert.rejects(stub[method](3, 60), { name: "TypeError", message: new RegExp(message) });
+    assert.match(lines()[known], new RegExp(`configuration error: .*${message}`));
+  }
+});
+
+test("in an outage, methods throw as those of a Durable Object do", async (t) => {
+  errorLines(t);
   const { RATE_LIMITER } = durableObjects({ endpoints: [await deadEndpoint()] });
-  await assert.rejects(RATE_LIMITER.getByName("a").hit(1, 60_000), { name: "TallykeepError", retryable: true });
+  const counted = RATE_LIMITER.getByName("a").count({ requests: 1, windowMs: 60_000 });
+  await assert.rejects(counted, { name: "TallykeepError", retryable: true });
 });
 
 test("only a RateLimiter can have a stub of its own, which extends LimiterStub", () => {

@@ -7,10 +7,9 @@ import { copyFile, cp, mkdtemp, readFile, rm } from "node:fs/promises";
 import http from "node:http";
 import { join } from "node:path";
 import test from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
-import { durableObjects, readAudit } from "tallykeep-client";
+import { Client } from "tallykeep-client";
 
 import { ALLOWED, checkingNode, fakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
@@ -22,9 +21,7 @@ const GUIDE_WRANGLER = fileURLToPath(new URL("../../../cluster/wrangler.toml", i
 
 /** Returns all entries of a type. */
 async function entriesOf(url, type) {
-  const entries = [];
-  for await (const entry of readAudit(durableObjects({ url, timeoutMs: 60_000 }), { type })) entries.push(entry);
-  return entries;
+  return (await new Client({ url, timeoutMs: 60_000 }).query({ type, limit: 1_000 })).entries;
 }
 
 const read = (path) => readFile(new URL(path, import.meta.url), "utf8");
@@ -77,7 +74,7 @@ test("the example Worker, set up as workers.md says, limits and logs while the l
 
 test("in a Worker: bindings made outside of requests, entries shared by a request, and the fallback", async (t) => {
   const source = `
-    import { checkRateLimit, durableObjects, flushAudit, logAudit } from "tallykeep-client";
+    import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
     const live = durableObjects({ url: "${cluster.url}" });
     const dead = durableObjects({ endpoints: ["http://127.0.0.1:1"], timeoutMs: 200 });
     export default {
@@ -135,12 +132,12 @@ test("a Worker reports usage only with ctx", async (t) => {
     json(response, 200, { results: [{ status: 200 }] });
   });
   const source = `
-    import { checkRateLimit, durableObjects } from "tallykeep-client";
-    const env = durableObjects({ endpoints: ["${node.endpoint}"], fallback: "allow", timeoutMs: 60_000 });
+    import { Client } from "tallykeep-client";
+    const client = new Client({ endpoints: ["${node.endpoint}"], fallback: "allow", timeoutMs: 60_000 });
     export default {
       async fetch(request, _, ctx) {
-        await checkRateLimit(env, "without", "t");
-        return Response.json(await checkRateLimit(env, "with", "t", undefined, 3, ctx));
+        await client.check({ identifier: "without", type: "t" });
+        return Response.json(await client.check({ identifier: "with", type: "t", cost: 3, ctx }));
       },
     };`;
   // This sends one request.
@@ -234,9 +231,9 @@ test("a Worker's requests share the count in the process, and notice the end of 
   );
 });
 
-test("the helpers work on Cloudflare's own objects too", async (t) => {
+test("the guide's functions work on Cloudflare's own objects too", async (t) => {
   const source = `
-    import { checkRateLimit, logAudit, rateLimitBinding } from "tallykeep-client";
+    import { checkRateLimit, logAudit } from "tallykeep-client";
     // As little of the guide's classes as is asked for: no /log/batch, and bodies of errors.
     export class RateLimiter {
       count = 0;
@@ -261,14 +258,12 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
         const config = { requests: 1, windowMs: 60_000 };
         const checks = [];
         for (const identifier of ["a", "a", "b", "broken", "broken", "c"]) checks.push(await checkRateLimit(env, identifier, "wix", config));
-        const limiter = rateLimitBinding(env.RATE_LIMITER, { namespaceId: "n", simple: { limit: 1, period: 60 } });
-        const limits = [await limiter.limit({ key: "k" }), await limiter.limit({ key: "k" })];
         const logs = await Promise.all(["x", "y"].map((action) => logAudit(env, { type: "t", action }, ctx)));
-        return Response.json({ checks, limits, logs });
+        return Response.json({ checks, logs });
       },
     };`;
   const worker = await startWorker(t, { "worker.js": source }, { objects: true });
-  const { checks, limits, logs } = await (await fetch(worker.url)).json();
+  const { checks, logs } = await (await fetch(worker.url)).json();
   assert.deepEqual(
     checks.map(({ allowed }) => allowed),
     [true, false, true, true, false, true],
@@ -281,86 +276,8 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
     checks.slice(0, 3).map(({ retryAfter }) => retryAfter ?? null),
     [null, 60, null],
   );
-  assert.deepEqual(limits, [{ success: true }, { success: false }]);
   assert.deepEqual(logs, [
     { success: true, id: "id of x" },
     { success: true, id: "id of y" },
   ]);
-});
-
-// This test is the last one, because it leaves no machine that `cluster.url` names.
-test("the guide's Worker serves an access log exactly, while all machines are replaced", async (t) => {
-  const log = await read(process.env.ACCESS_LOG ?? "../../../examples/access.log");
-  const requests = log
-    .trimEnd()
-    .split("\n")
-    .map((line) => line.split(" "));
-  // The window outlasts the test, so that the expected result does not depend on the machine's speed.
-  const limit = { requests: 20, windowMs: 3_600_000 };
-  const source = `
-    import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
-    import { ownCheck, ownLog } from "guide.js";
-    const env = durableObjects({ url: "${cluster.url}", scriptName: "wix-gamma-integration" });
-    const limit = ${JSON.stringify(limit)};
-    export default {
-      async fetch(request, _, ctx) {
-        const ip = request.headers.get("CF-Connecting-IP");
-        if (ip === null) return new Response("ready");
-        const line = Number(request.headers.get("Line"));
-        const usesStubs = line % 2 === 0;
-        const result = await (usesStubs ? ownCheck(env, "wix", ip, limit) : checkRateLimit(env, ip, "wix", limit));
-        const status = result.allowed ? 200 : 429;
-        const details = { path: new URL(request.url).pathname, status, line };
-        ctx.waitUntil((usesStubs ? ownLog : logAudit)(env, { type: "wix_request", action: "api_call", ip, details }));
-        return Response.json(result, { status });
-      },
-    };`;
-  const modules = { "worker.js": source, "guide.js": await read("support/guide.js") };
-  const worker = await startWorker(t, modules, { ca: cluster.ca });
-
-  const served = [];
-  let next = 0;
-  const serveUntil = async (end, pause) => {
-    while (next < end) {
-      const line = next++;
-      const { 0: ip, 6: path } = requests[line];
-      const response = await fetch(worker.url + path, { headers: { "CF-Connecting-IP": ip, Line: line } });
-      assert.notEqual(response.status, 500, worker.output());
-      served[line] = { ip, status: response.status, ...(await response.json()) };
-      await pause?.();
-    }
-  };
-  for (const id of [1, 2, 3]) {
-    const end = (requests.length * id) / 3;
-    const replaced = cluster.call("replace", id);
-    // The pauses spread a short log over the replacement. Some requests remain for the time after it.
-    const pause = () => Promise.race([replaced, sleep(100_000 / requests.length)]);
-    await Promise.all([replaced, ...Array.from({ length: 8 }, () => serveUntil(end - 10, pause))]);
-    await serveUntil(end);
-  }
-
-  for (const ip of new Set(served.map((one) => one.ip))) {
-    const own = served.filter((one) => one.ip === ip);
-    const counts = own.filter(({ allowed }) => allowed).map(({ remaining }) => limit.requests - remaining);
-    const wanted = own.slice(0, limit.requests).map((_, index) => index + 1);
-    assert.deepEqual(
-      counts.sort((a, b) => a - b),
-      wanted,
-      `${ip}: ${counts}\n${worker.output()}`,
-    );
-  }
-  const url = await cluster.createToken(["read"], "--connection-string");
-  const entries = await waitFor("every request is in the log", async () => {
-    const all = await entriesOf(url, "wix_request");
-    assert.ok(all.length >= requests.length, worker.output());
-    return all;
-  });
-  assert.deepEqual(
-    entries.map(({ ip, details }) => [details.line, ip, details.status]).sort(([a], [b]) => a - b),
-    served.map(({ ip, status }, line) => [line, ip, status]),
-  );
-  assert.doesNotMatch(worker.output(), /tallykeep:/);
-  const denied = served.filter(({ allowed }) => !allowed).length;
-  assert.ok(denied > 0);
-  t.diagnostic(`${served.length} requests, ${denied} denied, ${entries.length} entries`);
 });

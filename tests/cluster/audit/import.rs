@@ -303,6 +303,12 @@ async fn the_endpoint_names_what_is_wrong(api: &Api) {
     ] {
         api.post(1, path, body.to_owned()).await.problem(400, code);
     }
+    for (binding, status, code) in
+        [("RATE_LIMITER", 404, "not_found"), ("tallykeep.usage", 403, "protected_object")]
+    {
+        let path = format!("/admin/import?binding={binding}");
+        api.post(1, &path, body.clone()).await.problem(status, code);
+    }
     let response = api.post(2, "/admin/import?dryRun=true", body.clone()).await;
     assert_eq!(response.json()["results"], json!([{"status": 200, "imported": true}]));
     for (node, imported) in [(1, true), (2, false), (3, false)] {

@@ -2,8 +2,17 @@
 
 import { parseReply, replyError, TallykeepError } from "../error.js";
 import type { BindingRoute } from "../transport/cluster.js";
+import { FailureLog } from "../util/failure-log.js";
 import { type DurableObjectId, defineReadOnly, argumentTypeError, setClassName } from "./id.js";
 import { buildStubRequest } from "./request.js";
+
+/** The statuses with which a node rejects the path, the method or the body of a request. */
+const NOT_UNDERSTOOD = [400, 404, 405, 413];
+/** The codes of a 404 that reports missing data in response to a valid request. */
+const MISSING_DATA = ["unknown_entry", "unknown_reservation"];
+
+/** The configuration errors of each binding. They have their own log, because a successful call does not end them. */
+const configurationErrors = new WeakMap<BindingRoute, FailureLog>();
 
 /** Cloudflare's `DurableObjectStub`, for an object that is called with `fetch`. */
 export interface DurableObjectStub {
@@ -15,7 +24,8 @@ export interface DurableObjectStub {
    * fragment are ignored, but it must have a scheme and a host.
    *
    * Returns the object's response, such as a 400 or the 429 of a denied check. A body may be up to 1 MiB. Streams are
-   * read completely before they are sent.
+   * read completely before they are sent. If the node does not understand the path, the method or the body, the call is
+   * also logged as a configuration error, because the caller may mistake the response for a decision.
    *
    * @throws {TypeError} for arguments that are not a valid request, as workerd does.
    * @throws {TallykeepError} if no node responded in time, the response is a 5xx, the token exceeds its rate limit (429
@@ -34,7 +44,7 @@ export interface DurableObjectStub {
 
 /**
  * Implements the interface of Cloudflare's `DurableObject`. Its class name at run time is `DurableObject`, as in
- * workerd.
+ * workerd. As in workerd, a call of an unknown method is rejected with a `TypeError`. It is also logged.
  */
 export class ObjectStub implements DurableObjectStub {
   declare readonly id: DurableObjectId;
@@ -59,6 +69,11 @@ export class ObjectStub implements DurableObjectStub {
       // Cloudflare's objects never send these, so callers would mistake them for a decision.
       if (result.status === 401 || result.status === 403) throw replyError("call", parseReply(result));
       failures.recordSuccess();
+      if (NOT_UNDERSTOOD.includes(result.status)) {
+        // The query string is omitted, because it may come from the application's user.
+        const error = replyError(`call ${request.method} ${request.path.split("?")[0]}`, parseReply(result));
+        if (!MISSING_DATA.includes(error.code ?? "")) ObjectStub.logConfigurationError(this, error);
+      }
       // Report the caller's URL, as workerd does, rather than the node's URL.
       return Object.defineProperty(result.response!, "url", { value: request.url, configurable: true });
     } catch (error) {
@@ -71,7 +86,28 @@ export class ObjectStub implements DurableObjectStub {
     throw new Error("tallykeep objects do not accept socket connections.");
   }
 
+  /** Logs a call that had no effect, because a caller that catches the error may allow the request. */
+  protected static logConfigurationError(stub: ObjectStub, error: unknown): void {
+    if (!configurationErrors.has(stub.#route)) {
+      const cause = "had no effect because of a configuration error";
+      configurationErrors.set(stub.#route, new FailureLog(`a call to an object ${cause}`, `calls to objects ${cause}`));
+    }
+    configurationErrors.get(stub.#route)!.recordFailure(error);
+  }
+
   static {
     setClassName(this, "DurableObject");
+    // Only a property that neither the stub nor its classes have reaches this proxy, so other calls are no slower.
+    const get = (target: object, name: string | symbol, stub: ObjectStub) => {
+      // `await` and `JSON.stringify` look for `then` and `toJSON` on every object.
+      const isMethod = typeof name === "string" && !(name in target) && name !== "then" && name !== "toJSON";
+      if (!isMethod || !(#route in stub)) return Reflect.get(target, name, stub);
+      return async () => {
+        const error = new TypeError(`The RPC receiver does not implement the method "${name}".`);
+        ObjectStub.logConfigurationError(stub, error);
+        throw error;
+      };
+    };
+    Object.setPrototypeOf(this.prototype, new Proxy({}, { get }));
   }
 }

@@ -1,14 +1,11 @@
-/** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of the guide's rate limiter. */
+/** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of a client. */
 
+import { Client } from "../client.js";
 import { validateConfig, validateName } from "./check.js";
-import type { FetchNamespace } from "../env.js";
-import { checkRateLimit } from "./rate-limit.js";
 
 /** The arguments of {@link RateLimit.limit}. */
 export interface RateLimitOptions {
-  /**
-   * What to count, such as a user, a tenant or a path. Any value is accepted, like the identifier of `checkRateLimit`.
-   */
+  /** What to count, such as a user, a tenant or a path. Like the identifier of a check, it may be untrusted input. */
   key: string;
   /** The cost of the request. Only 1 is supported. */
   delta?: number;
@@ -17,16 +14,16 @@ export interface RateLimitOptions {
 /** Cloudflare's `RateLimit` interface. */
 export interface RateLimit {
   /**
-   * Counts one request for `key`. `success` equals the `allowed` of `checkRateLimit`, even if the fallback decides.
+   * Counts one request for `key`. `success` equals the `allowed` of `client.check`, even if the fallback decides.
    * @throws {TypeError} if `key` is a promise or a function, or if `delta` is not 1.
-   * @throws {TallykeepError} in the same cases as `checkRateLimit`.
+   * @throws {TallykeepError} in the same cases as `client.check`.
    */
   limit(options: RateLimitOptions): Promise<{ success: boolean }>;
 }
 
 /** The settings of a binding in the `[[ratelimits]]` table of a `wrangler.toml`. */
 export interface RateLimitBindingOptions {
-  /** Used as the `type` of `checkRateLimit`. Bindings with the same `namespaceId` share their counters. */
+  /** The `type` of the checks. Bindings with the same `namespaceId` share their counters. */
   namespaceId: string;
   simple: {
     /** Number of requests allowed per period: 0 to 2^53-1. */
@@ -41,26 +38,24 @@ export interface RateLimitBindingOptions {
  *
  * ```js
  * const options = { namespaceId: "1001", simple: { limit: 100, period: 60 } };
- * const env = { MY_LIMITER: rateLimitBinding(objects.RATE_LIMITER, options) };
+ * const env = { MY_LIMITER: rateLimitBinding(client, options) };
  * ```
  *
- * @throws {TypeError} if an option is invalid.
+ * @throws {TypeError} if `client` or an option is invalid.
  */
-export function rateLimitBinding(
-  namespace: FetchNamespace,
-  { namespaceId, simple }: RateLimitBindingOptions,
-): RateLimit {
-  const config = { requests: simple?.limit, windowMs: simple?.period * 1000 };
+export function rateLimitBinding(client: Client, { namespaceId, simple }: RateLimitBindingOptions): RateLimit {
+  if (!(client instanceof Client)) throw new TypeError("client must be a Client");
+  const limits = { requests: simple?.limit, windowMs: simple?.period * 1000 };
   try {
     validateName("namespaceId", namespaceId);
-    validateConfig(config);
+    validateConfig(limits);
   } catch {
     throw new TypeError("a rate limit needs a namespaceId, and simple: a limit of requests and a period in seconds");
   }
   return {
     async limit({ key, delta }) {
       if (delta !== undefined && delta !== 1) throw new TypeError("delta can only be 1");
-      const result = await checkRateLimit({ RATE_LIMITER: namespace }, key, namespaceId, config);
+      const result = await client.check({ identifier: key, type: namespaceId, limits });
       return { success: result.allowed };
     },
   };

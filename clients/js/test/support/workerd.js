@@ -46,8 +46,10 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     ["AUDIT_LOGGER", "AuditLogger"],
   ];
   const bindings = classes.map(([name, type]) => `(name = "${name}", durableObjectNamespace = "${type}")`);
+  // Without a disk, an object would lose its storage when it is evicted after 10 idle seconds.
+  const lifetime = onDisk ? "enableSql = true" : "preventEviction = true";
   const namespaces = classes.map(
-    ([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", enableSql = ${onDisk})`,
+    ([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", ${lifetime})`,
   );
   const storage = onDisk ? `localDisk = "storage"` : "inMemory = void";
   if (onDisk) await mkdir(join(folder, "storage"));
@@ -90,11 +92,12 @@ export async function serveWorker(context, file, environment = {}) {
   const url = `http://127.0.0.1:${port}`;
   try {
     await waitFor("workerd listens", async () => {
-      if (child.exitCode !== null) throw new Error(`workerd ended with ${child.exitCode}`);
+      if (child.exitCode !== null) return true;
       const answer = await fetch(url, { method: "OPTIONS" });
       await answer.text();
       return true;
     });
+    if (child.exitCode !== null) throw new Error(`workerd ended with ${child.exitCode}`);
   } catch (error) {
     throw new Error(output, { cause: error });
   }
