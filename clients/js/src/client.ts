@@ -309,6 +309,8 @@ export class Client {
         );
       });
     if (options.waitMs === undefined && options.signal === undefined) return attempt();
+    // The caller may repeat its key to get the same reservation, which must then still be open.
+    if (options.idempotencyKey !== undefined) return waitForTurn(options, attempt);
     const release = async (late: Promise<ReservationResult>) => (await late).reservation?.release();
     return waitForTurn(options, attempt, (late) => limiter.settlements.expect(release(late), ctx));
   }

@@ -154,6 +154,23 @@ test("a reservation that arrives after its caller has cancelled is released", as
   assert.deepEqual(listSettlements(), [{ reservation: "a", action: "release" }]);
 });
 
+test("a cancelled reservation stays open if its caller can repeat the key", async (t) => {
+  const abort = new AbortController();
+  const { client, listSettlements } = await setUp(t, () => abort.abort(FAILURE));
+  await assert.rejects(client.reserve({ ...CHECK, signal: abort.signal, idempotencyKey: "k" }), FAILURE);
+  await client.reserve({ ...CHECK, idempotencyKey: "k" });
+  await client.flush();
+  assert.deepEqual(listSettlements(), []);
+});
+
+test("a limit that a commit omits has its recorded cost", async (t) => {
+  const { client, listSettlements } = await setUp(t);
+  const reservation = client.reservation("a");
+  reservation.record({ tokens: 5, images: 2 });
+  await reservation.commit({ images: 1 });
+  assert.deepEqual(listSettlements(), [commitOf({ tokens: 5, images: 1 })]);
+});
+
 test("after an outage the first settlement is resent, until a flush gives up and logs it", async (t) => {
   errorLines(t);
   const lines = t.mock.method(console, "log", () => {}).mock;

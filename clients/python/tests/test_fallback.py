@@ -399,6 +399,12 @@ def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_out
     assert (decision.allowed, decision.counted) == (True, False)
     assert client.check("a", **LIMIT).counted
 
+    # A caller that repeats its own key may have used the reservation.
+    answers.append(lambda reply, _: reply.json(200, expired))
+    with pytest.raises(RequestError) as raised:
+        client.reserve("a", **LIMIT, idempotency_key="k")
+    assert raised.value.code == "reservation_expired"
+
 
 def test_the_first_stage_of_the_last_response_that_has_not_expired_applies(
     connect: Connect, nodes: Nodes, clock: list[int]

@@ -250,6 +250,15 @@ def test_a_late_reservation_is_released_unless_its_key_can_recover_it(
     assert list_settled(node) == ([] if key else [("a", "release", None)])
 
 
+def test_a_limit_that_a_commit_omits_has_its_recorded_cost(nodes: Nodes) -> None:
+    (node,) = nodes(grant)
+    with Client([node.endpoint], timeout_s=60) as client:
+        reservation = client.reservation("a")
+        reservation.record({"tokens": 5, "images": 2})
+        reservation.commit({"images": 1})
+    assert list_settled(node) == [("a", "commit", {"tokens": 5, "images": 1})]
+
+
 def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:
     answers = iter([FAULTS["overloaded"]])
     (node,) = nodes(lambda reply, asked: next(answers, grant)(reply, asked))
@@ -279,6 +288,22 @@ def test_a_commit_survives_the_end_of_its_event_loop(
     (node,) = nodes(grant)
     run(tmp_path, program, node.endpoint)
     assert list_settled(node) == [("a", "commit", 5)]
+
+
+def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: Path) -> None:
+    log = tmp_path / "usage.log"
+    program = f"""
+    import contextlib, logging
+    logging.basicConfig(filename={str(log)!r}, format="%(message)s")
+    with contextlib.suppress(ZeroDivisionError):
+        with Client(sys.argv[1:], timeout_s=0.2).reservation("a") as reservation:
+            reservation.record(5)
+            1 / 0
+    """
+    (node,) = nodes(FAULTS["overloaded"])
+    run(tmp_path, program, node.endpoint)
+    logged = [json.loads(line) for line in log.read_text().splitlines() if line.startswith("{")]
+    assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
 
 
 def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path) -> None:

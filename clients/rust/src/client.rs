@@ -261,13 +261,17 @@ impl Client {
         if let Err(error) = group.checks.iter().try_for_each(|one| one.cost.validate_names()) {
             return deny_name(error);
         }
+        // A reservation can expire before its retry arrives, if the first response was lost. However, a caller that
+        // repeats its own key may have used that reservation, and must not get a second one.
+        let is_lost =
+            |error: &Error| error.code() == Some("reservation_expired") && self.key.is_none();
         match self.decide_remotely(group).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
-            // A reservation can expire before its retry arrives, if the first response was lost.
-            Err(error) if error.is_outage() || error.code() == Some("reservation_expired") => {
-                // The cluster may have billed a check. A reservation that it has made is left to expire.
-                let is_unbilled = group.expiry.is_some() || !error.may_be_applied();
+            Err(error) if error.is_outage() || is_lost(&error) => {
+                // The cluster may have billed a check. It bills a reservation that nobody knows only on expiry.
+                let is_unbilled = matches!(group.expiry, Some((_, OnExpiry::Release)))
+                    || !(error.may_be_applied() || is_lost(&error));
                 let (decision, id) = local.decide(group, error)?;
                 if is_unbilled && decision.allowed {
                     for usage in local.bill(group, id.as_deref()) {

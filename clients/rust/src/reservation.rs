@@ -97,7 +97,7 @@ impl Reservation {
 
     /// Settles the reservation at its actual cost: `cost`, or else the recorded cost, or else the reserved cost. Any
     /// unused amount is refunded, and any excess is counted, even beyond the limit. With a cost by name, unlisted
-    /// limits keep the reserved amount.
+    /// limits have their recorded cost, or else the reserved cost.
     ///
     /// The commit starts with this call, and is sent even if the future is dropped. It is counted once, however often
     /// it is repeated.
@@ -108,7 +108,7 @@ impl Reservation {
     /// a number other than 0, and metered limits were reserved with different costs. A rejected cost leaves the
     /// reservation open. After an outage error, the client resends the commit in the background for five minutes.
     pub fn commit(mut self, cost: impl Into<Option<Cost>>) -> impl Future<Output = Result<()>> {
-        let cost = cost.into().or(self.recorded.take());
+        let cost = self.recorded.take().into_iter().chain(cost.into()).reduce(Cost::merge);
         self.settle(Settlement::Commit(cost))
     }
 

@@ -46,9 +46,7 @@ export class Reservation {
    * @throws {TypeError} if `cost` is invalid.
    */
   record(cost: Cost): void {
-    const whole = validateCost("cost", cost ?? NaN);
-    const earlier = this.#recorded;
-    this.#recorded = typeof whole === "object" && typeof earlier === "object" ? { ...earlier, ...whole } : whole;
+    this.#recorded = mergeCosts(this.#recorded, validateCost("cost", cost ?? NaN));
   }
 
   /**
@@ -64,8 +62,13 @@ export class Reservation {
     try {
       value = await work(this);
     } catch (error) {
-      const log = (failure: unknown) => settlementFailures.recordFailure(failure);
-      if (!this.#isSettled) await this.#settle("commit", this.#computeFailedCost()).catch(log);
+      const cost = this.#computeFailedCost();
+      const log = (failure: unknown) => {
+        settlementFailures.recordFailure(failure);
+        // A commit that got no decision is resent.
+        if (!isUndecided(failure)) console.log(JSON.stringify({ reservation: this.id, action: "commit", cost }));
+      };
+      if (!this.#isSettled) await this.#settle("commit", cost).catch(log);
       throw error;
     }
     if (!this.#isSettled) await this.commit();
@@ -76,9 +79,8 @@ export class Reservation {
    * Counts the real cost of the request. If it is less than the reserved cost, the difference is refunded. If it is
    * more, all of it is counted, even beyond the limit.
    *
-   * `cost` is a number for all limits, or an object with a number for each limit name. The default is the recorded
-   * cost. Limits without a cost keep their reserved cost. A metered limit is billed only if it was reserved, if only
-   * with 0.
+   * `cost` is a number for all limits, or an object with a number for each limit name. Limits that it omits have
+   * their recorded cost, or else their reserved cost. A metered limit is billed only if it was reserved, if only with 0.
    *
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
@@ -86,7 +88,7 @@ export class Reservation {
    * that was not reserved. A number other than 0 gets a 400 if metered limits were reserved with different costs.
    */
   async commit(cost?: Cost): Promise<void> {
-    await this.#settle("commit", validateCost("cost", cost) ?? this.#recorded);
+    await this.#settle("commit", mergeCosts(this.#recorded, validateCost("cost", cost)));
   }
 
   /**
@@ -111,8 +113,8 @@ export class Reservation {
 
   #computeFailedCost(): Cost | undefined {
     const names = this.#checks.flatMap(({ cost }) => Object.keys(cost ?? {}));
-    if (typeof this.#recorded === "number" || names.length === 0) return this.#recorded;
-    return { ...Object.fromEntries(names.map((name) => [name, 0])), ...this.#recorded };
+    if (names.length === 0) return this.#recorded;
+    return mergeCosts(Object.fromEntries(names.map((name) => [name, 0])), this.#recorded);
   }
 
   async #settle(action: Settlement["action"], cost: Cost | undefined): Promise<void> {
@@ -130,4 +132,8 @@ export class Reservation {
       throw error;
     }
   }
+}
+
+function mergeCosts(earlier: Cost | undefined, later: Cost | undefined): Cost | undefined {
+  return typeof earlier === "object" && typeof later === "object" ? { ...earlier, ...later } : (later ?? earlier);
 }

@@ -15,7 +15,10 @@ export interface WaitOptions {
    * cannot help within this time. It cannot be combined with an `idempotencyKey`.
    */
   waitMs?: number | undefined;
-  /** Cancels the call, which then throws the signal's reason. A check may still be counted. A reservation is released. */
+  /**
+   * Cancels the call, which then throws the signal's reason. A check may still be counted. A reservation is released,
+   * unless the call has an `idempotencyKey`.
+   */
   signal?: AbortSignal | undefined;
 }
 

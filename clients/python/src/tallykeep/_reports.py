@@ -1,12 +1,14 @@
 """Delivers what a bill would lack after an outage, as specified in docs/guide/clients.md."""
 
 import asyncio
+import atexit
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from itertools import islice
 from typing import Any
+from weakref import WeakSet
 
 from . import _api, _loop
 from ._api import Operation, Settlement
@@ -58,11 +60,12 @@ class Reports:
         self._send_settlement = settle
         self._reset_state()
         _loop.reset_after_fork(self)
+        _instances.add(self)
 
     def _reset_state(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._sums: dict[object, dict[str, Any]] = {}
-        self._settling: set[str] = set()
+        self._settling: dict[str, Settlement] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_draining = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
@@ -77,8 +80,17 @@ class Reports:
 
     def settle(self, settlement: Settlement) -> None:
         """Sends a commit or release for which nobody waits, and logs it if that fails."""
-        self.loop = _loop.start()
-        self.loop.call_soon_threadsafe(self._spawn, self._settle(settlement))
+        # The first settlement of a reservation wins, and a caller's own retries add no tasks.
+        if settlement.id not in self._settling:
+            self._settling[settlement.id] = settlement
+            self.loop = _loop.start()
+            self.loop.call_soon_threadsafe(self._spawn, self._settle(settlement))
+
+    def log_undelivered(self) -> None:
+        """Logs the charges and settlements that are still queued when the program exits."""
+        charges = [to_json(charge) for charge in list(self._sums.values())]
+        for report in charges + [one.json for one in list(self._settling.values())]:
+            self._give_up(report, "the program exited before the cluster responded")
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
@@ -141,17 +153,22 @@ class Reports:
                 self._give_up(to_json(charge), result)
 
     async def _settle(self, settlement: Settlement) -> None:
-        # The first settlement of a reservation wins, and a caller's own retries add no tasks.
-        if settlement.id in self._settling:
-            return
-        self._settling.add(settlement.id)
         send = partial(self._send_settlement, settlement)
         try:
             await _repeat(send, time.monotonic(), lambda _: not self._is_closing)
         except (RuntimeError, TallykeepError) as error:
             self._give_up(settlement.json, error)
-        self._settling.remove(settlement.id)
+        self._settling.pop(settlement.id, None)
 
     def _give_up(self, report: bytes, reason: object) -> None:
         self._log.add(str(reason))
         logger.error("%s", report.decode())
+
+
+_instances: WeakSet[Reports] = WeakSet()
+
+
+@atexit.register
+def _log_at_exit() -> None:
+    for reports in list(_instances):
+        reports.log_undelivered()

@@ -53,8 +53,8 @@ class AsyncReservation:
 
         Args:
             cost: 0 to 2^53-1, or a number for each limit name, such as ``{"tokens": 1800}``.
-                Omitted limits keep their reserved cost. A metered limit is billed only if it was
-                reserved, if only with 0. The default is the recorded cost, or else the estimate.
+                Omitted limits have their recorded cost, or else their reserved cost. A metered
+                limit is billed only if it was reserved, if only with 0.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
@@ -62,7 +62,7 @@ class AsyncReservation:
                 ``cost`` names a limit that was not reserved (400 ``unknown_limit``).
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
-        real = self._recorded if cost is None else _api.validate_cost(cost)
+        real = _merge_costs(self._recorded, None if cost is None else _api.validate_cost(cost))
         await self._settle(_api.settle(self.id, "commit", real), real)
 
     async def release(self) -> None:

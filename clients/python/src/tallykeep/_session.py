@@ -154,6 +154,9 @@ class Session:
             # A cancelled caller may repeat its key, so this reservation must not be released.
             return _unwrap((await self._send_reservations([atomic], None, key))[0])
         except TallykeepError as error:
+            if key is not None and error.code == "reservation_expired":
+                # The caller may have used that reservation, and must not get a second one.
+                raise
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
 
     async def settle(self, settlement: Settlement) -> None:

@@ -152,10 +152,33 @@ async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outag
         .decision;
     assert!(decision.allowed && !decision.counted);
     assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
-    let fail = builder.fallback(Fallback::Fail).build().unwrap();
-    let error =
-        fail.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release).await.unwrap_err();
-    assert_eq!(error.code(), Some("reservation_expired"));
+    // A caller that repeats its own key may have used the reservation.
+    let keyed = client.with_idempotency_key("k").unwrap();
+    for client in [keyed, builder.fallback(Fallback::Fail).build().unwrap()] {
+        let reserved = client.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release);
+        assert_eq!(reserved.await.unwrap_err().code(), Some("reservation_expired"));
+    }
+}
+
+#[tokio::test]
+async fn a_lost_reservation_is_reported_unless_its_expiry_bills_it() {
+    for (on_expiry, reports) in [(OnExpiry::Release, 1), (OnExpiry::Charge, 0)] {
+        let node = FakeNode::start(|_, asked| {
+            let result = match asked.path.as_str() {
+                "/reserve/batch" => json!({"status": 409, "code": "reservation_expired"}),
+                _ => json!({"status": 200, "limit": 1, "allowed": true, "remaining": 1, "resetTime": 1}),
+            };
+            Reply::Whole(200, String::new(), json!({"results": [result]}).to_string())
+        })
+        .await;
+        let builder = Client::builder([&node.endpoint]).timeout(LONG);
+        let client = builder.fallback(Fallback::Allow).build().unwrap();
+        let reserved = client.reserve(Check::new("a", "t"), LONG, on_expiry).await.unwrap();
+        reserved.reservation.unwrap().commit(None).await.unwrap();
+        client.flush().await;
+        let charges = node.requests().into_iter().filter(|asked| asked.path == "/charge/batch");
+        assert_eq!(charges.count(), reports);
+    }
 }
 
 #[tokio::test]

@@ -105,6 +105,15 @@ async fn a_dropped_reservation_of_several_checks_commits_0_for_the_names_of_all(
 }
 
 #[tokio::test]
+async fn a_limit_that_a_commit_omits_has_its_recorded_cost() {
+    let (node, client) = start(|_, _| None).await;
+    let mut reservation = client.reservation("r");
+    reservation.record([("a", 5), ("b", 2)]);
+    reservation.commit(Cost::from([("b", 1)])).await.unwrap();
+    assert_eq!(read_settlements(&node, &client).await, [commit("r", json!({"a": 5, "b": 1}))]);
+}
+
+#[tokio::test]
 async fn a_reservation_is_committed_in_a_panic_on_a_thread_without_a_runtime() {
     let (node, client) = start(|_, _| None).await;
     let mut reservation = reserve(&client, "a", 5).await;
