@@ -456,11 +456,9 @@ fn assert_tasks(rows: &Memory) {
         } else {
             let period: PeriodUsage = codec::decode(value).unwrap();
             assert_eq!(period.sums, Default::default(), "the usage of a closed period is logged");
-            assert!(
-                tasks.contains(
-                    &Task::RemovePeriod.alarm_key(period.end_ms + LATE_USAGE_MS_MAX, key)
-                )
-            );
+            assert!(tasks.contains(
+                &Task::RemovePeriod.alarm_key(period.end_ms.saturating_add(LATE_USAGE_MS_MAX), key)
+            ));
         }
     }
     assert!(grants.is_empty(), "tasks without a grant");

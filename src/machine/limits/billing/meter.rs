@@ -303,6 +303,8 @@ pub(crate) struct LoadedMeter<'a> {
 impl LoadedMeter<'_> {
     /// Returns the period that contains `at_ms`. If it is not open, reopens it, or creates it between its neighbours.
     pub(super) fn period_at(&mut self, at_ms: u64) -> io::Result<&mut PeriodUsage> {
+        // Times in the Raft log are not validated again, and no period can end after the last one.
+        let at_ms = at_ms.min(u64::MAX - 1);
         let index = self.meter.periods.partition_point(|period| period.end_ms <= at_ms);
         let Meter { limit, periods, .. } = &*self.meter;
         let next_ms = periods.get(index).map_or(u64::MAX, |next| next.start_ms);
