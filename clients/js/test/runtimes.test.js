@@ -8,6 +8,7 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import test from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
@@ -66,9 +67,9 @@ function assertResults(results, cases) {
 }
 
 /** Sends a request to an application, and returns its result. */
-async function call(routeUrl, body) {
+async function call(routeUrl, body, limitMs = TIME_LIMIT_MS) {
   const init = body && { method: "POST", body: JSON.stringify(body) };
-  const response = await fetch(routeUrl, { ...init, signal: AbortSignal.timeout(TIME_LIMIT_MS) });
+  const response = await fetch(routeUrl, { ...init, signal: AbortSignal.timeout(limitMs) });
   const result = await response.json();
   assert.equal(response.status, 200, result);
   return result;
@@ -84,7 +85,13 @@ async function runScenarios(t, serverUrl) {
   });
   await call(`${serverUrl}/prepare`, { url, scenarios, killUrl: killer.endpoint });
   try {
-    for (const name of Object.keys(scenarios)) await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`);
+    for (const [index, name] of Object.keys(scenarios).entries()) {
+      // One request finds the server idle, because a timer of an earlier call would wake a runtime that hangs. Its time
+      // limit is short, because the runtime also wakes after about 30 s.
+      const isIdle = index === 1;
+      if (isIdle) await sleep(500);
+      await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`, undefined, isIdle ? 15_000 : TIME_LIMIT_MS);
+    }
   } finally {
     if (killer.requests.length > 0) await cluster.start(leader);
   }
