@@ -3,13 +3,12 @@
 import secrets
 import time
 from collections.abc import AsyncIterator
-from contextlib import suppress
 
 from fastapi import APIRouter, HTTPException
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, Field
 
-from tallykeep import Decision, OutageError
+from tallykeep import Decision
 
 from . import model
 from .customers import Customer
@@ -55,15 +54,13 @@ async def complete(request: Completion, customer: Customer) -> StreamingResponse
     async def stream() -> AsyncIterator[str]:
         # A call that ends before its first token is free, but still counts as a request.
         tokens = 0
-        reservation.record({"tokens": tokens})
+        reservation.record({"tokens": 0})
         try:
-            # After an OutageError, the client keeps resending the commit in the background.
-            with suppress(OutageError):
-                async with reservation:
-                    async for token in model.generate(request.prompt, request.max_tokens):
-                        tokens = max(tokens, prompt_tokens) + 1
-                        reservation.record({"tokens": tokens})
-                        yield token
+            async with reservation:
+                async for token in model.generate(request.prompt, request.max_tokens):
+                    tokens = max(tokens, prompt_tokens) + 1
+                    reservation.record({"tokens": tokens})
+                    yield token
         finally:
             database.execute(
                 "INSERT INTO jobs (id, customer, time_ms, tokens) VALUES (?, ?, ?, ?)",

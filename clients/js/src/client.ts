@@ -273,12 +273,18 @@ export class Client {
   }
 
   /**
-   * Waits for the commits, releases, background entries and reports of the fallback's usage so far. Call it before the
-   * program exits. If the cluster acknowledges nothing for a timeout, the rest is written to the console.
+   * Waits for the commits, releases, background entries and reports of the fallback's usage so far. If the cluster
+   * acknowledges nothing for a timeout, the rest is written to the console.
    */
   async flush(): Promise<void> {
     const { settlements, fallback } = this.#limiter;
     await Promise.all([settlements.flush(), fallback.reports?.flush(), this.#log.flush()]);
+  }
+
+  /** Commits what each running `Reservation.run` has recorded, and then flushes. Call it before the program exits. */
+  async close(): Promise<void> {
+    for (const abort of this.#limiter.settlements.openScopes) void abort();
+    await this.flush();
   }
 
   #decide(body: DecisionBody, options: DecisionOptions): Promise<RateLimitResult> {

@@ -254,6 +254,16 @@ for (const [name, start] of Object.entries(servers)) {
     assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_600, waitS);
   });
 
+  test(`${name}: a retry also waits for an earlier limit that has less left than the request costs`, async (t) => {
+    const client = new Client({ url: cluster.url });
+    const hourly = { ...createOptions(client, "api"), limits: { requests: 13, windowMs: 3_600_000 }, cost: () => 5 };
+    const get = await start(t, hourly, createOptions(client, "login", 1));
+    assert.equal((await get()).status, 200);
+    const { status, "retry-after": waitS, "x-ratelimit-limit": limit } = summarize(await get());
+    assert.deepEqual([status, limit], [429, "13"]);
+    assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_601, waitS);
+  });
+
   test(`${name}: the application's own mistake is a 500 for its users`, async (t) => {
     for (const [status, code] of [
       [400, "no_policy"],

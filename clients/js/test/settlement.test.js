@@ -163,6 +163,32 @@ test("a cancelled reservation stays open if its caller can repeat the key", asyn
   assert.deepEqual(listSettlements(), []);
 });
 
+test("close commits what a running scope has recorded, and flush does not", async (t) => {
+  const { client, listSettlements } = await setUp(t);
+  const { reservation } = await client.reserve({ ...CHECK, cost: { tokens: 9, images: 1 } });
+  await reservation.run(async () => {
+    reservation.record({ tokens: 2 });
+    await client.flush();
+    assert.deepEqual(listSettlements(), []);
+    await client.close();
+    assert.equal(listSettlements().length, 1);
+  });
+  assert.deepEqual(listSettlements(), [commitOf({ tokens: 2, images: 0 })]);
+});
+
+test("an outage does not fail a finished scope", async (t) => {
+  let isDown = true;
+  const { client, batches, listSettlements } = await setUp(t, (_, response) => {
+    if (isDown) problem(response, 503, "no_leader", { "Retry-After": "600" });
+  });
+  const work = (reservation) => reservation.record(7) ?? "served";
+  assert.equal(await client.reservation("a").run(work), "served");
+  isDown = false;
+  batches.length = 0;
+  await client.flush();
+  assert.deepEqual(listSettlements(), [commitOf(7)]);
+});
+
 test("a limit that a commit omits has its recorded cost", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const reservation = client.reservation("a");

@@ -306,6 +306,29 @@ def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: 
     assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
 
 
+def test_close_commits_what_a_running_block_has_recorded(nodes: Nodes) -> None:
+    (node,) = nodes(grant)
+    client = Client([node.endpoint], timeout_s=60)
+    _, reservation = client.reserve("a", "llm", cost={"tokens": 9, "images": 1})
+    assert reservation is not None
+    with reservation:
+        reservation.record({"tokens": 2})
+        client.close()
+    assert list_settled(node) == [("a", "commit", {"tokens": 2, "images": 0})]
+
+
+def test_an_outage_does_not_fail_a_finished_block(nodes: Nodes) -> None:
+    is_back = threading.Event()
+    (node,) = nodes(lambda *call: (grant if is_back.is_set() else FAULTS["overloaded"])(*call))
+    with Client([node.endpoint], timeout_s=0.5) as client:
+        with client.reservation("a") as reservation:
+            reservation.record(5)
+        attempts = len(list_settled(node))
+        is_back.set()
+        wait_for("it is resent", lambda: list_settled(node)[attempts:])
+    assert set(list_settled(node)) == {("a", "commit", 5)}
+
+
 def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path) -> None:
     program = """
     import concurrent.futures, contextlib

@@ -3,6 +3,7 @@
 import { type Check, type Cost, type RateLimitResult, validateCost, validateInteger } from "./check.js";
 import type { WaitUntil } from "../env.js";
 import { expectField, isUndecided, parseReply } from "../error.js";
+import { IS_WORKERS } from "../util/platform.js";
 import type { Limiter } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
 import { type Settlement, settlementFailures } from "./settlements.js";
@@ -55,23 +56,28 @@ export class Reservation {
    * If `work` throws, the recorded cost is committed, in which each limit that the reserved `cost` object names counts
    * 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
    *
-   * @throws what `work` throws, and otherwise in the same cases as {@link commit}.
+   * @throws what `work` throws, or the cluster's rejection of the commit. After an outage, the commit is resent instead.
    */
   async run<Value>(work: (reservation: Reservation) => Value | PromiseLike<Value>): Promise<Value> {
+    const { openScopes } = this.#limiter.settlements;
+    const abort = () => this.#commitAfterFailure();
+    // A Worker may drop a request without ending its scope.
+    if (!IS_WORKERS) openScopes.add(abort);
     let value: Value;
     try {
       value = await work(this);
     } catch (error) {
-      const cost = this.#computeFailedCost();
-      const log = (failure: unknown) => {
-        settlementFailures.recordFailure(failure);
-        // A commit that got no decision is resent.
-        if (!isUndecided(failure)) console.log(JSON.stringify({ reservation: this.id, action: "commit", cost }));
-      };
-      if (!this.#isSettled) await this.#settle("commit", cost).catch(log);
+      await abort();
       throw error;
+    } finally {
+      openScopes.delete(abort);
     }
-    if (!this.#isSettled) await this.commit();
+    try {
+      if (!this.#isSettled) await this.commit();
+    } catch (error) {
+      // An error would discard finished work, which the resent commit then bills.
+      if (!isUndecided(error) || (IS_WORKERS && this.#ctx === undefined)) throw error;
+    }
     return value;
   }
 
@@ -111,10 +117,15 @@ export class Reservation {
     expectField("extension", parseReply(await this.#limiter.route.post(path, JSON.stringify({ ttlMs }))), "state");
   }
 
-  #computeFailedCost(): Cost | undefined {
-    const names = this.#checks.flatMap(({ cost }) => Object.keys(cost ?? {}));
-    if (names.length === 0) return this.#recorded;
-    return mergeCosts(Object.fromEntries(names.map((name) => [name, 0])), this.#recorded);
+  async #commitAfterFailure(): Promise<void> {
+    if (this.#isSettled) return;
+    const zeros = this.#checks.flatMap(({ cost }) => Object.keys(cost ?? {}).map((name) => [name, 0]));
+    const cost = mergeCosts(zeros.length === 0 ? undefined : Object.fromEntries(zeros), this.#recorded);
+    await this.#settle("commit", cost).catch((error) => {
+      settlementFailures.recordFailure(error);
+      // A commit that got no decision is resent.
+      if (!isUndecided(error)) console.log(JSON.stringify({ reservation: this.id, action: "commit", cost }));
+    });
   }
 
   async #settle(action: Settlement["action"], cost: Cost | undefined): Promise<void> {

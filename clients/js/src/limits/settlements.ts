@@ -28,6 +28,8 @@ export const settlementFailures = new FailureLog("a reservation was not settled"
 
 /** The commits and releases of one binding. */
 export class Settlements {
+  /** For each `Reservation.run` in progress, the function that commits its cost so far. */
+  readonly openScopes = new Set<() => Promise<void>>();
   readonly #batcher: Batcher;
   /** The releases that wait for the reservation of a cancelled call. */
   readonly #expected = new Set<Promise<unknown>>();

@@ -84,7 +84,9 @@ class AsyncClient:
         self._session.settings.token = _settings.validate_token(token)
 
     async def close(self) -> None:
-        """Sends pending commits and usage, and closes the client, which cannot be used again."""
+        """Commits what running ``with`` blocks have recorded, sends pending commits and usage, and
+        closes the connections. The client cannot be used again.
+        """
         await self._session.close()
 
     async def __aenter__(self) -> AsyncClient:

@@ -78,6 +78,7 @@ class Reservation:
         self._inner.record(cost)
 
     def __enter__(self) -> Reservation:
+        self._inner._open_block()
         return self
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from . import _api
 from ._api import Settlement
@@ -82,13 +84,17 @@ class AsyncReservation:
         return self
 
     async def __aenter__(self) -> AsyncReservation:
+        self._open_block()
         return self
 
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
+        self._session.open_blocks.pop(self, None)
         if self._is_settled:
             return
         if raised is None:
-            await self.commit()
+            # The commit is resent in the background, and an error would discard finished work.
+            with suppress(OutageError):
+                await self.commit()
             return
         named = [check.cost for check in self._checks if isinstance(check.cost, dict)]
         cost = _merge_costs({name: 0 for each in named for name in each} or None, self._recorded)
@@ -99,6 +105,9 @@ class AsyncReservation:
             # An error would mask the block's exception, so the background reports it instead.
             if self.id != LOCAL and not isinstance(error, OutageError):
                 self._session.reports.settle(settlement)
+
+    def _open_block(self) -> None:
+        self._session.open_blocks[self] = os.getpid()
 
     async def _settle(self, settlement: Settlement, cost: Cost | None) -> None:
         was_settled, self._is_settled = self._is_settled, True

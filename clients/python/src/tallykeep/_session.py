@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -67,6 +68,8 @@ class Session:
         self.settings = settings
         self.reports = Reports(self.execute, self.settle)
         self.fallback = Fallback(settings, self.reports)
+        # The reservations whose `with` block is running, each with the id of its process.
+        self.open_blocks: dict[AbstractAsyncContextManager[Any], int] = {}
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._is_closed = False
         # The error of the last request that got no decision, unless a decision has arrived since.
@@ -75,7 +78,9 @@ class Session:
         self._probe_after_s = 0.0
 
     async def close(self) -> None:
-        """Waits for reservations and settlements. Then fails all other calls, now and later."""
+        """Ends open blocks, and waits for settlements. Then fails all calls, now and later."""
+        blocks = [one for one, pid in list(self.open_blocks.items()) if pid == os.getpid()]
+        await asyncio.gather(*[one.__aexit__(asyncio.CancelledError, None, None) for one in blocks])
         loop = asyncio.get_running_loop()
         state = self._states.get(loop)
         if state is not None and state.pid == os.getpid():

@@ -24,7 +24,8 @@ async fn passing(client: &Client, identifier: &str, type_: &str, limit: Option<L
     for _ in 0..10 {
         let decision =
             client.check(Check::new(identifier, type_).limits(limit.clone())).await.unwrap();
-        assert!(!decision.counted && !(decision.allowed && decision.retry_after_s.is_some()));
+        assert!(!decision.counted);
+        assert!(!decision.allowed || decision.retry_after_s.is_none());
         passed += usize::from(decision.allowed);
     }
     passed
