@@ -6,7 +6,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
-use crate::fallback::Policies;
 use crate::limiter::{check_integer, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
@@ -115,28 +114,6 @@ impl Api {
     /// Builds a request to commit, release or extend reservations. These requests are idempotent, so they need no key.
     fn settle(&self, path: &[&str], body: Vec<u8>) -> Request {
         Request { hedge: Hedge::Soon, ..self.limiter_request(path, body).repeatable() }
-    }
-}
-
-/// Parses the policies in the response to an atomic batch of checks.
-pub(crate) fn parse_policies(response: &Response) -> Result<Policies> {
-    #[derive(Deserialize)]
-    struct Listed {
-        #[serde(default)]
-        policies: Policies,
-    }
-    response.parse_body::<Listed>().map(|listed| listed.policies)
-}
-
-/// Checks that `POST /reset` succeeded.
-pub(crate) fn check_success(response: &Response) -> Result<()> {
-    #[derive(Deserialize)]
-    struct Success {
-        success: bool,
-    }
-    match response.json::<Success>()?.success {
-        true => Ok(()),
-        false => Err(response.protocol_error("does not report success")),
     }
 }
 

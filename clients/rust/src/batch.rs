@@ -8,6 +8,8 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::api::Kind;
+use crate::calls::Calls;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policies;
 use crate::reservation::Reservation;
@@ -78,8 +80,13 @@ impl Queue {
     }
 }
 
-/// Splits the response to a batch of `count` items into one outcome per item.
-pub(crate) fn split(response: &Response, count: usize) -> Result<Vec<Outcome>> {
+/// Splits the response to a batch of `count` items into one outcome per item, which owns its reservation.
+pub(crate) fn split(
+    calls: &Arc<Calls>,
+    kind: Kind,
+    response: &Response,
+    count: usize,
+) -> Result<Vec<Outcome>> {
     #[derive(Deserialize)]
     struct Status {
         status: u16,
@@ -92,7 +99,9 @@ pub(crate) fn split(response: &Response, count: usize) -> Result<Vec<Outcome>> {
         })?;
         let body = response.body.slice_ref(result.get().as_bytes());
         let response = Response::new(status, body);
-        Ok(Outcome { response, policies: Arc::clone(&policies), reservation: None })
+        let id = if kind == Kind::Reservations { response.reservation_id() } else { None };
+        let reservation = id.map(|id| Reservation::new(calls, id).release_on_drop());
+        Ok(Outcome { response, policies: Arc::clone(&policies), reservation })
     };
     results.into_iter().map(outcome).collect()
 }

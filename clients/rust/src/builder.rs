@@ -142,10 +142,17 @@ impl Builder {
             }
         }
         let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
-        let configure = self.tls(has_tls)?;
+        #[cfg(not(feature = "rustls"))]
+        if has_tls {
+            return Err(Error::argument("an https endpoint needs the feature \"rustls\""));
+        }
+        #[cfg(feature = "rustls")]
+        let tls = crate::tls::config(has_tls, self.connection.ca_pem.as_deref())?;
         let new_http = move || {
-            let http = configure(default_http()).build();
-            http.map_err(|error| {
+            let http = default_http();
+            #[cfg(feature = "rustls")]
+            let http = http.tls_backend_preconfigured(tls.clone());
+            http.build().map_err(|error| {
                 Error::argument("cannot create the HTTP client").with_source(error)
             })
         };
@@ -163,24 +170,6 @@ impl Builder {
             sessions: Mutex::default(),
             process_id: std::process::id(),
         }))
-    }
-
-    #[cfg(feature = "rustls")]
-    fn tls(&self, has_tls: bool) -> Result<impl Fn(ClientBuilder) -> ClientBuilder + use<>> {
-        // Without this, reqwest needs the program's default crypto provider, and panics if there is none.
-        let config = match has_tls {
-            true => crate::tls::config(self.connection.ca_pem.as_deref().map(str::as_bytes))?,
-            false => crate::tls::untrusting_config(),
-        };
-        Ok(move |http: ClientBuilder| http.tls_backend_preconfigured(config.clone()))
-    }
-
-    #[cfg(not(feature = "rustls"))]
-    fn tls(&self, has_tls: bool) -> Result<fn(ClientBuilder) -> ClientBuilder> {
-        match has_tls {
-            true => Err(Error::argument("an https endpoint needs the feature \"rustls\"")),
-            false => Ok(|http| http),
-        }
     }
 }
 

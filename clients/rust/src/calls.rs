@@ -17,8 +17,7 @@ use crate::fallback::FallbackLimiter;
 use crate::lock;
 use crate::outage::Outage;
 use crate::report::Reports;
-use crate::request::Request;
-use crate::reservation::Reservation;
+use crate::request::{Request, json};
 use crate::response::Response;
 use crate::transport::Transport;
 
@@ -162,7 +161,7 @@ impl Calls {
             Kind::Reports => self.resend(session, &request, None).await,
             _ => self.send(session, &request, batch.deadline).await,
         };
-        let outcomes = match response.and_then(|it| self.split(kind, &it, items.len())) {
+        let outcomes = match response.and_then(|it| batch::split(self, kind, &it, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.
@@ -174,23 +173,6 @@ impl Calls {
             // The caller may have dropped its call meanwhile.
             let _ = caller.send(outcome);
         }
-    }
-
-    /// Splits the response to a batch of `count` items, and takes ownership of the reservations in it.
-    pub(crate) fn split(
-        self: &Arc<Self>,
-        kind: Kind,
-        response: &Response,
-        count: usize,
-    ) -> Result<Vec<Outcome>> {
-        let mut outcomes = batch::split(response, count)?;
-        if kind == Kind::Reservations {
-            for Outcome { response, reservation, .. } in &mut outcomes {
-                let id = response.reservation_id();
-                *reservation = id.map(|id| Reservation::new(self, id).release_on_drop());
-            }
-        }
-        Ok(outcomes)
     }
 
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
@@ -237,7 +219,7 @@ impl Calls {
     }
 
     /// During a known outage, returns the outage's error, and probes for recovery in the background by sending `check`
-    /// with a cost of 0.
+    /// with a cost of 0, which counts nothing and needs no other permissions.
     pub(crate) fn check_outage(self: &Arc<Self>, check: &Check<'_>) -> Result<()> {
         let (mut outage, now) = (lock(&self.outage), Instant::now());
         let Some(error) = outage.current_error(now).map(Error::to_unsent) else { return Ok(()) };
@@ -245,7 +227,7 @@ impl Calls {
         if outage.begin_probe(now, deadline) {
             drop(outage);
             let (calls, session) = (Arc::clone(self), self.session()?);
-            let request = self.api.batch(Kind::Checks, &[check.probe()]);
+            let request = self.api.batch(Kind::Checks, &[json(&check.clone().cost(0))]);
             tokio::spawn(async move {
                 // `send` records the result in `outage`.
                 let _ = calls.send(&session, &request, deadline).await;

@@ -65,11 +65,6 @@ impl<'a> Check<'a> {
         }
         api::check_type(self.type_)
     }
-
-    /// Serializes a copy of this check with a cost of 0, which counts nothing and needs no other permissions.
-    pub(crate) fn probe(&self) -> Vec<u8> {
-        json(&self.clone().cost(0))
-    }
 }
 
 /// What the cluster does with a reservation that is not settled in time, for example because its process has died.

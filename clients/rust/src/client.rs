@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{self, Kind};
 use crate::background::PendingItem;
-use crate::batch::Outcome;
+use crate::batch::{self, Outcome};
 use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
 use crate::check::{Check, Group, OnExpiry};
@@ -295,7 +295,7 @@ impl Client {
             (None, true) => {
                 let request = api.decision_request(&["check", "batch"], group.to_json());
                 let response = self.call(&request).await?;
-                let policies = Arc::new(api::parse_policies(&response).unwrap_or_default());
+                let policies = Arc::new(response.policies());
                 Outcome { response, policies, reservation: None }
             }
         };
@@ -309,7 +309,7 @@ impl Client {
             return self.calls.send_batched(kind, item).await;
         }
         let response = self.call(&self.calls.api.batch(kind, &[item])).await?;
-        Ok(self.calls.split(kind, &response, 1)?.remove(0))
+        Ok(batch::split(&self.calls, kind, &response, 1)?.remove(0))
     }
 
     /// Counts the whole cost of `check` unconditionally, even beyond the limit: `allowed` is always true. Use it for a
@@ -459,7 +459,11 @@ impl Client {
         let (identifier, type_) = (outside::identifier(identifier), type_.into());
         self.calls.local.counts().reset(type_, &identifier, limit);
         let body = json!({"type": type_, "limit": limit});
-        api::check_success(&self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?)
+        let response = self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?;
+        match response.json::<Value>()?["success"] {
+            Value::Bool(true) => Ok(()),
+            _ => Err(response.protocol_error("does not report success")),
+        }
     }
 
     /// Logs an entry. Returns its id once the entry is on the disks of a majority.

@@ -320,6 +320,6 @@ fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Deci
         retry_after_s: one.retry_after_s,
         retry_after_ms: one.retry_after_ms,
         limits: if limits.len() > 1 { limits } else { Vec::new() },
-        ..Decision::deny(now_ms)
+        ..Decision::default()
     }
 }

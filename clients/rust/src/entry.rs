@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 
 use crate::fields::RawFields;
 use crate::fit::{ENTRY_BYTES_MAX, shrink_to_limit};
+use crate::request::json;
 
 /// An entry to log.
 ///
@@ -55,8 +56,6 @@ impl NewEntry {
 
     /// Serializes the entry. If it is too large, its largest values are truncated.
     pub(crate) fn to_json(&self) -> Vec<u8> {
-        let json =
-            |fields: &RawFields| serde_json::to_vec(fields).expect("values are already JSON");
         let whole = json(&self.fields);
         if whole.len() <= ENTRY_BYTES_MAX {
             return whole;

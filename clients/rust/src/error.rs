@@ -33,37 +33,31 @@ pub enum ErrorKind {
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
-    message: String,
+    message: Box<str>,
     status: Option<u16>,
-    code: Option<String>,
+    code: Option<Box<str>>,
     detail: Option<Box<str>>,
     is_retryable: bool,
     may_be_applied: bool,
-    /// The per-node errors and the idempotency key of the call's attempts.
-    attempts: Option<Arc<Attempts>>,
-    source: Option<Arc<dyn StdError + Send + Sync>>,
-}
-
-/// The attempts of a failed call.
-#[derive(Clone, Debug)]
-struct Attempts {
     /// The last error of each node.
-    errors: Vec<String>,
+    node_errors: Arc<[String]>,
     /// The call's `Idempotency-Key`.
-    key: Option<String>,
+    key: Option<Arc<str>>,
+    source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
-            message: message.into(),
+            message: message.into().into(),
             status: None,
             code: None,
             detail: None,
             is_retryable: kind == ErrorKind::NoResponse,
             may_be_applied: false,
-            attempts: None,
+            node_errors: Arc::default(),
+            key: None,
             source: None,
         }
     }
@@ -89,7 +83,7 @@ impl Error {
             400.. => ErrorKind::Request,
             _ => ErrorKind::Protocol,
         };
-        Self { status: Some(status), code, ..Self::new(kind, message) }
+        Self { status: Some(status), code: code.map(Into::into), ..Self::new(kind, message) }
     }
 
     /// Returns the error for a response that tallykeep would not send.
@@ -117,15 +111,13 @@ impl Error {
         Self { may_be_applied: false, ..self.clone() }
     }
 
-    pub(crate) fn with_attempts(mut self, errors: Vec<String>, key: Option<String>) -> Self {
-        self.attempts = Some(Arc::new(Attempts { errors, key }));
-        self
+    pub(crate) fn with_attempts(self, errors: Vec<String>, key: Option<&str>) -> Self {
+        Self { node_errors: errors.into(), key: key.map(Into::into), ..self }
     }
 
     /// Removes the key, for a call of a batch: the key belongs to the whole batch.
     pub(crate) fn without_key(self) -> Self {
-        let errors = self.node_errors().to_vec();
-        self.with_attempts(errors, None)
+        Self { key: None, ..self }
     }
 
     pub(crate) fn with_source(
@@ -185,12 +177,12 @@ impl Error {
     /// Returns the call's idempotency key, if it has one. If you retry with this key within a minute
     /// ([`crate::Client::with_idempotency_key`]), the cluster executes the call only once.
     pub fn idempotency_key(&self) -> Option<&str> {
-        self.attempts.as_ref()?.key.as_deref()
+        self.key.as_deref()
     }
 
     /// Returns the last error of each node that was tried, one line each.
     pub fn node_errors(&self) -> &[String] {
-        self.attempts.as_ref().map_or(&[], |attempts| &attempts.errors)
+        &self.node_errors
     }
 }
 

@@ -9,6 +9,8 @@ use crate::stream::Stream;
 
 /// How many bytes at the end of an export are checked.
 const TAIL_BYTES: usize = 64;
+/// Without one of these headers, the end of a body cannot be distinguished from a closed connection.
+const FRAMING_HEADERS: [&str; 2] = ["content-length", "transfer-encoding"];
 
 /// The format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +125,7 @@ impl Export {
         let broke_off = |why: &str| {
             Error::new(ErrorKind::NoResponse, format!("the export was interrupted: {why}"))
         };
-        if !self.stream.is_framed() {
+        if FRAMING_HEADERS.iter().all(|name| self.stream.header(name).is_none()) {
             return Err(broke_off("it has no length, so truncation cannot be detected"));
         }
         let part = self.stream.next().await;

@@ -150,7 +150,7 @@ impl Nodes {
                 break;
             }
         }
-        Err(self.final_error(candidates, last_error, request).with_unknown_outcome(is_unknown))
+        Err(final_error(candidates, last_error, request).with_unknown_outcome(is_unknown))
     }
 
     /// Sends a request to one node, without retries.
@@ -229,34 +229,29 @@ impl Nodes {
             }
         }
     }
+}
 
-    /// Builds the final error of a failed request, including the last error of each node.
-    fn final_error(
-        &self,
-        all: Vec<Candidate>,
-        mut last: Option<Error>,
-        request: &Request,
-    ) -> Error {
-        let (mut errors, mut is_unknown) = (Vec::new(), false);
-        for mut candidate in all {
-            if let Some(asked_at) = candidate.sent_at() {
-                is_unknown = true;
-                // No hedged attempt overtakes a long poll, so the next one would go to the same silent node.
-                if !request.wait.is_zero() {
-                    candidate.node.avoid();
-                }
-                let error = candidate
-                    .error
-                    .get_or_insert_with(|| timeout_error(&candidate.node.endpoint, asked_at));
-                // A node that was cut off by the deadline may be tallykeep, whatever the others are.
-                last.take_if(|last| !last.is_outage());
-                last.get_or_insert_with(|| error.clone());
+/// Builds the final error of a failed request, including the last error of each node.
+fn final_error(all: Vec<Candidate>, mut last: Option<Error>, request: &Request) -> Error {
+    let (mut errors, mut is_unknown) = (Vec::new(), false);
+    for mut candidate in all {
+        if let Some(asked_at) = candidate.sent_at() {
+            is_unknown = true;
+            // No hedged attempt overtakes a long poll, so the next one would go to the same silent node.
+            if !request.wait.is_zero() {
+                candidate.node.avoid();
             }
-            errors.extend(candidate.error.map(|error| error.to_string()));
+            let error = candidate
+                .error
+                .get_or_insert_with(|| timeout_error(&candidate.node.endpoint, asked_at));
+            // A node that was cut off by the deadline may be tallykeep, whatever the others are.
+            last.take_if(|last| !last.is_outage());
+            last.get_or_insert_with(|| error.clone());
         }
-        let error = last.unwrap_or_else(Error::unsent);
-        error.with_unknown_outcome(is_unknown).with_attempts(errors, request.key.clone())
+        errors.extend(candidate.error.map(|error| error.to_string()));
     }
+    let error = last.unwrap_or_else(Error::unsent);
+    error.with_unknown_outcome(is_unknown).with_attempts(errors, request.key.as_deref())
 }
 
 fn timeout_error(endpoint: &str, sent_at: Instant) -> Error {

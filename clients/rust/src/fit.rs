@@ -8,6 +8,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use crate::fields::RawFields;
 use crate::outside::{sanitize_name, sha256, truncate};
+use crate::request::json;
 
 /// Maximum size of an entry's JSON. A node accepts 1 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1_000_000;
@@ -32,7 +33,7 @@ struct Altered {
 
 /// Truncates values until the entry is small enough to log.
 pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
-    let mut bytes = json_size(entry);
+    let mut bytes = json(entry).len();
     let whole = entry.get(DETAILS).map(ToOwned::to_owned);
     let mut details: RawFields =
         whole.as_ref().and_then(|whole| serde_json::from_str(whole.get()).ok()).unwrap_or_default();
@@ -55,7 +56,7 @@ pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
         entry.set(DETAILS, &details);
     }
     entry.set("altered", &altered);
-    if let Some(mut whole) = whole.filter(|_| json_size(entry) > ENTRY_BYTES_MAX) {
+    if let Some(mut whole) = whole.filter(|_| json(entry).len() > ENTRY_BYTES_MAX) {
         altered.retain(|one| !one.path.starts_with("/details/"));
         altered.push(shorten("/details".to_owned(), &mut whole, false));
         entry.set(DETAILS, &serde_json::json!({ "value": whole }));
@@ -68,8 +69,4 @@ fn shorten(path: String, value: &mut Box<RawValue>, is_name: bool) -> Altered {
     let short = if is_name { sanitize_name(&text).into_owned() } else { truncate(&text) };
     *value = to_raw_value(&short).expect("a string serializes to JSON");
     Altered { path, how: "cut", bytes: text.len(), sha256: sha256(&text) }
-}
-
-fn json_size(entry: &RawFields) -> usize {
-    serde_json::to_vec(entry).expect("JSON values become JSON").len()
 }

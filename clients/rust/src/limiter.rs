@@ -319,8 +319,8 @@ pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>)
     }
 }
 
-/// The result of a check, a reservation or a charge.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+/// The result of a check, a reservation or a charge. The default is a denial that is not counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Decision {
     /// Whether the request is within the limit.
@@ -367,31 +367,23 @@ impl Decision {
     /// Creates a denial that is not based on the cluster's count.
     pub(crate) fn deny(now_ms: u64) -> Self {
         Self {
-            allowed: false,
-            limit: 0,
-            remaining: 0,
-            balance: None,
             reset_time_ms: now_ms + OUTAGE_WAIT_MS,
             retry_after_s: Some(1),
             retry_after_ms: Some(OUTAGE_WAIT_MS),
-            limits: Vec::new(),
-            results: Vec::new(),
-            would_deny: false,
-            counted: false,
+            ..Self::default()
         }
     }
 
     /// Creates a denial that is not based on the cluster's count, and that no wait can change.
     pub(crate) fn deny_forever(now_ms: u64) -> Self {
-        let denied = Self::deny(now_ms);
-        Self { reset_time_ms: now_ms, retry_after_s: None, retry_after_ms: None, ..denied }
+        Self { reset_time_ms: now_ms, ..Self::default() }
     }
 
     /// Creates a decision to allow that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let enforced = limits.iter().filter(|limit| !limit.soft);
         let limit = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
-        Self { allowed: true, limit, remaining: limit, ..Self::deny_forever(now_ms) }
+        Self { allowed: true, limit, remaining: limit, reset_time_ms: now_ms, ..Self::default() }
     }
 
     /// Shortens all times in a denial by the fallback to [`OUTAGE_WAIT_MS`].

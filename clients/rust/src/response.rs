@@ -24,6 +24,14 @@ pub struct Response {
     pub(crate) limit: Option<u64>,
 }
 
+/// The body of the response to a batch.
+#[derive(Deserialize)]
+struct Results<T> {
+    results: Vec<T>,
+    #[serde(default)]
+    policies: Policies,
+}
+
 impl Response {
     pub(crate) fn new(status: u16, body: Bytes) -> Self {
         Self {
@@ -110,12 +118,6 @@ impl Response {
         &'a self,
         count: usize,
     ) -> Result<(Vec<T>, Policies)> {
-        #[derive(Deserialize)]
-        struct Results<T> {
-            results: Vec<T>,
-            #[serde(default)]
-            policies: Policies,
-        }
         self.error_for_status()?;
         let Results { results, policies } = self.parse_body()?;
         match results.len() == count {
@@ -125,6 +127,11 @@ impl Response {
                     .protocol_error("has a different number of results than the batch has items"))
             }
         }
+    }
+
+    /// Returns the policies that the response to an atomic batch lists, whatever its status.
+    pub(crate) fn policies(&self) -> Policies {
+        self.parse_body::<Results<IgnoredAny>>().map(|body| body.policies).unwrap_or_default()
     }
 
     /// Returns an error unless the response's status is 200.

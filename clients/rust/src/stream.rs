@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use tokio::time::timeout;
 
 use crate::error::{Error, ErrorKind, Result, root_cause};
@@ -51,11 +50,5 @@ impl Stream {
     /// Returns the value of a response header, if it is present and valid text.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.response.headers().get(name)?.to_str().ok()
-    }
-
-    /// Returns true if the end of the body can be distinguished from a closed connection.
-    pub(crate) fn is_framed(&self) -> bool {
-        let headers = self.response.headers();
-        [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| headers.contains_key(name))
     }
 }

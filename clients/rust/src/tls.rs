@@ -12,17 +12,16 @@ use rustls_platform_verifier::Verifier;
 use crate::error::{Error, Result};
 
 /// Trusts only the CAs of a PEM text, or those of the operating system if there is none.
-pub(crate) fn config(ca_pem: Option<&[u8]>) -> Result<ClientConfig> {
+///
+/// A client that uses no TLS trusts no CA. It still needs a configuration, because reqwest would otherwise use the
+/// program's default crypto provider, and panic if there is none.
+pub(crate) fn config(has_tls: bool, ca_pem: Option<&str>) -> Result<ClientConfig> {
     let config = match ca_pem {
-        Some(pem) => builder().with_root_certificates(roots(pem)?),
+        _ if !has_tls => builder().with_root_certificates(RootCertStore::empty()),
+        Some(pem) => builder().with_root_certificates(roots(pem.as_bytes())?),
         None => with_system_roots()?,
     };
     Ok(config.with_no_client_auth())
-}
-
-/// Trusts no CA, for clients that use no TLS.
-pub(crate) fn untrusting_config() -> ClientConfig {
-    builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 
 fn with_system_roots() -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {

@@ -15,6 +15,7 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT}
 use bytes::{Bytes, BytesMut};
 use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use tokio::time::timeout;
 
 use tallykeep_api_types as api;
@@ -26,6 +27,7 @@ use tallykeep_runtime::deadline;
 use super::budget::{Budget, Client, Permit};
 use super::client_budget::ClientBudget;
 use super::error::Problem;
+use super::json::split_items;
 use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT};
 
 /// A request's body, of at most `MAX` bytes.
@@ -59,6 +61,18 @@ impl<const MAX: usize> Payload<MAX> {
     /// Any error of `parse`.
     pub(crate) fn parse<T>(self, parse: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
         parse(&self.0)
+    }
+
+    /// Parses a batch with `read`, and each of its items with `parse`. An invalid item does not affect the others.
+    ///
+    /// # Errors
+    /// Any error of `read`.
+    pub(crate) fn parse_items<T>(
+        self,
+        read: impl FnOnce(&[u8]) -> Result<Vec<&RawValue>>,
+        parse: impl FnMut(&[u8]) -> Result<T>,
+    ) -> Result<Vec<Result<T>>> {
+        Ok(split_items(&self.0, read)?.into_iter().map(parse).collect())
     }
 
     /// Parses a body of audit entries, which is slow if they contain many fields. A large body first waits for a permit

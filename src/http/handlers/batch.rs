@@ -10,13 +10,12 @@
 use axum::extract::State;
 use axum::response::IntoResponse;
 
-use tallykeep_api_types as api;
 use tallykeep_api_types::{
     AppliedLimits, ChargeBatch, CheckBatch, CheckResult, CheckResults, LogResult, LogResults,
     Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
-    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
+    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome,
 };
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::codec;
@@ -40,21 +39,19 @@ use crate::middleware::tail;
 pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
     let mut is_atomic = false;
-    let items: Vec<Result<api::Check>> = body.parse(|body| {
-        let items = json::split_items(body, |text| {
+    let items = body.parse_items(
+        |text| {
             let CheckBatch { checks, atomic } = parse_strict(text)?;
             is_atomic = atomic;
             Ok(checks.0)
-        })?;
-        Ok(items.into_iter().map(check::parse_check).collect())
-    })?;
+        },
+        |item| check::build_check(&scope, check::parse_check(item)?),
+    )?;
     if is_atomic {
-        let checks = reserve::build_checks(&scope, items.into_iter())?;
+        let checks = reserve::collect_checks(items.into_iter())?;
         let all = CheckAll { checks, reserve: None };
         return Ok(reserve::check_atomically(&api, key, all, false).await);
     }
-    let command = |item: Result<_>| item.and_then(|item| check::build_check(&scope, item));
-    let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
     let mut subjects = api.tail.capture_subjects(items.iter().map(|item| item.as_ref().ok()));
     let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
@@ -73,27 +70,21 @@ async fn check_each(
     key: Option<IdempotencyKey>,
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
-    let types: Vec<_> = items.iter().flatten().map(check::policy_type).collect();
+    let types: Vec<_> = items.iter().map(|item| check::policy_type(item.as_ref().ok()?)).collect();
     let policies = check::read_policy_limits(api, items.iter().flatten().collect()).await?;
     let items = items.into_iter().map(|check| check.map(Operation::Check));
-    let results = execute_batch(api, key, items.collect()).await?;
-    let mut types = types.into_iter();
-    let results = results.into_iter().map(|result| {
-        let type_ = result.as_ref().ok().and_then(|_| types.next().flatten());
-        to_batch_result(result, type_.as_deref())
-    });
+    let results = execute_batch(api, key, items.collect()).await?.into_iter().zip(types);
+    let results = results.map(|(result, type_)| to_batch_result(result, type_.as_deref()));
     Ok((results.collect(), policies))
 }
 
 /// `POST /charge/batch`: counts several charges.
 pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let items = body.parse(|body| {
-        let items =
-            json::split_items(body, |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0))?;
-        let build = |item| Ok(Operation::Charge(check::build_charge(&scope, parse_strict(item)?)?));
-        Ok(items.into_iter().map(build).collect())
-    })?;
+    let items = body.parse_items(
+        |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0),
+        |item| Ok(Operation::Charge(check::build_charge(&scope, parse_strict(item)?)?)),
+    )?;
     let results = execute_batch(&api, key, items).await?.into_iter();
     let results = results.map(|result| to_batch_result(result, None)).collect();
     Ok(json_response(&Results { results }))
@@ -235,19 +226,10 @@ pub(super) async fn execute_batch(
 
 /// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
 fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
-    let failed = |error: Error| CheckResult::Failed(error::to_item_problem(&error));
-    match result {
-        Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
-            check::to_check_result(&decision, replayed)
-        }
-        Ok(OperationResult { outcome: Outcome::Rejected(Rejection::NoPolicy), .. })
-            if type_.is_some() =>
-        {
-            failed(check::no_policy_error(type_.unwrap_or_default()))
-        }
-        Ok(OperationResult { outcome, .. }) => failed(error::from_outcome(&outcome)),
-        Err(error) => failed(error),
-    }
+    let decided = result.and_then(|OperationResult { outcome, replayed }| {
+        Ok(check::to_check_result(&check::to_decision(outcome, type_)?, replayed))
+    });
+    decided.unwrap_or_else(|error| CheckResult::Failed(error::to_item_problem(&error)))
 }
 
 fn to_log_result(result: Result<OperationResult>) -> Result<LogResult> {
@@ -263,7 +245,7 @@ fn to_log_result(result: Result<OperationResult>) -> Result<LogResult> {
 mod tests {
     use serde_json::json;
 
-    use tallykeep_machine::{Decision, LimitDecision};
+    use tallykeep_machine::{Decision, LimitDecision, Rejection};
 
     use super::*;
 
@@ -291,7 +273,7 @@ mod tests {
                 "error": title})
         };
         let full = error::from_rejection(Rejection::ObjectFull).message;
-        let no_policy = check::no_policy_error("wix").message;
+        let no_policy = check::explain_rejection(Rejection::NoPolicy, Some("wix")).message;
         for (result, expected) in [
             (
                 executed(Outcome::Checked(decision(limit_decision)), true),

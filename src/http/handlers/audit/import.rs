@@ -36,16 +36,14 @@ pub(crate) async fn import_entries(
     let namespace = &api.bindings.resolve(Class::AuditLogger, binding.as_deref())?.namespace;
     api.guard.record.check_writable(Some(namespace.id()), None)?;
     let mut cursor = None;
-    let items = body.parse(|body| {
-        let items = json::split_items(body, |text| {
+    let items = body.parse_items(
+        |text| {
             let batch: ImportBatch<'_> = parse_strict(text)?;
             cursor = batch.cursor;
             Ok(batch.entries.0)
-        })?;
-        let items =
-            items.into_iter().map(|item| Ok(assign_shard(namespace, json::parse_import(item)?)));
-        Ok(items.collect::<Vec<Result<ImportedEntry>>>())
-    })?;
+        },
+        |item| Ok(assign_shard(namespace, json::parse_import(item)?)),
+    )?;
     let mut entries = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|entry| entries.push(entry))).collect();

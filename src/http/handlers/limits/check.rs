@@ -131,15 +131,16 @@ fn to_check_response(
     is_guide: bool,
 ) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
+    let decision = to_decision(outcome, type_.as_deref())?;
+    Ok(mark_replayed(decision_response(api.standard_headers, &decision, is_guide)?, replayed))
+}
+
+/// Returns the decision in the outcome of a check or a charge. `type_` is as in [`explain_rejection`].
+pub(crate) fn to_decision(outcome: Outcome, type_: Option<&str>) -> Result<Decision> {
     match outcome {
-        Outcome::Checked(decision) => Ok(mark_replayed(
-            decision_response(api.standard_headers, &decision, is_guide)?,
-            replayed,
-        )),
-        Outcome::Rejected(Rejection::NoPolicy) => {
-            Err(Problem(no_policy_error(&type_.unwrap_or_default())))
-        }
-        other => Err(Problem(error::from_outcome(&other))),
+        Outcome::Checked(decision) => Ok(decision),
+        Outcome::Rejected(rejection) => Err(explain_rejection(rejection, type_)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
@@ -279,8 +280,11 @@ fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api:
     }
 }
 
-/// Returns the error for a check that specifies no limits, and whose type has no policy.
-pub(crate) fn no_policy_error(type_: &str) -> Error {
+/// Returns the error for a rejected check. `type_` is the policy's type, if the check specified no limits.
+pub(crate) fn explain_rejection(rejection: Rejection, type_: Option<&str>) -> Error {
+    let (Rejection::NoPolicy, Some(type_)) = (rejection, type_) else {
+        return error::from_rejection(rejection);
+    };
     let message = format!(
         "no policy is stored for the type {type_:?}: send a config, or store one with \
          PUT /admin/policies"

@@ -4,6 +4,8 @@
 //! A commit or a release needs no `Idempotency-Key`, because repeating it changes nothing: see
 //! [`tallykeep_machine::limits::reservation`].
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
@@ -18,8 +20,7 @@ use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
     Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
-    OperationResult, Outcome, Rejection, Reservation, ReservationState, Reserve, Settle,
-    Settlement, View,
+    OperationResult, Outcome, Reservation, ReservationState, Reserve, Settle, Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
@@ -29,7 +30,6 @@ use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
-use crate::base::json;
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState};
@@ -44,8 +44,8 @@ pub(crate) async fn reserve(
     client_budget: ClientBudget,
     WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
-    let (all, is_single) = build_reservation(&scope, client_budget.client, body.parse_strict()?)?;
-    limit_key_ttl(&mut key, &all);
+    let body = body.parse_strict()?;
+    let (all, is_single) = build_reservation(&scope, client_budget.client, &mut key, body)?;
     Ok(check_atomically(&api, key, all, is_single).await)
 }
 
@@ -55,28 +55,20 @@ pub(crate) async fn reserve_batch(
     client_budget: ClientBudget,
     WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
-    let items: Vec<Result<(CheckAll, bool)>> = body.parse(|body| {
-        let items = json::split_items(body, |text| {
-            Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0)
-        })?;
-        let build = |item| build_reservation(&scope, client_budget.client, parse_strict(item)?);
-        Ok(items.into_iter().map(build).collect())
-    })?;
+    let items = body.parse_items(
+        |text| Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0),
+        |item| build_reservation(&scope, client_budget.client, &mut key, parse_strict(item)?),
+    )?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = check::read_policy_limits(&api, checks.collect()).await?;
-    let mut requests = Vec::with_capacity(items.len());
-    for item in &items {
-        requests.push(match item {
-            Ok((all, is_single)) => {
-                limit_key_ttl(&mut key, all);
-                AtomicRequest::new(&api, &all.checks, *is_single)
-            }
-            Err(_) => {
-                let subjects = api.tail.capture_subjects([None].into_iter());
-                AtomicRequest { types: Vec::new(), is_single: true, subjects }
-            }
-        });
-    }
+    let requests = items.iter().map(|item| match item {
+        Ok((all, is_single)) => AtomicRequest::new(&api, &all.checks, *is_single),
+        Err(_) => {
+            let subjects = api.tail.capture_subjects([None].into_iter());
+            AtomicRequest { types: Vec::new(), is_single: true, subjects }
+        }
+    });
+    let mut requests: Vec<_> = requests.collect();
     let operations = items.into_iter().map(|item| item.map(|(all, _)| Operation::CheckAll(all)));
     let executed = batch::execute_batch(&api, key, operations.collect()).await?;
     let results = requests.iter_mut().zip(executed).map(|(request, result)| {
@@ -97,9 +89,12 @@ pub(crate) async fn reserve_batch(
 }
 
 /// Validates a reservation, and builds its command. Also returns whether it is a single check rather than `checks`.
+///
+/// Ends `key` no later than the row of the reservation. A later retry would return a reservation that has been removed.
 fn build_reservation(
     scope: &ObjectScope,
     client: Client,
+    key: &mut Option<IdempotencyKey>,
     body: api::Reserve,
 ) -> Result<(CheckAll, bool)> {
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } = body;
@@ -110,7 +105,7 @@ fn build_reservation(
             (vec![check::build_check(scope, one)?], true)
         }
         (None, Some(checks)) if !has_more => {
-            (build_checks(scope, checks.into_iter().map(Ok))?, false)
+            (collect_checks(checks.into_iter().map(|one| check::build_check(scope, one)))?, false)
         }
         (None, None) => {
             return Err(Error::invalid_field("missing field `identifier`, or `checks`"));
@@ -125,31 +120,22 @@ fn build_reservation(
         ttl_ms: ttl_ms.map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get()),
         on_expiry: on_expiry.unwrap_or_default(),
     };
-    Ok((CheckAll { checks, reserve: Some(reserve) }, is_single))
-}
-
-/// Ends `key` no later than the row of its reservation. A later retry would return a reservation that has been removed.
-fn limit_key_ttl(key: &mut Option<IdempotencyKey>, all: &CheckAll) {
-    if let (Some(key), Some(reserve)) = (key, all.reserve) {
+    if let Some(key) = key {
         let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
+    Ok((CheckAll { checks, reserve: Some(reserve) }, is_single))
 }
 
-/// Validates the checks of an atomic request, and builds their commands.
-pub(crate) fn build_checks(
-    scope: &ObjectScope,
-    checks: impl ExactSizeIterator<Item = Result<api::Check>>,
+/// Collects the checks of an atomic request, which fails if any of them is invalid.
+pub(crate) fn collect_checks(
+    checks: impl ExactSizeIterator<Item = Result<Check>>,
 ) -> Result<Vec<Check>> {
     if !(1..=ATOMIC_CHECKS_MAX).contains(&checks.len()) {
         let why = format!("checks: expected 1 to {ATOMIC_CHECKS_MAX} that are counted together");
         return Err(Error::invalid_field(why));
     }
-    let command = |(at, one): (usize, Result<api::Check>)| {
-        one.and_then(|one| check::build_check(scope, one))
-            .map_err(|error| with_check_index(at, error))
-    };
-    checks.enumerate().map(command).collect()
+    checks.enumerate().map(|(at, one)| one.map_err(|error| with_check_index(at, error))).collect()
 }
 
 /// Prefixes an error's message with the index of the check that caused it.
@@ -178,12 +164,7 @@ impl AtomicRequest {
             Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
             Outcome::CheckRejected { position, rejection } => {
                 let at = position as usize;
-                let error = match rejection {
-                    Rejection::NoPolicy => {
-                        check::no_policy_error(self.types[at].as_deref().unwrap_or_default())
-                    }
-                    rejection => error::from_rejection(rejection),
-                };
+                let error = check::explain_rejection(rejection, self.types[at].as_deref());
                 return Err(if self.is_single { error } else { with_check_index(at, error) });
             }
             other => return Err(error::from_outcome(&other)),
@@ -277,27 +258,19 @@ pub(crate) async fn settle_batch(
     scope: ObjectScope,
     body: Payload,
 ) -> HttpResult {
-    let items: Vec<_> = body.parse(|body| {
-        let items = json::split_items(body, |text| {
-            Ok(parse_strict::<api::SettleBatch>(text)?.settlements.0)
-        })?;
-        Ok(items.into_iter().map(parse_settlement).collect())
-    })?;
+    let items = body.parse_items(
+        |text| Ok(parse_strict::<api::SettleBatch>(text)?.settlements.0),
+        parse_settlement,
+    )?;
     let ids: Vec<_> = items.iter().flatten().map(|(id, _)| *id).collect();
-    let is_allowed = authorize_reservations(&api, &scope, &ids).await?;
-    let mut is_allowed = is_allowed.into_iter();
-    let (ids, operations): (Vec<_>, _) = items
-        .into_iter()
-        .map(|item| match item {
-            Ok((id, settlement)) if is_allowed.next() == Some(true) => {
-                (id, Ok(build_settlement(&scope, id, settlement)))
-            }
-            item => ([0; 16], Err(item.err().unwrap_or_else(unknown_reservation))),
-        })
-        .unzip();
-    let executed = batch::execute_batch(&api, None, operations).await?;
-    let results = ids.into_iter().zip(executed).map(|(id, result)| {
-        match result.and_then(|result| to_settled(id, result.outcome)) {
+    let hidden = find_hidden(&api, &scope, &ids).await?;
+    let operations = items.iter().cloned().map(|item| match item? {
+        (id, _) if hidden.contains(&id) => Err(unknown_reservation()),
+        (id, settlement) => Ok(build_settlement(&scope, id, settlement)),
+    });
+    let executed = batch::execute_batch(&api, None, operations.collect()).await?;
+    let results = items.into_iter().zip(executed).map(|(item, result)| {
+        match item.and_then(|(id, _)| to_settled(id, result?.outcome)) {
             Ok(reservation) => SettleResult::Settled { status: 200, reservation },
             Err(error) => SettleResult::Failed(error::to_item_problem(&error)),
         }
@@ -341,19 +314,19 @@ fn to_settled(id: [u8; 16], outcome: Outcome) -> Result<api::Reservation> {
 async fn authorize_path(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
     let behind = uri.path().rsplit_once("/reservations/").map_or("", |(_, behind)| behind);
     let id = parse_id(behind.split('/').next().unwrap_or_default())?;
-    let is_allowed = authorize_reservations(api, scope, &[id]).await?;
-    if is_allowed == [true] { Ok(id) } else { Err(unknown_reservation()) }
+    let hidden = find_hidden(api, scope, &[id]).await?;
+    if hidden.is_empty() { Ok(id) } else { Err(unknown_reservation()) }
 }
 
-/// Returns whether the request's token may access each reservation. The token that created a reservation always may.
-/// Until the reservation is settled, so may a token with access to all its limiters. To other tokens it is unknown.
-async fn authorize_reservations(
+/// Returns the `ids` that the request's token may not access. The token that created a reservation always may. Until
+/// the reservation is settled, so may a token with access to all its limiters. To other tokens it is unknown.
+async fn find_hidden(
     api: &Api,
     scope: &ObjectScope,
     ids: &[[u8; 16]],
-) -> Result<Vec<bool>> {
+) -> Result<BTreeSet<[u8; 16]>> {
     let (None, Some(own)) = (&scope.object, scope.restrictions.prefix_limited_client()) else {
-        return Ok(vec![true; ids.len()]);
+        return Ok(BTreeSet::new());
     };
     let find_all = || {
         let find = |id| reservation::find(api.cluster.state(), scope.namespace.id(), None, id);
@@ -370,7 +343,8 @@ async fn authorize_reservations(
     let allows = |ReservationRecord { client, open, .. }| {
         own.to_bytes() == client || open.is_some_and(|open| open.parts.iter().all(allows_part))
     };
-    Ok(records.into_iter().map(|record| record.is_some_and(allows)).collect())
+    let hidden = |(id, record): (&_, Option<_>)| (!record.is_some_and(allows)).then_some(*id);
+    Ok(ids.iter().zip(records).filter_map(hidden).collect())
 }
 
 /// Parses a reservation id. A malformed id is reported as an unknown reservation.
