@@ -48,9 +48,13 @@ def checked(*arguments: Any) -> Any:
     return json.loads(valid(*arguments).json)
 
 
+def ignore(*_: object) -> None:
+    """A cache of policies that keeps nothing."""
+
+
 def decision(answer: Response) -> Decision:
     """What the answer to a whole request decides."""
-    return _api.check_atomically(_api.check_all([]), None).read(answer)[0]
+    return _api.check_atomically(ignore, _api.check_all([]), None).read(answer)
 
 
 def test_a_check_names_its_limiter_and_its_limit() -> None:
@@ -112,7 +116,7 @@ def test_limits_may_differ_only_in_their_anchor_day() -> None:
 
 def test_a_charge_sends_and_gives_what_a_check_does() -> None:
     check = valid("i", "login", 5, 1, None, 1800)
-    charge = _api.charge_batch([_api.charge(check, None)])
+    charge = _api.charge_batch([_api.charge(check, None)], None)
     body = b'{"charges":[%s]}' % check.json
     assert (charge.request.path, charge.request.body) == ("/charge/batch", body)
     charged = {"status": 200, "limit": 5, "allowed": True, "remaining": 0, "resetTime": 7}
@@ -271,7 +275,7 @@ def test_a_decision_says_what_a_soft_limit_would_deny() -> None:
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:
     atomic = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)])
-    request = _api.check_atomically(atomic, None).request
+    request = _api.check_atomically(ignore, atomic, None).request
     assert (request.path, json.loads(request.body)) == (
         "/check/batch",
         {
@@ -297,7 +301,7 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
 def test_a_reservation_is_of_one_check_or_of_several() -> None:
     one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
     several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge")
-    request = _api.reserve_batch([one, several], None)
+    request = _api.reserve_batch(ignore, [one, several], None).request
     holding = {"ttlMs": 30_000, "onExpiry": "charge"}
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
     assert request.path == "/reserve/batch"
@@ -309,14 +313,14 @@ def test_a_reservation_is_of_one_check_or_of_several() -> None:
     held = {**allowed, "reservation": "r-1", "state": "open", "expiresTime": 9}
     denied = {"status": 429, "allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 1}
     response = answer({"results": [held, denied, allowed]})
-    *decided, invalid = _api.parse_decisions(response, 3, _api.parse_reserved)[0]
+    *decided, invalid = _api.reserve_batch(ignore, [one] * 3, None).read(response)
     assert decided == [(Decision(True, 1, 7), "r-1"), (Decision(False, 0, 7, 1), None)]
     assert isinstance(invalid, ProtocolError)
 
 
 def test_a_reservation_is_settled_by_its_id() -> None:
     commits = [_api.settle('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
-    batch = _api.settle_batch([*commits, _api.settle("r", "release")])
+    batch = _api.settle_batch([*commits, _api.settle("r", "release")], None)
     commit = {"reservation": 'r"1', "action": "commit"}
     assert (batch.request.path, batch.request.settles) == ("/settle/batch", True)
     assert json.loads(batch.request.body)["settlements"] == [
@@ -414,7 +418,7 @@ def test_a_4xx_is_told_in_the_clusters_words() -> None:
 
 def test_each_check_of_a_batch_has_its_own_result() -> None:
     def read(answer: Response) -> list[Any]:
-        return _api.parse_decisions(answer, 4, _api.parse_decision)[0]
+        return _api.check_batch(ignore, [valid("i", "t")] * 4, None).read(answer)
 
     allowed, denied, unknown, full = read(
         answer(

@@ -353,7 +353,7 @@ def test_the_first_settlement_of_a_reservation_is_resent(connect: Connect, nodes
     for call in (client.reservation("b").release, client.reservation("b").commit):
         with pytest.raises(OutageError):
             call()
-    with pytest.raises(OutageError), client.reservation("c"):
+    with client.reservation("c"):
         pass
 
     def settle(reply: Reply, asked: Asked) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -47,7 +47,8 @@ _INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of t
 
 Format = Literal["json", "csv", "ndjson"]
 Json = dict[str, Any]
-Policies = list[Mapping[str, Any]] | None
+Cache = Callable[[Iterable[ValidCheck], list[Json]], None]
+"""Receives the checks that the cluster has decided, and the policies that it applied."""
 Result = TypeVar("Result")
 
 
@@ -87,6 +88,10 @@ class Operation(Generic[Result]):
     read: Callable[[Response], Result]
 
 
+BatchOperation = Operation[list[Result | TallykeepError]]
+"""An operation that has a result or an error for each item."""
+
+
 class Atomic(NamedTuple):
     """Checks that are counted together or not at all. With ``ttl_ms``, they are reserved."""
 
@@ -107,22 +112,10 @@ Reserved = tuple[Decision, str | None]
 """A decision, and the id of the reservation if one was made."""
 
 
-def check_batch(checks: Sequence[ValidCheck], key: str | None) -> Request:
-    """Builds a ``POST /check/batch`` of independent checks. See :func:`parse_decisions`."""
-    return Request("/check/batch", b"{%s}" % _encode_checks(checks), _encode_key(key))
-
-
-def parse_decisions(
-    response: Response, count: int, parse: Callable[[Json], Result | None]
-) -> tuple[list[Result | TallykeepError], Policies]:
-    """Returns the result or error for each item of a batch, and the policies that applied.
-    ``parse`` is :func:`parse_decision` or :func:`parse_reserved`.
-    """
-    if response.status != 200:
-        return [parse_error(response)] * count, None
-    fields = _parse_object(response)
-    items = _batch_results(response, fields, count)
-    return [parse(item) or _item_error(response, item) for item in items], fields.get("policies")
+def check_batch(cache: Cache, items: list[ValidCheck], key: str | None) -> BatchOperation[Decision]:
+    """Builds a ``POST /check/batch`` of independent checks."""
+    request = Request("/check/batch", b"{%s}" % _encode_checks(items), _encode_key(key))
+    return Operation(request, _read_batch(items, _parse_decision, cache))
 
 
 def check_all(checks: list[ValidCheck]) -> Atomic:
@@ -130,17 +123,19 @@ def check_all(checks: list[ValidCheck]) -> Atomic:
     return Atomic(checks, b'{%s,"atomic":true}' % _encode_checks(checks))
 
 
-def check_atomically(atomic: Atomic, key: str | None) -> Operation[tuple[Decision, Policies]]:
+def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Operation[Decision]:
     """Builds an atomic ``POST /check/batch``."""
 
-    def read(response: Response) -> tuple[Decision, Policies]:
+    def read(response: Response) -> Decision:
         fields, limit = _parse_object(response), response.headers.get(b"x-ratelimit-limit", b"")
         if response.status not in (200, 429) or "code" in fields:
             raise parse_error(response)
         fields |= {"status": response.status, "limit": int(limit) if limit.isdigit() else None}
-        if (decision := parse_decision(fields)) is None:
+        if (decision := _parse_decision(fields)) is None:
             raise _protocol_error(response, "lacks allowed, remaining or resetTime")
-        return decision, fields.get("policies")
+        if (policies := fields.get("policies")) is not None:
+            cache(atomic.checks, policies)
+        return decision
 
     return Operation(Request("/check/batch", atomic.json, _encode_key(key)), read)
 
@@ -155,16 +150,11 @@ def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExp
     return Atomic(checks if isinstance(checks, list) else [checks], body, ttl_ms, on_expiry)
 
 
-def reserve_batch(items: Sequence[Atomic], key: str | None) -> Request:
-    """Builds a ``POST /reserve/batch``. See :func:`parse_decisions`."""
+def reserve_batch(cache: Cache, items: list[Atomic], key: str | None) -> BatchOperation[Reserved]:
+    """Builds a ``POST /reserve/batch``."""
     body = b'{"reservations":[%s]}' % b",".join([one.json for one in items])
-    return Request("/reserve/batch", body, _encode_key(key))
-
-
-def parse_reserved(fields: Json) -> Reserved | None:
-    """Parses the result of a reservation. Returns None if the fields are not a valid result."""
-    decision, id = parse_decision(fields), fields.get("reservation")
-    return (decision, id) if decision and isinstance(id, str) == decision.allowed else None
+    read = _read_batch(items, _parse_reserved, cache)
+    return Operation(Request("/reserve/batch", body, _encode_key(key)), read)
 
 
 def probe(identifier: str, type: str | None) -> Operation[object]:
@@ -172,7 +162,7 @@ def probe(identifier: str, type: str | None) -> Operation[object]:
     # Reuse a check's name, which the token allows, but not its limit, which might be missing or
     # need a reservation.
     check = validate_check(identifier, type, 1, 1, None, 0)
-    return Operation(check_batch([check], None), _parse_success)
+    return Operation(Request("/check/batch", b"{%s}" % _encode_checks([check])), _parse_success)
 
 
 def charge(check: ValidCheck, time_ms: int | None) -> bytes:
@@ -186,12 +176,10 @@ def charge(check: ValidCheck, time_ms: int | None) -> bytes:
     return b'%s,"time":%d}' % (check.json[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
 
 
-def charge_batch(
-    charges: Sequence[bytes], key: str | None = None
-) -> Operation[list[Decision | TallykeepError]]:
-    """Builds a ``POST /charge/batch``. Its result is the decision or error of each charge."""
+def charge_batch(charges: list[bytes], key: str | None) -> BatchOperation[Decision]:
+    """Builds a ``POST /charge/batch``."""
     request = Request("/charge/batch", b'{"charges":[%s]}' % b",".join(charges), _encode_key(key))
-    return Operation(request, _read_batch(len(charges), parse_decision))
+    return Operation(request, _read_batch(charges, _parse_decision))
 
 
 def validate_cost(cost: object) -> Cost:
@@ -207,18 +195,18 @@ def settle(id: str, action: Literal["commit", "release"], cost: Cost | None = No
     return Settlement(id, item + (b"}" if cost is None else b',"cost":%s}' % to_json(cost)))
 
 
-def settle_batch(items: Sequence[Settlement]) -> Operation[list[str | TallykeepError]]:
-    """Builds a ``POST /settle/batch``. Its result is the state or error of each reservation."""
+def settle_batch(items: list[Settlement], key: str | None) -> BatchOperation[str]:
+    """Builds a ``POST /settle/batch``, which returns the state of each reservation."""
     body = b'{"settlements":[%s]}' % b",".join([one.json for one in items])
-    read = _read_batch(len(items), partial(_parse_text, "state"))
-    return Operation(Request("/settle/batch", body, settles=True), read)
+    read = _read_batch(items, partial(_parse_text, "state"))
+    return Operation(Request("/settle/batch", body, _encode_key(key), settles=True), read)
 
 
-def extend(id: str, ttl_ms: int) -> Operation[str]:
+def extend(id: str, ttl_ms: int) -> Operation[Json]:
     """Builds a ``POST /reservations/{reservation}/extend``."""
     body = b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
     request = Request(f"/reservations/{quote(id, safe='')}/extend", body, settles=True)
-    return Operation(request, _read_field("state", str))
+    return Operation(request, _read_object("state", str))
 
 
 def refund(
@@ -244,10 +232,10 @@ def refund(
 
 def reset(
     identifier: object, type: str | None, limit: str | None, key: str | None
-) -> Operation[bool]:
+) -> Operation[Json]:
     """Builds a ``POST /reset``."""
     body = to_json(_limiter_fields(identifier, type, limit=limit))
-    return Operation(Request("/reset", body, _encode_key(key)), _read_field("success", bool))
+    return Operation(Request("/reset", body, _encode_key(key)), _read_object("success", bool))
 
 
 def change_account(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
@@ -271,11 +259,9 @@ def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -
     return Operation(Request(path, method="GET", is_read=True), _parse_success)
 
 
-def log_batch(
-    bodies: Sequence[bytes], key: str | None = None
-) -> Operation[list[str | TallykeepError]]:
-    """Builds a ``POST /log/batch`` of JSON entries. Its result is the id or error of each."""
-    read = _read_batch(len(bodies), partial(_parse_text, "id"))
+def log_batch(bodies: list[bytes], key: str | None) -> BatchOperation[str]:
+    """Builds a ``POST /log/batch`` of JSON entries, which returns the id of each."""
+    read = _read_batch(bodies, partial(_parse_text, "id"))
     body = b'{"entries":[%s]}' % b",".join(bodies)
     return Operation(Request("/log/batch", body, _encode_key(key), is_audit=True), read)
 
@@ -346,13 +332,13 @@ def _limiter_fields(identifier: object, type: str | None, **more: object) -> Jso
     return _drop_none({"identifier": normalize_identifier(identifier), "type": own, **more})
 
 
-def _filter_fields(filters: Filter) -> dict[str, Any]:
+def _filter_fields(filters: Filter) -> Json:
     if unknown := filters.keys() - Filter.__annotations__:
         raise TypeError(f"unknown filter {unknown.pop()}")
     return {_FILTERS.get(name, name): value for name, value in filters.items()}
 
 
-def _drop_none(fields: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_none(fields: Mapping[str, Any]) -> Json:
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -368,33 +354,33 @@ def _read_object(name: str, field_type: type) -> Callable[[Response], Json]:
     return read
 
 
-def _read_field(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
-    """Returns a parser that extracts the field ``name`` from a 200 response."""
-    return lambda response: _read_object(name, field_type)(response)[name]
-
-
 def _read_batch(
-    count: int, parse: Callable[[Json], Result | None]
+    items: Sequence[Any], parse: Callable[[Json], Result | None], cache: Cache | None = None
 ) -> Callable[[Response], list[Result | TallykeepError]]:
     """Returns a parser for the 200 response to a batch. ``parse`` returns None for an error."""
-    return lambda response: [
-        parse(item) or _item_error(response, item)
-        for item in _batch_results(response, _parse_success(response), count)
-    ]
+
+    def read(response: Response) -> list[Result | TallykeepError]:
+        fields = _parse_success(response)
+        listed = fields.get("results")
+        if not isinstance(listed, list) or len(listed) != len(items):
+            raise _protocol_error(response, "does not have one result per item")
+        objects = [one if isinstance(one, dict) else {} for one in listed]
+        results = [parse(one) or _item_error(response, one) for one in objects]
+        if cache is not None and (policies := fields.get("policies")) is not None:
+            cache(_list_decided(items, results), policies)
+        return results
+
+    return read
+
+
+def _list_decided(items: Sequence[ValidCheck | Atomic], results: list[Any]) -> Iterable[ValidCheck]:
+    for item, result in zip(items, results, strict=True):
+        if not isinstance(result, Exception):
+            yield from item.checks if isinstance(item, Atomic) else [item]
 
 
 def _parse_text(name: str, item: Json) -> str | None:
     return item[name] if item.get("status") == 200 and isinstance(item.get(name), str) else None
-
-
-def _batch_results(
-    response: Response, fields: Mapping[str, Any], count: int
-) -> list[dict[str, Any]]:
-    """Returns the results of a batch. Raises ProtocolError unless there is one per item."""
-    results = fields.get("results")
-    if not isinstance(results, list) or len(results) != count:
-        raise _protocol_error(response, "does not have one result per item")
-    return [item if isinstance(item, dict) else {} for item in results]
 
 
 def _item_error(response: Response, item: Mapping[str, Any]) -> TallykeepError:
@@ -422,9 +408,7 @@ def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) 
     return RequestError(f"tallykeep returned {status}: {detail}", status=status, code=code)
 
 
-def _parse_object(
-    response: Response, parse_int: Callable[[str], Any] | None = None
-) -> dict[str, Any]:
+def _parse_object(response: Response, parse_int: Callable[[str], Any] | None = None) -> Json:
     """Parses the body as a JSON object. Returns an empty dict if it is anything else."""
     try:
         fields = json.loads(response.body.decode(), parse_int=parse_int)
@@ -433,9 +417,7 @@ def _parse_object(
     return fields if isinstance(fields, dict) else {}
 
 
-def _parse_success(
-    response: Response, parse_int: Callable[[str], Any] | None = None
-) -> dict[str, Any]:
+def _parse_success(response: Response, parse_int: Callable[[str], Any] | None = None) -> Json:
     """Parses the body of a 200 response as a JSON object. Raises for any other status."""
     if response.status != 200:
         raise parse_error(response)
@@ -451,7 +433,7 @@ def _protocol_error(response: Response, problem: str) -> ProtocolError:
     return ProtocolError(message, status=response.status)
 
 
-def parse_decision(fields: Mapping[str, Any]) -> Decision | None:
+def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     """Parses a rate limit decision. Returns None if the fields are not a valid decision."""
     allowed, remaining = fields.get("allowed"), fields.get("remaining")
     reset_time_ms, retry_after_ms = fields.get("resetTime"), fields.get("retryAfterMs")
@@ -469,13 +451,19 @@ def parse_decision(fields: Mapping[str, Any]) -> Decision | None:
         return Decision(*state, (), would_deny, balance=balance, limit=limit)
     try:
         limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
-        each = [parse_decision(one) for one in fields.get("results", ())]
+        each = [_parse_decision(one) for one in fields.get("results", ())]
     except (AttributeError, KeyError, TypeError):
         return None
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
     return Decision(*state, limits, would_deny, results, balance=balance, limit=limit)
+
+
+def _parse_reserved(fields: Json) -> Reserved | None:
+    """Parses the result of a reservation. Returns None if the fields are not a valid result."""
+    decision, id = _parse_decision(fields), fields.get("reservation")
+    return (decision, id) if decision and isinstance(id, str) == decision.allowed else None
 
 
 def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:

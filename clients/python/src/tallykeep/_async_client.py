@@ -143,16 +143,9 @@ class AsyncClient:
     async def check_all(
         self, checks: Sequence[Check], *, wait_s: float = 0, idempotency_key: str | None = None
     ) -> Decision:
-        """Counts several checks atomically: all of them, or none if any is denied. The result
-        contains the decision of each in ``results``.
-
-        Args:
-            checks: 1 to 16 checks, which may have different identifiers and types.
-            wait_s: see :meth:`check`.
-            idempotency_key: see :meth:`check`.
-
-        Raises:
-            TallykeepError: see :meth:`check`. If one check is invalid, none is counted.
+        """Counts 1 to 16 checks atomically: all of them, or none if any is denied or invalid. They
+        may have different identifiers and types. The result contains the decision of each in
+        ``results``. Other arguments and errors as for :meth:`check`.
         """
         atomic = _api.check_all(validate_checks(checks))
         return (await self._decide(atomic, idempotency_key, wait_s))[0]
@@ -175,13 +168,10 @@ class AsyncClient:
 
         With ``time_ms``, up to 35 days back, it counts only in metered limits, at that time.
 
-        After an OutageError the cost may or may not have been counted. To retry safely, pass the
-        same ``idempotency_key``. Arguments as for :meth:`check`.
-
-        Raises:
-            OutageError: the cluster returned no result. A charge has no fallback.
-            TallykeepError: see :meth:`check`.
-            ValueError: the cost is negative or not a number, or names an unknown limit.
+        A charge has no fallback, and raises an OutageError if the cluster returns no result. The
+        cost may then have been counted, so retry with the same ``idempotency_key``. A cost that is
+        negative, is not a number or names an unknown limit raises a ValueError. Other arguments and
+        errors as for :meth:`check`.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
         return await self._session.charge(_api.charge(check, time_ms), idempotency_key)
@@ -202,18 +192,11 @@ class AsyncClient:
         or the largest such number if there are several limits. If metered limits were refunded,
         ``metered`` has the ``overage``, ``credits`` and ``allowance`` that each returned, by name.
 
-        Args:
-            identifier: as for :meth:`check`, but like all billing calls, this one raises a
-                ValueError if it is empty or None.
-            type: see :meth:`check`.
-            amount: number of requests to refund in each limit: 0 to 2^53-1, or a number for each
-                limit name, such as ``{"tokens": 300}``. Omitted limits get no refund.
-            time_ms: when the refunded usage happened, up to 35 days back. Only metered limits are
-                then refunded, in the period of that time.
-            idempotency_key: see :meth:`charge`.
-
-        Raises:
-            TallykeepError: see :meth:`charge`.
+        ``amount`` is the number of requests to refund in each limit: 0 to 2^53-1, or a number for
+        each limit name, such as ``{"tokens": 300}``. Omitted limits get no refund. With
+        ``time_ms``, up to 35 days back, only metered limits are refunded, in the period of that
+        time. Like all billing calls, this one raises a ValueError if ``identifier`` is empty or
+        None. Other arguments and errors as for :meth:`charge`.
         """
         operation = _api.refund(identifier, type, amount, time_ms, idempotency_key)
         return await self._session.execute(operation)
@@ -233,26 +216,16 @@ class AsyncClient:
         idempotency_key: str | None = None,
     ) -> tuple[Decision, AsyncReservation | None]:
         """Counts a request like :meth:`check`, before its real cost is known. Returns the decision
-        and, if the request is allowed, its reservation. The real cost is set by
-        :meth:`AsyncReservation.commit`.
+        and, if the request is allowed, its reservation. ``cost`` is an estimate, which
+        :meth:`AsyncReservation.commit` replaces. A limit may have the algorithm ``"concurrency"``:
+        the request then counts until it is committed or released.
 
-        Args:
-            identifier: see :meth:`check`.
-            type: see :meth:`check`.
-            requests: see :meth:`check`.
-            window_ms: see :meth:`check`.
-            limits: see :meth:`check`. The algorithm may be ``"concurrency"``: the request counts
-                until it is committed or released.
-            cost: the estimated cost of the request, in the same format as for :meth:`check`.
-            ttl_ms: lifetime of the reservation, unless it is settled or extended: 1 to 86,400,000
-                (a day). It may expire up to an eighth later.
-            on_expiry: on expiry, ``"release"`` refunds the cost, and ``"charge"`` keeps it counted.
-            wait_s: see :meth:`check`.
-            idempotency_key: see :meth:`check`. A cancelled call releases its reservation, unless it
-                has a key: repeating the call then returns that reservation.
+        Unless it is settled or extended, the reservation expires after ``ttl_ms``, 1 to 86,400,000
+        (a day), or up to an eighth later. If ``on_expiry`` is ``"release"``, its cost is then
+        refunded, and with ``"charge"`` it stays counted.
 
-        Raises:
-            TallykeepError: see :meth:`check`.
+        A cancelled call releases its reservation, unless it has an ``idempotency_key``: repeating
+        the call then returns that reservation. Other arguments and errors as for :meth:`check`.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
         atomic = _api.reserve(check, ttl_ms, on_expiry)
@@ -373,8 +346,7 @@ class AsyncClient:
             remove: the terms to remove: ``"plan"``, ``"pendingPlan"`` or ``"billingPeriod"``.
             confirm: allows a change of the billing period that ends an open metered period.
 
-        Raises:
-            TallykeepError: see :meth:`charge`. The call is safe to repeat.
+        Errors as for :meth:`charge`. The call is safe to repeat.
         """
         fields = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
         operation = _api.change_account(
@@ -408,10 +380,8 @@ class AsyncClient:
         No text in ``user_id``, ``ip``, ``details`` and ``extra_fields`` can keep the entry out of
         the log. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
 
-        Raises:
-            TallykeepError: see :meth:`charge`.
-            TypeError: ``type`` or ``action`` is not a string.
-            ValueError: ``type`` or ``action`` is empty, or ``extra_fields`` duplicates an argument.
+        Errors as for :meth:`charge`. A ``type`` or ``action`` that is not a string raises a
+        TypeError. An empty one, or an extra field that duplicates an argument, raises a ValueError.
         """
         json = serialize_entry(type, action, user_id, ip, details, extra_fields)
         return await self._session.log(json, idempotency_key)
@@ -419,31 +389,24 @@ class AsyncClient:
     async def query(
         self, *, limit: int | None = None, cursor: str | None = None, **filters: Unpack[Filter]
     ) -> Page:
-        """Returns one page of the entries that match all filters.
+        """Returns one page of the entries that match all filters (:class:`Filter`): at most
+        ``limit`` entries, 0 to 10,000, and 100 by default. ``cursor`` is that of the previous page,
+        which must have used the same filters.
 
-        Args:
-            limit: maximum number of entries in the page: 0 to 10,000, 100 by default.
-            cursor: the cursor of the previous page, which must have used the same filters.
-            **filters: see :class:`Filter`.
-
-        Raises:
-            TallykeepError: see :meth:`charge`. An invalid filter raises a RequestError.
+        Errors as for :meth:`charge`. An invalid filter raises a RequestError.
         """
         return await self._session.execute(_api.query(filters, limit, cursor))
 
     async def read_feed(
         self, *, cursor: str | None = None, wait_ms: int = 0, **filters: Unpack[Filter]
     ) -> FeedPage:
-        """Returns the next entries that match all filters, in commit order.
+        """Returns the next entries that match all filters (:class:`Filter`, without ``order``), in
+        commit order. The feed continues at the ``cursor`` of the previous page, or else starts at
+        the oldest entry. If there are no entries, the call waits for up to ``wait_ms``, 0 to
+        30,000, which extends the timeout.
 
-        Args:
-            cursor: the cursor of the previous page. By default the feed starts at the oldest entry.
-            wait_ms: how long to wait if there are no entries: 0 to 30,000. It extends the timeout.
-            **filters: see :class:`Filter`. The feed has no ``order``.
-
-        Raises:
-            TallykeepError: see :meth:`query`. A RequestError has the code ``cursor_expired`` or
-                ``foreign_cursor`` if the feed cannot continue at the cursor.
+        Errors as for :meth:`query`. A RequestError has the code ``cursor_expired`` or
+        ``foreign_cursor`` if the feed cannot continue at the cursor.
         """
         return await self._session.execute(_api.read_feed(filters, cursor, wait_ms))
 

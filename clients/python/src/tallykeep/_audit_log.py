@@ -44,11 +44,8 @@ class AuditLog:
     """
 
     def __init__(self, client: Client, *, queue_max_bytes: int = 16_000_000) -> None:
-        """Creates an empty queue. Does no I/O, and starts no thread.
-
-        Args:
-            client: sends the entries. Flush this log before you close the client.
-            queue_max_bytes: maximum total size of the queued entries' JSON: 1 to 2^40.
+        """Creates an empty queue for up to ``queue_max_bytes`` of JSON: 1 to 2^40. Does no I/O, and
+        starts no thread. Flush this log before you close ``client``, which sends the entries.
         """
         self._execute = client._session.execute
         self._queue_max_bytes = validate_int("queue_max_bytes", queue_max_bytes, 1, 2**40)
@@ -82,8 +79,7 @@ class AuditLog:
         None if the entry was written to the logger ``tallykeep.audit`` instead, as one line of JSON
         that ``POST /log`` accepts. To await the future, use ``asyncio.wrap_future``.
 
-        Raises:
-            TypeError, ValueError: see :meth:`AsyncClient.log`. Cluster failures never raise.
+        Invalid arguments raise a TypeError or ValueError. Cluster failures never raise.
         """
         pending = _PendingEntry(serialize_entry(type, action, user_id, ip, details, extra_fields))
         # The future must not be cancellable, because the entry may already be in flight.

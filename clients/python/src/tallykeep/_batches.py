@@ -7,10 +7,11 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
+from ._api import BatchOperation, Result
 from ._loop import SteadyTask
-from .errors import NoResponseError
+from .errors import NoResponseError, TallykeepError
 
 IN_FLIGHT_MAX = 4
 WAITING_MAX = 100
@@ -19,7 +20,6 @@ ITEMS_MAX = 1_000
 BYTES_MAX = 1024 * 1024 - 2 * ITEMS_MAX
 
 Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
@@ -35,14 +35,16 @@ class Batches(Generic[Item, Result]):
 
     def __init__(
         self,
-        send: Callable[[list[Item], float], Awaitable[Sequence[Result | Exception]]],
+        build: Callable[[list[Item], str | None], BatchOperation[Result]],
+        send: Callable[[Any, float | None], Awaitable[Sequence[Result | Exception]]],
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
         abandon: Callable[[Item, Result | Exception], None] | None = None,
     ) -> None:
-        """``send`` returns the result of each item by a deadline on the monotonic clock.
+        """``send`` executes what ``build`` returns, by a deadline on the monotonic clock.
         ``abandon`` receives the results of cancelled calls. With it, no batch can be cancelled.
         """
+        self._build = build
         self._send = send
         self._abandon = abandon
         self._timeout_s = timeout_s
@@ -65,8 +67,15 @@ class Batches(Generic[Item, Result]):
         batch.results.append(result)
         return result
 
-    async def call(self, item: Item, size_bytes: int) -> Result | Exception:
-        """Like :meth:`add`, but either the caller or ``abandon`` is sure to get the result."""
+    async def call(self, item: Item, size_bytes: int, key: str | None = None) -> Result | Exception:
+        """Like :meth:`add`, but either the caller or ``abandon`` is sure to get the result. An item
+        with an idempotency key is sent alone, and never abandoned: its caller may repeat the key.
+        """
+        if key is not None:
+            try:
+                return (await self._send(self._build([item], key), None))[0]
+            except TallykeepError as error:
+                return error
         result = self.add(item, size_bytes)
         try:
             return await result
@@ -96,7 +105,7 @@ class Batches(Generic[Item, Result]):
         while self._waiting:
             batch = self._waiting.popleft()
             try:
-                outcomes = await self._send(batch.items, batch.deadline_s)
+                outcomes = await self._send(self._build(batch.items, None), batch.deadline_s)
             except Exception as error:
                 outcomes = [error] * len(batch.items)
             for item, result, outcome in zip(batch.items, batch.results, outcomes, strict=True):

@@ -1,7 +1,5 @@
 """Validates the arguments of checks, and converts them to the API's format. Does no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from decimal import Decimal

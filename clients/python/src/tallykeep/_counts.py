@@ -1,7 +1,5 @@
 """In-process rate limit counters, as specified in docs/guide/clients.md. No I/O, and no clock."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Serializes audit entries to JSON. No untrusted input can keep an entry from being logged."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
@@ -28,14 +26,10 @@ def serialize_entry(
     details: Mapping[str, Any] | None,
     extra_fields: Mapping[str, Any] | None,
 ) -> bytes:
-    """Returns the request body for ``POST /log``.
+    """Returns the request body for ``POST /log``. Arguments and errors as for ``Client.log``.
 
     Values that JSON cannot represent become strings. If the entry is too large for the server, the
     largest values are truncated, and listed in its ``altered`` field.
-
-    Raises:
-        TypeError: ``type`` or ``action`` is not a string.
-        ValueError: ``type`` or ``action`` is empty, or ``extra_fields`` duplicates an argument.
     """
     for argument, value in (("type", type), ("action", action)):
         if not isinstance(value, str):

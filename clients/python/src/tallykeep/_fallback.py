@@ -1,16 +1,15 @@
 """Decides checks if the cluster does not, as specified in docs/guide/clients.md. Does no I/O."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from . import _loop
+from ._api import Json
 from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, has_unknown_name
 from ._counts import Claim, CountedClaim, Counts, Rule
 from ._reports import Reports
@@ -77,9 +76,7 @@ class Fallback:
         self._counts = Counts()
         self._log = ThrottledLog(logging.getLogger("tallykeep"), "checks without a decision")
 
-    def cache_policies(
-        self, checks: Sequence[ValidCheck], policies: Sequence[Mapping[str, Any]]
-    ) -> None:
+    def cache_policies(self, checks: Iterable[ValidCheck], policies: list[Json]) -> None:
         """Caches the policies, plans and terms that the cluster applied to these checks."""
         with self._lock:
             for check in checks if self._stages else ():
@@ -125,12 +122,9 @@ class Fallback:
                 results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
             else:
                 return deny(len(checks), RETRY_MS_MAX), None
-        decision = _strictest(results)
+        decision = replace(_strictest(results), limits=(), results=tuple(results))
         if not decision.allowed:
-            results = [_shorten_denial(one, now_ms + epoch_ms) for one in results]
-            decision = _shorten_denial(decision, now_ms + epoch_ms)
-            return replace(decision, limits=(), results=tuple(results)), None
-        decision = replace(decision, limits=(), results=tuple(results))
+            return _shorten_denial(decision, now_ms + epoch_ms), None
         usage: list[CountedClaim | Usage] = [
             Usage(check, _list_metered(limits or ()), now_ms + epoch_ms)
             for check, limits in zip(checks, defined, strict=True)
@@ -270,10 +264,11 @@ def _combine_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
 
 
 def _shorten_denial(decision: Decided, wall_ms: int) -> Decided:
-    """Caps the times in one part of a denial at ``RETRY_MS_MAX``."""
+    """Caps the times in a denial and in all of its parts at ``RETRY_MS_MAX``."""
     if isinstance(decision, Decision):
-        each = tuple(_shorten_denial(one, wall_ms) for one in decision.limits)
-        decision = replace(decision, limits=each)
+        limits = tuple(_shorten_denial(one, wall_ms) for one in decision.limits)
+        results = tuple(_shorten_denial(one, wall_ms) for one in decision.results)
+        decision = replace(decision, limits=limits, results=results)
     reset_ms = min(decision.reset_time_ms, wall_ms + RETRY_MS_MAX)
     wait_ms = decision.retry_after_ms and min(decision.retry_after_ms, RETRY_MS_MAX)
     return replace(decision, reset_time_ms=reset_ms, retry_after_ms=wait_ms)

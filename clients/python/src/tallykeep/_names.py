@@ -1,7 +1,5 @@
 """Normalizes untrusted text to the form in which the cluster stores it."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import re

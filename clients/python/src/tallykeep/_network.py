@@ -2,8 +2,6 @@
 address for each request.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, ip_address
 

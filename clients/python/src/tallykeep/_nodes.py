@@ -77,8 +77,8 @@ class Nodes:
                 connection.abort()
 
     def try_send_blocking(self, request: Request, deadline_s: float) -> Response | None:
-        """Makes the first attempt in this thread, if the node is likely to respond immediately. If
-        it returns None, pass the same request to :meth:`send`. Not thread-safe.
+        """Makes the first attempt in this thread, if the node is likely to respond immediately.
+        Returns a 200, or else None: then pass the same request to :meth:`send`. Not thread-safe.
         """
         node, now_s = self._order_nodes()[0].node, time.monotonic()
         # A context that is older than gevent's patch cannot wrap gevent's sockets.
@@ -87,7 +87,7 @@ class Nodes:
             return None
         path, end_s = self._build_path(request), min(now_s + HEDGE_S, deadline_s)
         outcome = node.blocking_pool.post(node.pool.address, path, self._build_tail(request), end_s)
-        if isinstance(outcome, Response) and _retryable_error(outcome) is None:
+        if isinstance(outcome, Response) and outcome.status == 200 and not _is_truncated(outcome):
             self._record_success(node, outcome, [])
             return outcome
         request.failed = node.pool.endpoint, outcome
@@ -251,17 +251,20 @@ def _retryable_error(response: Response) -> OutageError | None:
     if response.status != 200:
         error = parse_error(response)
         return error if isinstance(error, OutageError) and error.retryable else None
+    if _is_truncated(response):
+        return NoResponseError(f"the response of {response.endpoint} was truncated", retryable=True)
+    return None
+
+
+def _is_truncated(response: Response) -> bool:
     if b"content-length" in response.headers or response.stream is not None:
-        return None
+        return False
     # Without `Content-Length`, only incomplete JSON shows that a response was truncated.
     try:
         json.loads(response.body, parse_int=str)
     except ValueError:
-        if response.headers.get(b"content-type", b"").lower().startswith(b"application/json"):
-            return NoResponseError(
-                f"the response of {response.endpoint} was truncated", retryable=True
-            )
-    return None
+        return response.headers.get(b"content-type", b"").lower().startswith(b"application/json")
+    return False
 
 
 def _may_have_applied(outcome: Response | TallykeepError, error: TallykeepError) -> bool:

@@ -135,7 +135,7 @@ class Reports:
         self._is_draining = False
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
-        operation = _api.charge_batch([to_json(charge) for charge in batch])
+        operation = _api.charge_batch([to_json(charge) for charge in batch], None)
 
         def retry(_: Exception) -> bool:
             return operation.request.in_doubt and not self._is_closing

@@ -1,7 +1,5 @@
 """The ``Retry-After`` header (RFC 9110, 10.2.3)."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC
 from email.utils import parsedate_to_datetime

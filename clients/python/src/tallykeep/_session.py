@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from . import _api, _loop
-from ._api import Atomic, Operation, Request, Reserved, Result, Settlement
+from ._api import Atomic, BatchOperation, Operation, Request, Reserved, Result, Settlement
 from ._batches import Batches
 from ._checks import ValidCheck
 from ._fallback import Fallback, Held, deny
@@ -22,7 +22,7 @@ from ._http import Response
 from ._nodes import Nodes
 from ._reports import Reports
 from ._settings import Settings, validate_wait
-from .errors import OutageError, ProtocolError, RequestError, TallykeepError
+from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
 
 # Maximum number of unbatched requests in flight. Further requests wait.
@@ -102,9 +102,11 @@ class Session:
             # The loop closes the sockets in its next iteration.
             await asyncio.gather(*tasks, asyncio.sleep(0), return_exceptions=True)
 
-    async def execute(self, operation: Operation[Result]) -> Result:
+    async def execute(
+        self, operation: Operation[Result], deadline_s: float | None = None
+    ) -> Result:
         """Sends a single request without a fallback, and parses its response."""
-        return operation.read(await self._send(operation.request))
+        return operation.read(await self._send(operation.request, deadline_s))
 
     async def check(self, check: ValidCheck, key: str | None) -> Decision:
         """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
@@ -115,14 +117,15 @@ class Session:
             return self._to_decision(check, outage)
         if key is None:
             return self._to_decision(check, await state.checks.add(check, len(check.json)))
-        return await self._check_unbatched(check, _api.check_batch([check], key), None)
+        return self._to_decision(check, await state.checks.call(check, len(check.json), key))
 
     def check_blocking(self, check: ValidCheck, key: str | None) -> Decision:
         """The blocking version of :meth:`check`. If no other check is pending, the calling thread
         sends it directly, because a round trip to the loop's thread would double its CPU time.
         """
         state = self._loop_state(loop := _loop.start())
-        request, deadline_s = _api.check_batch([check], key), time.monotonic() + self.timeout_s
+        operation = _api.check_batch(self.fallback.cache_policies, [check], key)
+        request, deadline_s = operation.request, time.monotonic() + self.timeout_s
         is_plain = check.cost is not None and self._outage is None and state.checks.is_idle()
         response = None
         if is_plain and loop.direct_io.acquire(blocking=False):
@@ -131,10 +134,19 @@ class Session:
             finally:
                 loop.direct_io.release()
         if response is not None:
-            return self._to_decision(check, self._read_batch([check], response)[0])
+            return self._to_decision(check, operation.read(response)[0])
         if request.failed is not None:
-            return _loop.run(self._check_unbatched(check, request, deadline_s))
+            return _loop.run(self._resume_check(check, operation, deadline_s))
         return _loop.run(self.check(check, key))
+
+    async def _resume_check(
+        self, check: ValidCheck, operation: BatchOperation[Decision], deadline_s: float
+    ) -> Decision:
+        try:
+            results = await self._decide(operation, deadline_s)
+        except TallykeepError as error:
+            results = [error]
+        return self._to_decision(check, results[0])
 
     async def check_atomically(
         self, atomic: Atomic, key: str | None
@@ -148,16 +160,10 @@ class Session:
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
             return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
         try:
-            if atomic.ttl_ms is None:
-                operation = _api.check_atomically(atomic, key)
-                decision, policies = operation.read(await self._try_cluster(operation.request))
-                if policies is not None:
-                    self.fallback.cache_policies(checks, policies)
-                return decision, None
-            if key is None:
-                return _unwrap(await state.reservations.call(atomic, len(atomic.json)))
-            # A cancelled caller may repeat its key, so this reservation must not be released.
-            return _unwrap((await self._send_reservations([atomic], None, key))[0])
+            if atomic.ttl_ms is not None:
+                return _unwrap(await state.reservations.call(atomic, len(atomic.json), key))
+            operation = _api.check_atomically(self.fallback.cache_policies, atomic, key)
+            return await self._decide(operation, None), None
         except TallykeepError as error:
             if key is not None and error.code == "reservation_expired":
                 # The caller may have used that reservation, and must not get a second one.
@@ -170,15 +176,11 @@ class Session:
 
     async def charge(self, charge: bytes, key: str | None) -> Decision:
         """Counts a charge, in a batch unless it has an idempotency key."""
-        if key is None:
-            return _unwrap(await self._loop_state().charges.add(charge, len(charge)))
-        return _unwrap((await self.execute(_api.charge_batch([charge], key)))[0])
+        return _unwrap(await self._loop_state().charges.call(charge, len(charge), key))
 
     async def log(self, entry: bytes, key: str | None) -> str:
         """Logs an entry, in a batch unless it has an idempotency key, and returns its id."""
-        if key is None:
-            return _unwrap(await self._loop_state().entries.add(entry, len(entry)))
-        return _unwrap((await self.execute(_api.log_batch([entry], key)))[0])
+        return _unwrap(await self._loop_state().entries.call(entry, len(entry), key))
 
     def _loop_state(self, loop: asyncio.AbstractEventLoop | None = None) -> _LoopState:
         if self._is_closed:
@@ -187,14 +189,15 @@ class Session:
         if loop not in self._states:
             for closed in [one for one in list(self._states) if one.is_closed()]:
                 self._states.pop(closed, None)
-            send, timeout_s = self._send_batch, self.timeout_s
+            cache, timeout_s = self.fallback.cache_policies, self.timeout_s
+            check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
             state = _LoopState(
                 Nodes(self.settings, loop),
-                Batches(self._send_checks, timeout_s, loop),
-                Batches(self._send_reservations, timeout_s, loop, self._release_unclaimed),
-                Batches(partial(send, _api.settle_batch), timeout_s, loop, self._resend_failed),
-                Batches(partial(send, _api.charge_batch), timeout_s, loop),
-                Batches(partial(send, _api.log_batch), timeout_s, loop),
+                Batches(check, self._decide, timeout_s, loop),
+                Batches(reserve, self._decide, timeout_s, loop, self._release_unclaimed),
+                Batches(_api.settle_batch, self.execute, timeout_s, loop, self._resend_failed),
+                Batches(_api.charge_batch, self.execute, timeout_s, loop),
+                Batches(_api.log_batch, self.execute, timeout_s, loop),
                 {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)},
             )
             self._states.setdefault(loop, state)
@@ -204,7 +207,7 @@ class Session:
             raise RuntimeError("after a fork, the child needs a new event loop")
         return state
 
-    async def _send(self, request: Request, deadline_s: float | None = None) -> Response:
+    async def _send(self, request: Request, deadline_s: float | None) -> Response:
         """Sends a request. Without a deadline it is unbatched, and first waits for a slot."""
         state = self._loop_state()
         if deadline_s is not None:
@@ -217,66 +220,25 @@ class Session:
         async with state.slots[request.settles]:
             return await state.nodes.send(request, deadline_s)
 
-    async def _try_cluster(self, request: Request, deadline_s: float | None = None) -> Response:
+    async def _decide(self, operation: Operation[Result], deadline_s: float | None) -> Result:
+        """Like :meth:`execute`, but also notes whether the cluster has an outage."""
         try:
-            response = await self._send(request, deadline_s)
+            response = await self._send(operation.request, deadline_s)
         except OutageError as error:
             # A request that was never sent does not indicate an outage.
             if error.code != "too_many_calls":
                 self._outage, self._outage_until_s = _copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
-            error._in_doubt = request.in_doubt
+            error._in_doubt = operation.request.in_doubt
             raise
         self._outage = None
-        return response
-
-    async def _check_unbatched(
-        self, check: ValidCheck, request: Request, deadline_s: float | None
-    ) -> Decision:
-        try:
-            response = await self._try_cluster(request, deadline_s)
-        except OutageError as error:
-            return self._to_decision(check, error)
-        return self._to_decision(check, self._read_batch([check], response)[0])
-
-    async def _send_checks(
-        self, checks: list[ValidCheck], deadline_s: float
-    ) -> list[Decision | TallykeepError]:
-        response = await self._try_cluster(_api.check_batch(checks, None), deadline_s)
-        return self._read_batch(checks, response)
-
-    def _read_batch(
-        self, checks: list[ValidCheck], response: Response
-    ) -> list[Decision | TallykeepError]:
-        results, policies = _api.parse_decisions(response, len(checks), _api.parse_decision)
-        if policies is not None:
-            pairs = zip(checks, results, strict=True)
-            decided = [check for check, result in pairs if type(result) is Decision]
-            self.fallback.cache_policies(decided, policies)
-        return results
+        return operation.read(response)
 
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
             return outcome
         return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
-
-    async def _send_reservations(
-        self, items: list[Atomic], deadline_s: float | None, key: str | None = None
-    ) -> list[Reserved | TallykeepError]:
-        response = await self._try_cluster(_api.reserve_batch(items, key), deadline_s)
-        results, policies = _api.parse_decisions(response, len(items), _api.parse_reserved)
-        if policies is not None:
-            pairs = zip(items, results, strict=True)
-            decided = [item for item, result in pairs if isinstance(result, tuple)]
-            self.fallback.cache_policies([one for item in decided for one in item.checks], policies)
-        return results
-
-    async def _send_batch(
-        self, build: Callable[[Any], Operation[Result]], items: object, deadline_s: float
-    ) -> Result:
-        operation = build(items)
-        return operation.read(await self._send(operation.request, deadline_s))
 
     def _release_unclaimed(self, _: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
@@ -315,12 +277,12 @@ class Session:
     async def _probe(self, check: ValidCheck) -> None:
         probe = _api.probe(check.identifier, check.type)
         try:
-            await self._try_cluster(probe.request, time.monotonic() + self.timeout_s)
-        except (ProtocolError, RuntimeError):
-            # End the outage, so that the next check encounters the error and raises it.
-            self._outage = None
+            await self._decide(probe, time.monotonic() + self.timeout_s)
         except OutageError:
             pass
+        except (RuntimeError, TallykeepError):
+            # End the outage, so that the next check encounters the error and raises it.
+            self._outage = None
 
 
 async def wait_for_turn(

@@ -1,7 +1,5 @@
 """Rate-limited logging, which summarizes an outage in a few lines."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """Computes the maximum and the actual token usage of a language model call, for any provider."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

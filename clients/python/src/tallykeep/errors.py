@@ -8,8 +8,6 @@ An argument of the wrong type raises a ``TypeError``, and one that is out of ran
 Both name the argument, and are raised before anything is sent.
 """
 
-from __future__ import annotations
-
 
 class TallykeepError(Exception):
     """The base class of the errors of a failed call.

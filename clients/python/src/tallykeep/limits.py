@@ -8,8 +8,6 @@ The library's fixed window maps to the cluster's, which starts with its first re
 strategies need times and counts that the API does not return. The library rejects them here.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any
