@@ -1,9 +1,9 @@
 /** The client: rate limits, credits and the audit log of one cluster (docs/guide/clients.md). */
 
 import { serializeEntry } from "./audit/entry.js";
-import { type AuditEntry, type AuditLog, type AuditResult, getRouteLog, validateEntry } from "./audit/log.js";
+import { type AuditEntry, type AuditLog, type AuditResult, getLog, validateEntry } from "./audit/log.js";
 import type { AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQuery } from "./audit/reader.js";
-import { exportEntries, queryEntries, readFeedPage } from "./audit/reader.js";
+import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
 import { expectField, parseReply, type Reply } from "./error.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
@@ -75,11 +75,7 @@ export interface TimeOption {
 const CHECKS_MAX = 16;
 const CHECK_FIELDS = ["identifier", "type", "limits", "cost"];
 const DECISION_FIELDS = ["waitMs", "signal", "idempotencyKey", "ctx"];
-const ONE_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
-const ALL_FIELDS = ["checks", ...DECISION_FIELDS];
-const RESERVE_ONE_FIELDS = [...ONE_FIELDS, "ttlMs", "onExpiry"];
-const RESERVE_ALL_FIELDS = [...ALL_FIELDS, "ttlMs", "onExpiry"];
-const CHARGE_FIELDS = [...CHECK_FIELDS, "time", "idempotencyKey"];
+const RESERVE_FIELDS = [...DECISION_FIELDS, "ttlMs", "onExpiry"];
 
 const limiters = new WeakMap<Client, Limiter>();
 
@@ -117,7 +113,7 @@ export class Client {
     const { limiterBinding, logBinding, scriptName } = cluster.settings;
     this.#limiter = getRouteLimiter(cluster.getRoute(limiterBinding, scriptName));
     this.#logRoute = cluster.getRoute(logBinding, scriptName);
-    this.#log = getRouteLog(this.#logRoute);
+    this.#log = getLog(this.#logRoute);
     this.#entries = new Batcher(this.#logRoute, "entries");
     limiters.set(this, this.#limiter);
   }
@@ -128,7 +124,7 @@ export class Client {
    */
   check(options: RateLimitCheck & DecisionOptions): Promise<RateLimitResult> {
     try {
-      return this.#decide(parseCheck(options, ONE_FIELDS), options);
+      return this.#decide(parseCheck(options, DECISION_FIELDS), options);
     } catch (error) {
       // This method is not async, because that would allocate a second promise for each check.
       return Promise.reject(error);
@@ -137,18 +133,18 @@ export class Client {
 
   /** Counts 1 to 16 checks atomically, such as those of a user and a company: all of them, or none if any is denied. */
   async checkAll(options: { checks: readonly RateLimitCheck[] } & DecisionOptions): Promise<RateLimitResult> {
-    return this.#decide({ checks: parseChecks(options, ALL_FIELDS), atomic: true }, options);
+    return this.#decide({ checks: parseChecks(options, DECISION_FIELDS), atomic: true }, options);
   }
 
   /** Like {@link check}, but `cost` is an estimate. Commit the real cost with the result's `reservation`. */
   async reserve(options: RateLimitCheck & ReserveOptions): Promise<ReservationResult> {
-    const check = parseCheck(options, RESERVE_ONE_FIELDS);
+    const check = parseCheck(options, RESERVE_FIELDS);
     return await this.#reserve(check, [check], options);
   }
 
   /** Like {@link checkAll}, but the checks share one reservation. */
   async reserveAll(options: { checks: readonly RateLimitCheck[] } & ReserveOptions): Promise<ReservationResult> {
-    const checks = parseChecks(options, RESERVE_ALL_FIELDS);
+    const checks = parseChecks(options, RESERVE_FIELDS);
     return await this.#reserve({ checks }, checks, options);
   }
 
@@ -163,7 +159,7 @@ export class Client {
    * afterwards. A cost that is negative or not a number is an invalid argument.
    */
   async charge(options: RateLimitCheck & TimeOption & KeyOption): Promise<RateLimitResult> {
-    const check = parseCheck(options, CHARGE_FIELDS);
+    const check = parseCheck(options, ["time", "idempotencyKey"]);
     const { cost, time, idempotencyKey } = options;
     // The cluster would ignore the time, like any unknown field of a request with its own limits.
     if (time !== undefined && check.config) throw new TypeError("a charge with a time must not have limits");
@@ -181,7 +177,7 @@ export class Client {
     const { amount, time } = options;
     if (time !== undefined) validateInteger("time", time, 0);
     const body = { ...parseAccount(options), amount: validateCost("amount", amount), time };
-    return expectField("refund", await this.#post("/refund", body, options), "refunded");
+    return expectField("refund", await this.#limiter.route.post("/refund", body, options.idempotencyKey), "refunded");
   }
 
   /** Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. */
@@ -189,7 +185,7 @@ export class Client {
     rejectUnknownOptions(options, ["identifier", "type", "limit", "idempotencyKey"]);
     const check = { ...buildCheck(options.identifier, options.type), limit: options.limit };
     this.#limiter.fallback.counts.reset(check, options.limit);
-    expectField("reset", await this.#post("/reset", check, options), "success");
+    expectField("reset", await this.#limiter.route.post("/reset", check, options.idempotencyKey), "success");
   }
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
@@ -201,13 +197,13 @@ export class Client {
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
   async grant(grant: Account & NewGrant): Promise<Grant> {
-    return expectField("grant", await this.#post("/grants", { ...grant, ...parseAccount(grant) }), "id");
+    return expectField("grant", await this.#limiter.route.post("/grants", { ...grant, ...parseAccount(grant) }), "id");
   }
 
   /** Lowers a grant to `amount`, 0 by default. It can be repeated. The token needs the scope `billing`. */
   async revokeGrant(grant: Account & { id: string; amount?: number | undefined }): Promise<Grant> {
     const body = { ...grant, ...parseAccount(grant), amount: grant.amount ?? 0 };
-    return expectField("revocation", await this.#post("/grants/revoke", body), "id");
+    return expectField("revocation", await this.#limiter.route.post("/grants/revoke", body), "id");
   }
 
   /** Returns the credits that an identifier has left. The token needs the scope `read` or `billing`. */
@@ -223,7 +219,11 @@ export class Client {
   /** Changes terms atomically, and returns all of them. The token needs the scope `billing`. */
   async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
     const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
-    return expectField("change of terms", await this.#post("/terms", body, change), "limits");
+    return expectField(
+      "change of terms",
+      await this.#limiter.route.post("/terms", body, change.idempotencyKey),
+      "limits",
+    );
   }
 
   /** Logs an entry, and returns its id once it is durable. */
@@ -247,15 +247,15 @@ export class Client {
 
   /** Returns one page of the audit entries that match the query. The token needs the scope `read`. */
   query(query: AuditQuery = {}): Promise<AuditPage> {
-    return queryEntries(this.#logRoute, query);
+    return readPage(this.#logRoute, "query", query);
   }
 
   /**
    * Returns the next entries that match the query, in commit order. The error's code is `cursor_expired` or
    * `foreign_cursor` if the feed cannot continue at the cursor.
    */
-  readFeed(query: FeedQuery = {}): Promise<FeedPage> {
-    return readFeedPage(this.#logRoute, query);
+  async readFeed(query: FeedQuery = {}): Promise<FeedPage> {
+    return readPage(this.#logRoute, "feed", query, Number(query.waitMs ?? 0));
   }
 
   /**
@@ -278,7 +278,7 @@ export class Client {
    */
   async flush(): Promise<void> {
     const { settlements, fallback } = this.#limiter;
-    await Promise.all([settlements.flush(), fallback.reports?.flush(), this.#log.flush()]);
+    await Promise.all([settlements.flush(), fallback.reports?.outbox.flush(), this.#log.outbox.flush()]);
   }
 
   /** Commits what each running `Reservation.run` has recorded, and then flushes. Call it before the program exits. */
@@ -321,10 +321,6 @@ export class Client {
     return waitForTurn(options, attempt, (late) => limiter.settlements.expect(release(late), ctx));
   }
 
-  async #post(path: string, body: object, { idempotencyKey }: KeyOption = {}): Promise<Reply> {
-    return parseReply(await this.#limiter.route.post(path, JSON.stringify(body), { idempotencyKey }));
-  }
-
   async #get(path: string, query: object): Promise<Reply> {
     const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== undefined));
     const { status, text, response } = await this.#limiter.route.get(path, parameters);
@@ -332,21 +328,21 @@ export class Client {
   }
 }
 
-/** @param fields The fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
-function parseCheck(check: RateLimitCheck & KeyOption, fields: readonly string[]): Check {
-  rejectUnknownOptions(check, fields);
+/** @param fields The other fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
+function parseCheck(check: RateLimitCheck & KeyOption, fields?: readonly string[]): Check {
+  rejectUnknownOptions(check, CHECK_FIELDS, fields);
   const { identifier, type, limits, cost } = check;
   if (type === undefined && limits === undefined) throw new TypeError("a check needs a type, or limits");
   return buildCheck(identifier, type, limits, cost);
 }
 
 function parseChecks(options: { checks: readonly RateLimitCheck[] }, fields: readonly string[]): Check[] {
-  rejectUnknownOptions(options, fields);
+  rejectUnknownOptions(options, ["checks"], fields);
   const { checks } = options;
   if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
     throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
   }
-  return checks.map((check) => parseCheck(check, CHECK_FIELDS));
+  return checks.map((check) => parseCheck(check));
 }
 
 /** @throws {TypeError} for an empty identifier, which would otherwise address the wallet of all anonymous requests. */

@@ -1,8 +1,5 @@
 /** The client's error type, and the conversion of error responses to it. */
 
-/** The error code for an endpoint that is not a tallykeep node, or whose certificate is not trusted. */
-export const NOT_TALLYKEEP = "not_tallykeep";
-
 /** The constructor options of {@link TallykeepError}. */
 interface ErrorDetails {
   status?: number | undefined;

@@ -1,15 +1,14 @@
 /** The two functions of the Durable Objects guide. They share the queues and the fallback of their bindings' client. */
 
-import { type AuditEntry, AuditLog, type AuditResult, getRouteLog } from "./audit/log.js";
+import { type AuditEntry, type AuditResult, getLog } from "./audit/log.js";
 import { ObjectNamespace } from "./durable-objects/namespace.js";
 import { type AuditLoggerEnv, postToObject, type RateLimiterEnv, requireNamespace, type WaitUntil } from "./env.js";
 import { buildCheck, type GuideResult, type Limits, type RateLimitResult } from "./limits/check.js";
 import { Fallback } from "./limits/fallback.js";
 import { getRouteLimiter, PendingDecision } from "./limits/limiter.js";
 
-/** The state for namespaces that this package did not create, such as Cloudflare's own. */
+/** The fallbacks of namespaces that this package did not create, such as Cloudflare's own. */
 const fallbacks = new WeakMap<object, Fallback>();
-const logs = new WeakMap<object, AuditLog>();
 
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
@@ -55,8 +54,5 @@ function toGuideResult({ allowed, remaining, resetTime, retryAfter, counted }: R
  */
 export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
   const namespace = requireNamespace(env, "AUDIT_LOGGER");
-  const route = ObjectNamespace.getRoute(namespace);
-  if (route !== undefined) return getRouteLog(route).add(entry, ctx);
-  if (!logs.has(namespace)) logs.set(namespace, new AuditLog(namespace));
-  return logs.get(namespace)!.add(entry, ctx);
+  return getLog(ObjectNamespace.getRoute(namespace) ?? namespace).add(entry, ctx);
 }

@@ -111,12 +111,13 @@ export function validateToken(token: string): void {
   }
 }
 
-/** @throws {TypeError} if `options` is not an object, or contains a key that is not in `known`. */
-export function rejectUnknownOptions(options: object, known: readonly string[]): void {
+/** @throws {TypeError} if `options` is not an object, or contains a key that is in neither list. */
+export function rejectUnknownOptions(options: object, known: readonly string[], more?: readonly string[]): void {
   if (typeof options !== "object" || options === null || Array.isArray(options)) {
     throw new TypeError(`the argument must be an object with fields such as ${known[0]}`);
   }
-  for (const name in options) if (!known.includes(name)) throw new TypeError(`unknown option ${name}`);
+  for (const name in options)
+    if (!known.includes(name) && !more?.includes(name)) throw new TypeError(`unknown option ${name}`);
 }
 
 function parseEndpoints(list: readonly string[]): string[] {

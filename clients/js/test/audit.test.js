@@ -271,6 +271,6 @@ test("a program that is ended by process.exit writes what waits to the console",
   const node = await batchNode(t);
   const { stdout, stderr } = await run(`${LOG_ONE} process.exit(0);`, node.endpoint);
   assert.equal(stdout, `${JSON.stringify(entry("last"))}\n`);
-  assert.match(stderr, /the program exited before the audit log responded/);
+  assert.match(stderr, /the program exited before the cluster responded/);
   assert.equal(node.requests.length, 0);
 });

@@ -84,23 +84,17 @@ export interface ExportQuery extends AuditFilter {
   format?: "json" | "ndjson" | "csv" | undefined;
 }
 
-export async function queryEntries(route: BindingRoute, query: AuditQuery): Promise<AuditPage> {
-  const reply = parseReply(await route.post("/query", JSON.stringify(query)), parseExactly);
-  const { entries, cursor, archivedUntil } = (reply.body ?? {}) as AuditPage;
-  if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("query", reply);
-  return {
-    entries,
-    ...(cursor === undefined ? {} : { cursor }),
-    ...(archivedUntil === undefined ? {} : { archivedUntil }),
-  };
-}
-
-export async function readFeedPage(route: BindingRoute, query: FeedQuery): Promise<FeedPage> {
-  const request = { ...route.buildPost("/feed", JSON.stringify(query)), waitMs: Number(query.waitMs ?? 0) };
-  const reply = parseReply(await route.cluster.send(request), parseExactly);
-  const { entries, cursor, more } = (reply.body ?? {}) as FeedPage;
-  if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("feed", reply);
-  return { entries, cursor, more };
+/**
+ * Returns one page of a query or of the feed.
+ * @param waitMs How long the node may wait for entries.
+ */
+export async function readPage<Page>(route: BindingRoute, kind: "query" | "feed", query: object, waitMs = 0) {
+  const response = await route.cluster.send({ ...route.buildPost(`/${kind}`, JSON.stringify(query)), waitMs });
+  const reply = parseReply(response, parseExactly);
+  // `count` only repeats the number of entries.
+  const { count, ...page } = Object(reply.body);
+  if (reply.status !== 200 || !Array.isArray(page.entries)) throw replyError(kind, reply);
+  return page as Page;
 }
 
 /** @throws {TypeError} for a filter that is null or an empty array. */

@@ -1,6 +1,7 @@
 /** Converts the arguments of a stub's `fetch` to a request for the nodes. */
 
 import { readBounded } from "../util/bytes.js";
+import { raceAbort } from "../util/platform.js";
 import type { Cluster } from "../transport/cluster.js";
 import { TallykeepError } from "../error.js";
 import type { WireRequest } from "../transport/transport.js";
@@ -61,12 +62,8 @@ export async function buildStubRequest(
 }
 
 function parseUrl(text: string): URL {
-  let url: URL;
-  try {
-    url = new URL(text);
-  } catch {
-    throw new TypeError(`Invalid URL: ${text}`);
-  }
+  if (!URL.canParse(text)) throw new TypeError(`Invalid URL: ${text}`);
+  const url = new URL(text);
   if (url.protocol !== "http:" && url.protocol !== "https:") {
     throw new TypeError(`Fetch API cannot load: ${text}`);
   }
@@ -102,7 +99,7 @@ function validateInit(input: string | URL | Request, init: RequestInit | undefin
   }
 }
 
-async function readBody(
+function readBody(
   stream: ReadableStream<Uint8Array>,
   timeoutMs: number,
   signal: AbortSignal | undefined,
@@ -110,13 +107,6 @@ async function readBody(
   const stop = new AbortController();
   const late = () => stop.abort(new TallykeepError("the request's body did not arrive in time", { retryable: false }));
   const timer = setTimeout(late, timeoutMs);
-  const abort = () => stop.abort(signal?.reason);
-  if (signal?.aborted) abort();
-  signal?.addEventListener("abort", abort, { once: true });
-  try {
-    return await readBounded(stream, BODY_BYTES_MAX, stop.signal);
-  } finally {
-    clearTimeout(timer);
-    signal?.removeEventListener("abort", abort);
-  }
+  const read = readBounded(stream, BODY_BYTES_MAX, stop.signal);
+  return raceAbort(read, signal, () => stop.abort()).finally(() => clearTimeout(timer));
 }

@@ -2,7 +2,6 @@
 
 import { parseReply, replyError, TallykeepError } from "../error.js";
 import type { BindingRoute } from "../transport/cluster.js";
-import { FailureLog } from "../util/failure-log.js";
 import { type DurableObjectId, defineReadOnly, argumentTypeError, setClassName } from "./id.js";
 import { buildStubRequest } from "./request.js";
 
@@ -10,9 +9,6 @@ import { buildStubRequest } from "./request.js";
 const NOT_UNDERSTOOD = [400, 404, 405, 413];
 /** The codes of a 404 that reports missing data in response to a valid request. */
 const MISSING_DATA = ["unknown_entry", "unknown_reservation"];
-
-/** The configuration errors of each binding. They have their own log, because a successful call does not end them. */
-const configurationErrors = new WeakMap<BindingRoute, FailureLog>();
 
 /** Cloudflare's `DurableObjectStub`, for an object that is called with `fetch`. */
 export interface DurableObjectStub {
@@ -88,11 +84,7 @@ export class ObjectStub implements DurableObjectStub {
 
   /** Logs a call that had no effect, because a caller that catches the error may allow the request. */
   protected static logConfigurationError(stub: ObjectStub, error: unknown): void {
-    if (!configurationErrors.has(stub.#route)) {
-      const cause = "had no effect because of a configuration error";
-      configurationErrors.set(stub.#route, new FailureLog(`a call to an object ${cause}`, `calls to objects ${cause}`));
-    }
-    configurationErrors.get(stub.#route)!.recordFailure(error);
+    stub.#route.configurationErrors.recordFailure(error);
   }
 
   static {

@@ -2,11 +2,11 @@
 
 import { type Check, type Cost, type RateLimitResult, validateCost, validateInteger } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided, parseReply } from "../error.js";
+import { expectField, isUndecided } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { Limiter } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
-import { type Settlement, settlementFailures } from "./settlements.js";
+import { abandonSettlement, type Settlement, settlementFailures } from "./settlements.js";
 
 /** The result of a call that reserves. It has a `reservation` if the request is allowed. */
 export type ReservationResult = RateLimitResult &
@@ -114,7 +114,7 @@ export class Reservation {
     validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
     if (this.id === LOCAL_ID) return;
     const path = `/reservations/${encodeURIComponent(this.id)}/extend`;
-    expectField("extension", parseReply(await this.#limiter.route.post(path, JSON.stringify({ ttlMs }))), "state");
+    expectField("extension", await this.#limiter.route.post(path, { ttlMs }), "state");
   }
 
   async #commitAfterFailure(): Promise<void> {
@@ -122,9 +122,9 @@ export class Reservation {
     const zeros = this.#checks.flatMap(({ cost }) => Object.keys(cost ?? {}).map((name) => [name, 0]));
     const cost = mergeCosts(zeros.length === 0 ? undefined : Object.fromEntries(zeros), this.#recorded);
     await this.#settle("commit", cost).catch((error) => {
-      settlementFailures.recordFailure(error);
       // A commit that got no decision is resent.
-      if (!isUndecided(error)) console.log(JSON.stringify({ reservation: this.id, action: "commit", cost }));
+      if (isUndecided(error)) settlementFailures.recordFailure(error);
+      else abandonSettlement({ reservation: this.id, action: "commit", cost }, error);
     });
   }
 

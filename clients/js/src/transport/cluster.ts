@@ -3,7 +3,9 @@
 import { connect, createFetch } from "#transport";
 
 import { randomBytes, toHex } from "../util/bytes.js";
+import { parseReply, type Reply } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
+import { raceAbort } from "../util/platform.js";
 import { Call, type Node } from "./failover.js";
 import type { Settings } from "../options.js";
 import { Queue, type QueueBounds, tooManyCalls } from "./queue.js";
@@ -20,6 +22,7 @@ const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_00
 const KEY_TTL_MARGIN_S = 60;
 /** Maximum number of members that are read from a response. */
 const MEMBERS_MAX = 16;
+const NO_EFFECT = "had no effect because of a configuration error";
 
 /** The batch routes, by the field of the body that contains the items. */
 const BATCH_PATHS = {
@@ -84,17 +87,11 @@ export class Cluster {
   send(request: WireRequest): Promise<WireResponse> {
     // A long poll bypasses the queue, because it would delay other requests past their deadlines.
     if (request.waitMs) return this.sendNow(request, performance.now() + this.settings.timeoutMs + request.waitMs);
-    return new Promise((resolve, reject) => {
-      const { signal } = request;
-      signal?.throwIfAborted();
-      const abort = () => reject(signal?.reason);
-      const send = (deadlineMs: number) => {
-        signal?.removeEventListener("abort", abort);
-        return this.sendNow(request, deadlineMs).then(resolve, reject);
-      };
+    const sent = new Promise<WireResponse>((resolve, reject) => {
+      const send = (deadlineMs: number) => this.sendNow(request, deadlineMs).then(resolve, reject);
       if (!this.#unbatched.add(send)) throw tooManyCalls();
-      signal?.addEventListener("abort", abort);
     });
+    return raceAbort(sent, request.signal);
   }
 
   /**
@@ -156,6 +153,8 @@ export class BindingRoute {
   readonly query: string;
   /** Logs the failed calls of the binding's stubs. */
   readonly failures = new FailureLog("a call to an object failed", "calls to objects failed");
+  /** Logs the stubs' configuration errors. They have their own log, because a successful call does not end them. */
+  readonly configurationErrors = new FailureLog(`a call to an object ${NO_EFFECT}`, `calls to objects ${NO_EFFECT}`);
   readonly #script: string | undefined;
 
   constructor(cluster: Cluster, name: string, scriptName: string | undefined) {
@@ -193,9 +192,9 @@ export class BindingRoute {
     return this.cluster.send({ method: "GET", path, headers: this.buildHeaders(), needsResponse });
   }
 
-  /** Sends a single POST request. See {@link Cluster.send}. */
-  post(path: string, body: string, options?: PostOptions): Promise<WireResponse> {
-    return this.cluster.send(this.buildPost(path, body, options));
+  /** Sends `body` as JSON in a single POST request. See {@link Cluster.send}. */
+  async post(path: string, body: object, idempotencyKey?: string): Promise<Reply> {
+    return parseReply(await this.cluster.send(this.buildPost(path, JSON.stringify(body), { idempotencyKey })));
   }
 }
 

@@ -3,7 +3,7 @@
  * send the same bytes and the same `Idempotency-Key`, so the cluster applies the request once.
  */
 
-import { isTemporary, NOT_TALLYKEEP, parseReply, TallykeepError, timeoutError } from "../error.js";
+import { isTemporary, parseReply, TallykeepError, timeoutError } from "../error.js";
 import { startTimer } from "../util/platform.js";
 import { retryAfterMs } from "./retry-after.js";
 import type { WireResponse, Attempt, Transport, WireRequest } from "./transport.js";
@@ -159,7 +159,7 @@ export class Call {
       candidate.isAbsent = true;
       const text = `the server at ${endpoint} is not a tallykeep node that this client trusts: ${message}`;
       // An unusable address that the cluster has announced is not an error in the caller's configuration.
-      const details = { code: NOT_TALLYKEEP, retryable: !isConfigured, cause };
+      const details = { code: "not_tallykeep", retryable: !isConfigured, cause };
       return this.#retry(candidate, new TallykeepError(text, details));
     }
     // Only Node.js and Bun report an error code. Elsewhere, the first failure may come from a keep-alive connection that

@@ -61,14 +61,13 @@ export function isLongerThan(text: string, bytesMax: number): boolean {
 /**
  * Reads a stream to its end.
  * @throws {TypeError} if the stream is longer than `bytesMax` bytes.
- * @throws the signal's reason, if the signal is aborted.
+ * @throws the signal's reason, if the signal is aborted while it reads.
  */
 export async function readBounded(
   stream: ReadableStream<Uint8Array>,
   bytesMax: number,
   signal?: AbortSignal,
 ): Promise<Uint8Array<ArrayBuffer>> {
-  signal?.throwIfAborted();
   const reader = stream.getReader();
   // Cancelling ends a pending read. A failure to cancel the source is harmless.
   const cancel = () => void reader.cancel().catch(() => {});

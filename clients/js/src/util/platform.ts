@@ -7,17 +7,11 @@
 export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
 /** Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw. */
-export const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof setImmediate === "function";
+const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof setImmediate === "function";
 
-const exitHooks = new Set<() => void>();
-const runExitHooks = () => exitHooks.forEach((hook) => hook());
-
-/** Calls `hook` once when the process exits, where the platform allows it. Returns a function that cancels this. */
-export function runAtExit(hook: () => void): () => void {
-  if (!HAS_NODE_APIS) return () => {};
-  globalThis.process?.off?.("exit", runExitHooks)?.on("exit", runExitHooks);
-  exitHooks.add(hook);
-  return () => exitHooks.delete(hook);
+/** Calls `hook` when the process exits, where the platform allows it. Passing the same hook again changes nothing. */
+export function runAtExit(hook: () => void): void {
+  if (HAS_NODE_APIS) globalThis.process?.off?.("exit", hook)?.on("exit", hook);
 }
 
 /** Inside `Deno.serve`, Deno 2.8.0 does not wake up for the callbacks of `setImmediate` (denoland/deno#34369). */
@@ -53,12 +47,12 @@ export function sleep(delayMs: number, signal?: AbortSignal): Promise<void> {
 }
 
 /** Returns the outcome of `promise`, unless the signal is aborted first: then calls `onAbort`, and throws its reason. */
-export function raceAbort<Value>(promise: Promise<Value>, signal: AbortSignal | undefined, onAbort: () => void) {
+export function raceAbort<Value>(promise: Promise<Value>, signal: AbortSignal | undefined, onAbort?: () => void) {
   if (signal === undefined) return promise;
   return new Promise<Value>((resolve, reject) => {
     const abort = () => {
       reject(signal.reason);
-      onAbort();
+      onAbort?.();
     };
     // The listener is removed first, so that a value is either returned or abandoned, and never both.
     const end = (settle: typeof reject) => (outcome: unknown) => {
