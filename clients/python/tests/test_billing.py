@@ -395,7 +395,7 @@ class Customer:
     plan: str
     end_ms: int
     is_strict: bool
-    """Whether it only checks and reserves in the cluster, and commits no more than it reserved."""
+    """Whether all its requests are admitted by the cluster, and remain covered until billed."""
     is_running: bool = True
     admitted: list[Booking] = field(default_factory=list)
     refunded: list[Booking] = field(default_factory=list)
@@ -452,7 +452,8 @@ class Customer:
             for id in (step, random.randint(0, step)):
                 await call(client.grant, limit="tokens", id=str(id), amount=15_000)
             self.granted += 15_000
-            if step % 4 == 3:
+            # Revoking credits that an open reservation holds turns its commit into overage.
+            if step % 4 == 3 and not self.is_strict:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
             since_ms = now_ms()
