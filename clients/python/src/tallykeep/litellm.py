@@ -258,7 +258,7 @@ class TokenBudget(CustomLogger):
             wait_s = decision.retry_after_s
             advice = "waiting will not help" if wait_s is None else f"try again in {wait_s} s"
             if wait_s is None and not decision.counted:
-                advice = "the cost is too high, or token_limits names an unknown limit"
+                advice += ", because the cost is too high, or token_limits names an unknown limit"
             message = f"the limits deny a call that can cost {cost}: {advice}"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)
         request.attempts.append(_Attempt(reservation, tokens, _task_id()))
