@@ -1,4 +1,4 @@
-/** How reservations end, and how their calls travel. scenarios.test.js checks the resulting bills. */
+/** How reservations end, and how their calls travel. runtimes.test.js checks the resulting bills. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";

@@ -66,7 +66,7 @@ test("a signal ends a call before it is sent, in flight, and in its sleep", asyn
 });
 
 test("three processes use a shared token bucket fully and evenly", async (t) => {
-  // A short run on a busy machine can only show that nobody starves, and that nobody waits for whole seconds.
+  // A short run on a busy machine can only show that no process starves, and that waits are shorter than a second.
   const [seconds, totalMin, eachMin] = process.env.LONG_TESTS ? [30, 270, 50] : [4, 24, 1];
   const cluster = await installCluster(t);
   const limits = { requests: 10, windowMs: 1_000, algorithm: "token-bucket", burst: 2 };

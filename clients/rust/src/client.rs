@@ -269,7 +269,7 @@ impl Client {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             Err(error) if error.is_outage() || is_lost(&error) => {
-                // The cluster may have billed a check. It bills a reservation that nobody knows only on expiry.
+                // The cluster may have billed a check. It bills a reservation whose response was lost only on expiry.
                 let is_unbilled = matches!(group.expiry, Some((_, OnExpiry::Release)))
                     || !(error.may_be_applied() || is_lost(&error));
                 let (decision, id) = local.decide(group, error)?;

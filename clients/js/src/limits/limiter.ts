@@ -58,7 +58,7 @@ export class PendingDecision implements BatchItem {
     const isLost = error instanceof TallykeepError && error.code === "reservation_expired" && !idempotencyKey;
     if (!isLost && !isUndecided(error)) return this.reject(error);
     const { ttlMs, onExpiry } = this.body;
-    // Nobody can commit a reservation whose response was lost, so the cluster bills it only through its expiry.
+    // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
     const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, ctx };
     const { result, settle } = this.fallback.decide(this.checks, error, options);

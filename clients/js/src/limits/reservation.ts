@@ -20,7 +20,7 @@ const LOCAL_ID = "local";
  * Reserved capacity, until it is committed or released, or expires.
  *
  * A commit or a release takes effect once, and any process can safely repeat it for five minutes. It is sent even if
- * nobody awaits it, and is retried until `timeoutMs` has elapsed, whichever nodes fail. The call then throws, and the
+ * it is not awaited, and is retried until `timeoutMs` has elapsed, whichever nodes fail. The call then throws, and the
  * client resends it in the background for five minutes. A Worker needs `ctx` for all this, and resends for 25 s.
  */
 export class Reservation {

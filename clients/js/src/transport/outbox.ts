@@ -24,7 +24,7 @@ let sharedPause: Promise<unknown> | undefined;
 
 /** The items that the cluster has neither acknowledged nor rejected. All times are on the `performance.now()` clock. */
 export class Outbox<Item> {
-  /** When the cluster last acknowledged anything. The user sets it, and a flush then keeps waiting. */
+  /** When the cluster last acknowledged anything. The owner sets it, and a flush then keeps waiting. */
   acknowledgedMs = 0;
   /** The items, oldest first. `release` ends the `waitUntil` of the item's request. */
   readonly #items = new Map<Item, { overdueMs: number; release?: () => void }>();
@@ -72,7 +72,7 @@ export class Outbox<Item> {
     }
   }
 
-  /** Repeats the request that contains `items` in the background, with pauses. The user bounds the number of requests. */
+  /** Repeats the request that contains `items` in the background, with pauses. The caller bounds their number. */
   resend(items: readonly Item[], attempt: Resend): void {
     for (const item of items) if (this.has(item)) this.#items.get(item)!.overdueMs += RESEND_MS;
     // In a Worker, one request must not depend on the timers of another.

@@ -79,7 +79,7 @@ class Reports:
             self.loop.call_soon_threadsafe(self._add, charge)
 
     def settle(self, settlement: Settlement) -> None:
-        """Sends a commit or release for which nobody waits, and logs it if that fails."""
+        """Sends a commit or release in the background, and logs it if that fails."""
         # The first settlement of a reservation wins, and a caller's own retries add no tasks.
         if settlement.id not in self._settling:
             self._settling[settlement.id] = settlement
