@@ -42,7 +42,7 @@ export async function waitForTurn<Result extends RateLimitResult>(
     const { retryAfterMs } = result;
     const leftMs = deadlineMs - performance.now();
     if (retryAfterMs === undefined || retryAfterMs > leftMs) return result;
-    // All waiting callers receive the same retry time. Without jitter, the one with the lowest latency would always win.
+    // All waiting callers receive the same retry time. Without jitter, the fastest connection would always win.
     const jitterMs = Math.random() * Math.min(JITTER_MS_MIN + retryAfterMs / 10, JITTER_MS_MAX);
     await sleep(Math.min(retryAfterMs + jitterMs, leftMs), signal);
   }
