@@ -17,7 +17,7 @@ pub(super) struct Report<'a> {
     pub inputs: &'a Inputs,
     pub checked: VerifiedFiles<'a>,
     pub ledger: Option<&'a Ledger>,
-    /// A line for each restore.
+    /// A line for each restore, and for each endorsement by the recovery key.
     pub restores: Vec<String>,
     pub period: Period,
     /// The number of entries that are too new for the archive.

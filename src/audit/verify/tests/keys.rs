@@ -95,6 +95,25 @@ fn only_the_recovery_key_endorses_a_restore() {
 }
 
 #[test]
+fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
+    let note =
+        "restored or lost its keys. Only a ledger kept from before proves the earlier history";
+    let (real, policy) = first_day(false);
+    let mut forged = Cluster::new(5);
+    forged.announce(&[1, 2, 3]);
+    forged.endorse_by_recovery_key();
+    let day = forged.open("day", "a");
+    forged.log(day, &["forged"]);
+    assert_proven(verify_log(&policy, &forged), note);
+    // The forged ledger is not the newest one, and contradicts the kept one.
+    let files = [forged.bundle(1, 0), forged.bundle(0, 0), restore(&real, 20).bundle(0, 0)];
+    let (Ok(report) | Err(report)) = verdict(&policy, &files, false, Period::default());
+    assert_eq!(report.matches(note).count(), 2, "{report}");
+    let files = [forged.bundle(0, 0), real.bundle(0, 0)];
+    assert_rejected(verdict(&policy, &files, false, Period::default()), note);
+}
+
+#[test]
 fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
     let (mut cluster, policy) = first_day(true);
     cluster.now_ms += 2 * DAY_MS;
