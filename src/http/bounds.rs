@@ -26,6 +26,8 @@ pub(crate) const HITS_MAX: usize = 1000;
 pub const IDEMPOTENCY_TTL_S_MAX: u64 = KEY_RETENTION_MS_MAX / 1000;
 /// How often a node checks whether the token of a streamed response has expired.
 pub(crate) const TOKEN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node looks for tokens that were used for the first time today.
+pub(crate) const TOKEN_USE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a client's `X-Request-Id`, which responses and log lines repeat.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Maximum length of a request's path and query in the admin audit log. Longer ones are truncated.
@@ -129,11 +131,14 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long requests with a rejected token are counted before they are written to the admin audit log.
 pub(crate) const REJECTED_LOGINS_LINGER: Duration = Duration::from_secs(1);
 /// Minimum time between two writes of rejected tokens to the admin audit log. In between, the rejections are aggregated
-/// into one entry per source address.
+/// into one entry per token and source address.
 pub(crate) const REJECTED_LOGINS_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of source addresses whose rejected tokens get their own entry in the admin audit log. All other
-/// addresses share one entry. A node thus writes at most 17 such entries per minute, or about 10 MB a day.
+/// While this many entries are waiting, further source addresses without a known token share one entry. Strangers thus
+/// cause at most 17 entries per node and minute, or about 10 MB a day.
 pub(crate) const REJECTED_LOGINS_SOURCES_MAX: usize = 16;
+/// Maximum number of entries about rejected logins that a node writes per minute, about 40 MB a day. The others wait.
+/// While this many are waiting, the further source addresses of a known token share one entry.
+pub(crate) const REJECTED_LOGINS_ENTRIES_MAX: usize = 64;
 
 // --- the machine ------------------------------------------------------------------------------
 

@@ -181,6 +181,8 @@ pub enum Operation {
     Endorse(Endorsement),
     /// Stores or removes a plan of a policy.
     SetPlan(SetPlan),
+    /// Records the UTC day on which each of these tokens was used, in days since the Unix epoch.
+    RecordTokenUses(Vec<(TokenId, u32)>),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -293,6 +295,8 @@ pub struct SetPolicy {
     pub limits: Option<Limits>,
     /// The expected revision of the stored policy, or 0 if none may exist; `None` skips the comparison.
     pub revision: Option<u64>,
+    /// Confirms the removal of a policy that is [in use](crate::PolicyUse).
+    pub confirm: bool,
 }
 
 /// A plan to store or remove.

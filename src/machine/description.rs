@@ -62,7 +62,7 @@ impl Operation {
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
-            Self::Enroll(_) | Self::Witnessed(_) => (1, Ration, Other),
+            Self::Enroll(_) | Self::Witnessed(_) | Self::RecordTokenUses(_) => (1, Ration, Other),
             // The archive needs the announced keys, and the previous nodes may not stay for long.
             Self::AnnounceSigners(_) | Self::Endorse(_) => (1, Allow, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.

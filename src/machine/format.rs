@@ -92,6 +92,8 @@ pub const RESERVATION_LATE_MS: u64 = 10 * 1000;
 pub const TICK_RESERVATIONS_MAX: usize = 256;
 /// Maximum number of API tokens.
 pub const TOKENS_MAX: u64 = 1000;
+/// How far a reported use of a token may be ahead of the leader's time, in ms. A node may see midnight slightly earlier.
+pub const TOKEN_USE_AHEAD_MS_MAX: u64 = 60 * 1000;
 /// The default retention of audit entries: 30 days.
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
 /// The default retention of the usage logs: 400 days, which includes the same month of the previous year.

@@ -43,7 +43,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-pub use audit::entry::{daily_shard, entry_id, parse_day, utc_day};
+pub use audit::entry::{daily_shard, day_name, entry_id, parse_day, utc_day};
 pub use audit::legal_hold::{LegalHold, LegalHolds};
 pub use audit::terms::{Field, Terms};
 pub use cluster::clock::Clock;
@@ -248,6 +248,7 @@ impl Operation {
             Self::CreateToken(new) => token::create(tx, new),
             Self::ClaimToken(claim) => token::claim_join_token(tx, claim),
             Self::RevokeToken(id) => token::revoke(tx, *id),
+            Self::RecordTokenUses(uses) => token::record_uses(tx, uses),
             Self::Archive(report) => archive::apply_report(tx, report),
             Self::RecordHead(object) => head::record_log_head(tx, object),
             Self::RecordHeads { until_ms } => head::record_due_heads(tx, *until_ms),

@@ -163,8 +163,9 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
 }
 
 fn set_policy() -> impl Strategy<Value = SetPolicy> {
-    (object(), identifier(), prop::option::weighted(0.8, limits())).prop_map(
-        |(object, type_, limits)| SetPolicy {
+    (object(), identifier(), prop::option::weighted(0.8, limits()), any::<bool>()).prop_map(
+        |(object, type_, limits, confirm)| SetPolicy {
+            confirm,
             namespace: object.namespace,
             type_,
             limits,
@@ -182,7 +183,13 @@ fn subscription() -> BoxedStrategy<Command> {
     let policy = prop::option::of((limit(), prop::bool::weighted(0.8))).prop_map(|limit| {
         let (limit, metered) = limit?;
         let limits = Some(Limit { name: Some(NAME.into()), metered, ..limit }.into());
-        let set = SetPolicy { namespace: NAMESPACE, type_: NAME.into(), limits, revision: None };
+        let set = SetPolicy {
+            namespace: NAMESPACE,
+            type_: NAME.into(),
+            limits,
+            revision: None,
+            confirm: false,
+        };
         Some(Operation::SetPolicy(set))
     });
     let plan =
@@ -339,7 +346,9 @@ fn token() -> BoxedStrategy<Operation> {
         },
     );
     let new = (id(), token).prop_map(|(id, token)| Operation::CreateToken(NewToken { id, token }));
-    prop_oneof![3 => new, 1 => id().prop_map(Operation::RevokeToken)].boxed()
+    let uses =
+        prop::collection::vec((id(), any::<u32>()), 0..3).prop_map(Operation::RecordTokenUses);
+    prop_oneof![3 => new, 1 => id().prop_map(Operation::RevokeToken), 1 => uses].boxed()
 }
 
 fn command() -> BoxedStrategy<Command> {

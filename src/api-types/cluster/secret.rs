@@ -70,6 +70,17 @@ pub fn parse_token_id(text: &str) -> Option<&str> {
     Some(id)
 }
 
+/// Returns `text` with the random digits of each token replaced by `hidden`. A truncated token is hidden too.
+pub fn hide(text: &str) -> String {
+    let hide_digits = |part: &str| {
+        let (id, digits) = part.split_once('_')?;
+        let rest = digits.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+        let is_id = id == OPERATOR || hex::decode_to_slice(id, &mut [0; 8]).is_ok();
+        (is_id && digits.len() - rest.len() >= 16).then(|| format!("{id}_hidden{rest}"))
+    };
+    text.split_inclusive(PREFIX).map(|it| hide_digits(it).unwrap_or_else(|| it.into())).collect()
+}
+
 /// Compares two hashes in constant time.
 pub fn hashes_equal(left: &[u8; 32], right: &[u8; 32]) -> bool {
     left.ct_eq(right).into()
@@ -91,6 +102,21 @@ mod tests {
         assert!(hashes_equal(&one.sha256(), &sha256(one.text())));
         assert!(!hashes_equal(&one.sha256(), &other.sha256()));
         assert_eq!(format!("{one:?}"), "Secret");
+    }
+
+    #[test]
+    fn secrets_are_hidden_wherever_they_stand() {
+        let [stored, operator] =
+            ["00ff00ff00ff00ff", OPERATOR].map(|id| Secret::generate(id).unwrap());
+        let (stored, operator) = (stored.text(), operator.text());
+        assert_eq!(
+            hide(&format!("{stored}.pin https://{operator}@host {}", &stored[..60])),
+            "tk_00ff00ff00ff00ff_hidden.pin https://tk_operator_hidden@host tk_00ff00ff00ff00ff_hidden"
+        );
+        for plain in ["", "tk_", "tk_operator_2", "gtk_é_0123456789abcdef", "acct_0123456789abcdef"]
+        {
+            assert_eq!(hide(plain), plain);
+        }
     }
 
     #[test]

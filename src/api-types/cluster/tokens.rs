@@ -56,7 +56,7 @@ pub struct NewToken {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"id": "0f1e2d3c4b5a6978", "name": "checkout", "scopes": ["check"],
     "bindings": ["RATE_LIMITER"], "namePrefixes": ["wix:"], "createdTime": 1_795_442_144_218_u64,
-    "expiresTime": null, "requestsPerSecond": 50}))]
+    "expiresTime": null, "lastUsedDay": "2026-11-24", "requestsPerSecond": 50}))]
 pub struct Token {
     /// The token's id.
     pub id: String,
@@ -76,6 +76,8 @@ pub struct Token {
     pub created_time: u64,
     /// When the token expires, in ms since the Unix epoch; null if it never expires.
     pub expires_time: Option<u64>,
+    /// The UTC day of the token's last use, as `YYYY-MM-DD`; null if it was never used.
+    pub last_used_day: Option<String>,
     /// How many requests per second each node accepts with the token; null without a limit.
     pub requests_per_second: Option<u32>,
 }

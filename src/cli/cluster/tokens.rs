@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::builder::PossibleValuesParser;
 
-use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
+use tallykeep_api_types::cluster::secret::{self, OPERATOR, Secret};
 use tallykeep_api_types::{
     DeleteResponse, NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs,
 };
@@ -43,7 +43,7 @@ pub struct Args {
 enum Command {
     /// Create a token, and print its secret, which cannot be shown again.
     Create(Create),
-    /// List all tokens, without their secrets.
+    /// List all tokens, with the day of their last use, and without their secrets.
     List,
     /// Revoke a token.
     Revoke {
@@ -181,7 +181,7 @@ async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), 
     let named = all.tokens.iter().filter(|token| by_id.is_none() && token.name == id_or_name);
     let found: Vec<&Token> = by_id.into_iter().chain(named).collect();
     if found.is_empty() {
-        return Err(Error::Rejected(format!("there is no token {id_or_name:?}")));
+        return Err(Error::Rejected(format!("there is no token {:?}", secret::hide(id_or_name))));
     }
     for Token { id, name, .. } in found {
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
@@ -229,8 +229,18 @@ fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(
 }
 
 fn format_tokens(tokens: &[Token]) -> String {
-    let heading =
-        ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
+    let heading = [
+        "ID",
+        "NAME",
+        "SCOPES",
+        "BINDINGS",
+        "NAMES",
+        "TENANT",
+        "CREATED",
+        "EXPIRES",
+        "LAST USED",
+        "RATE/S",
+    ];
     let mut rows = vec![heading.map(String::from)];
     let any = |list: Vec<String>| if list.is_empty() { "any".to_owned() } else { list.join(",") };
     rows.extend(tokens.iter().map(|token| {
@@ -244,6 +254,7 @@ fn format_tokens(tokens: &[Token]) -> String {
             token.tenant.as_deref().map_or("-".to_owned(), |tenant| sanitize(tenant).into_owned()),
             time::format_seconds(token.created_time),
             token.expires_time.map_or("never".to_owned(), time::format_seconds),
+            sanitize(token.last_used_day.as_deref().unwrap_or("never")).into_owned(),
             token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
         ]
     }));
@@ -253,8 +264,6 @@ fn format_tokens(tokens: &[Token]) -> String {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
-
-    use tallykeep_api_types::cluster::secret;
 
     use super::*;
 
@@ -269,6 +278,7 @@ mod tests {
             tenant: expires_time.map(|_| "acme".to_owned()),
             created_time: 1_709_294_400_000,
             expires_time,
+            last_used_day: expires_time.map(|_| "2024-03-01".to_owned()),
             requests_per_second: expires_time.map(|_| 50),
         };
         let tokens = [
@@ -276,9 +286,9 @@ mod tests {
             token("\u{1b}[2J", &[], Some(1_709_294_401_000)),
         ];
         let shown = format_tokens(&tokens);
-        let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  -       2024-03-01T12:00:00Z  never                 -";
+        let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  -       2024-03-01T12:00:00Z  never                 never       -";
         assert_eq!(shown.lines().nth(1), Some(row));
-        let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    acme    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  50";
+        let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    acme    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  2024-03-01  50";
         assert_eq!(shown.lines().nth(2), Some(row));
     }
 

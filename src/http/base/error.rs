@@ -4,6 +4,8 @@
 //! status's reason phrase, as the RFC requires. Programs compare `code`. `error` repeats the title for the guide's
 //! clients, which read that field.
 
+use std::cell::Cell;
+
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -12,7 +14,7 @@ use tallykeep_api_types as api;
 use tallykeep_machine::format::{
     COUNTS_MAX, LEGAL_HOLDS_MAX, PLANS_MAX, POLICIES_MAX, TERMS_MAX, TOKENS_MAX,
 };
-use tallykeep_machine::{Outcome, Rejection};
+use tallykeep_machine::{Outcome, PolicyUse, Rejection};
 use tallykeep_primitives::error::{Code, Error};
 use tallykeep_runtime::log_throttle::LogThrottle;
 
@@ -97,8 +99,16 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Builds the problem details for a failed item of a batch, and logs internal errors.
+tokio::task_local! {
+    /// The number of items with status 403 in the batch that this task is handling. The response's own status is 200.
+    pub(crate) static FORBIDDEN_ITEMS: Cell<u64>;
+}
+
+/// Builds the problem details for a failed item of a batch. Logs internal errors, and counts [`FORBIDDEN_ITEMS`].
 pub(crate) fn to_item_problem(error: &Error) -> api::Problem {
+    if http_status(error.code) == StatusCode::FORBIDDEN {
+        let _ = FORBIDDEN_ITEMS.try_with(|count| count.set(count.get() + 1));
+    }
     if error.code == Code::Internal {
         log_item_failure(error.code.as_str(), &error.message);
     }
@@ -186,6 +196,14 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             Code::ConfirmationRequired,
             "this billing period would end the open period of a metered limit, and start a new allowance. Nothing was \
              changed. If this is intended, confirm it: --yes, or \"confirm\":true",
+        ),
+        Rejection::PolicyInUse(PolicyUse { identifiers, open_periods }) => Error::new(
+            Code::ConfirmationRequired,
+            format!(
+                "this would delete a policy that is in use, with its plans and terms (customers with terms: \
+                 {identifiers}, open billing periods: {open_periods}). Nothing was changed. If this is intended, \
+                 confirm it: --yes, or ?confirm=true"
+            ),
         ),
         Rejection::AmbiguousCost => Error::invalid_field(
             "cost: expected a cost for each limit name, because the metered limits were reserved with different costs",

@@ -7,8 +7,10 @@
 //! 5. The route's handler runs. If the request is recorded, the admin audit log gets an entry before and one after.
 //! 6. The response is charged to the client's share of memory. A streamed response is aborted when its token becomes
 //!    invalid.
-//! 7. [`Traffic::end`]: counts and times the request, sends it to tail clients, and logs it if it failed or was slow.
+//! 7. A 401 or 403 is counted for the admin audit log, whichever step produced it.
+//! 8. [`Traffic::end`]: counts and times the request, sends it to tail clients, and logs it if it failed or was slow.
 
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,11 +22,11 @@ use axum::response::{IntoResponse, Response};
 use tallykeep_primitives::error::Code;
 use tallykeep_runtime::deadline;
 
-use super::auth::{Admitted, Guard, Restrictions};
+use super::auth::{Admitted, Guard, Login, Restrictions};
 use super::traffic::Traffic;
 use crate::base::budget::{Budget, Client};
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::{FORBIDDEN_ITEMS, LoggedStatus, Problem};
 use crate::routing::target::{Router, Target};
 
 /// `Tallykeep-Leader: true`: this node is the leader. A client that keeps using it saves a round trip between nodes.
@@ -63,6 +65,9 @@ impl RequestPipeline {
             // An unauthenticated client must not decide which spans are stored.
             in_flight.traced = None;
         }
+        let guard = self.guard.as_deref();
+        let is_denied = matches!(&admitted, Err(error) if matches!(error.code.status(), 401 | 403));
+        let failed = guard.filter(|_| is_denied).map(|it| it.identify(request.headers()));
         let (action, bearer) = match admitted {
             Ok(Admitted { action, bearer }) => (Ok(action), bearer),
             Err(error) => (Err(error), None),
@@ -99,13 +104,20 @@ impl RequestPipeline {
                 }
                 Err(error) => Problem(error).into_response(),
             };
-            client_budget.reserve_response_memory(response, is_safe)
+            let response = client_budget.reserve_response_memory(response, is_safe);
+            (response, FORBIDDEN_ITEMS.with(Cell::get))
         };
-        let mut response = deadline::scope(id.scope(responding)).await;
-        if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {
+        let responding = FORBIDDEN_ITEMS.scope(Cell::new(0), responding);
+        let (mut response, forbidden_items) = deadline::scope(id.scope(responding)).await;
+        if let Some(guard) = guard {
+            let login = || failed.unwrap_or_else(|| Login::from_bearer(bearer.as_deref()));
+            let status = LoggedStatus::for_response(&response);
+            guard.rejected_logins.count(from, status, forbidden_items, login);
+        }
+        if let (Some(guard), Some(bearer)) = (guard, bearer) {
             response = guard.abort_on_token_end(response, bearer);
         }
-        if self.guard.as_ref().is_some_and(|guard| guard.is_leader()) {
+        if guard.is_some_and(Guard::is_leader) {
             response.headers_mut().insert(LEADER, HeaderValue::from_static("true"));
         }
 

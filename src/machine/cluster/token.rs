@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - [`TokenTotals::tokens`] is the number of rows.
-//! - [`TokenTotals::changes`] grows with every change of a row. So a reader can check whether cached rows are still
-//!   valid.
+//! - [`TokenTotals::changes`] grows with every change of a row, except its last use. So a reader can check whether
+//!   cached tokens are still valid.
 //! - No two unexpired tokens have the same name.
 //! - A join token is claimed by at most one host, and no two hosts are assigned the same new node id.
 
@@ -18,10 +18,10 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::scopes::Scopes;
 
 use super::clock::ClockCorrection;
-use crate::format::TOKENS_MAX;
+use crate::format::{TOKEN_USE_AHEAD_MS_MAX, TOKENS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Row, Table, View, corrupt};
-use crate::{Transaction, keys, table};
+use crate::{Transaction, keys, table, utc_day};
 
 /// The public identifier of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -66,6 +66,8 @@ pub enum TokenPurpose {
 pub struct JoinScope {
     /// The cluster incarnation that the token is valid for. A backup may contain the token in its unused state.
     pub incarnation: u128,
+    /// The SHA-256 of the certificate of the CA that the token is valid for. Replacing the CA ends the token.
+    pub ca_sha256: [u8; 32],
     /// The id of the node that the new one replaces.
     pub replaces: Option<u64>,
     /// The host that has claimed the token; `None` while the token is unused.
@@ -127,10 +129,12 @@ pub struct TokenRecord {
     pub token: Token,
     /// When the token was stored, in ms since the Unix epoch.
     pub created_ms: u64,
+    /// The UTC day of the token's last use, in days since the Unix epoch; `None` if it was never used.
+    pub last_used_day: Option<u32>,
 }
 
 /// The stored totals of all tokens.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenTotals {
     /// The number of tokens, including expired ones.
     pub tokens: u64,
@@ -138,6 +142,9 @@ pub struct TokenTotals {
     pub changes: u64,
     /// The highest node id assigned through a join token.
     pub node_max: u64,
+    /// The ids of the last [`TOKENS_MAX`] tokens that were revoked, or removed after their expiry, oldest first. They
+    /// tell a former client from one that invents ids.
+    pub removed: Vec<TokenId>,
 }
 
 /// A stored token with its id.
@@ -150,7 +157,11 @@ pub struct StoredToken {
 }
 
 impl TokenTotals {
-    pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
+    /// Reads the totals.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is corrupt.
+    pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(table::read(view, Table::Register, keys::TOKENS)?.unwrap_or_default())
     }
 }
@@ -173,20 +184,22 @@ pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
         return Ok(Outcome::Rejected(Rejection::TokensFull));
     }
     for stored in expired {
-        tx.rows.delete(Table::Register, keys::token_key(stored.id));
+        remove(tx, stored.id);
     }
-    let record = TokenRecord { token: new.token.clone(), created_ms: now_ms };
+    let record = TokenRecord { token: new.token.clone(), created_ms: now_ms, last_used_day: None };
     tx.rows.write(Table::Register, keys::token_key(new.id), &record);
     update_totals(tx, live.len() as u64 + 1);
     Ok(Outcome::TokenCreated { created_ms: now_ms })
 }
 
 /// After the clock was set back, shifts back the times of the tokens whose creation time is now in the future, so that
-/// they keep their original lifetimes.
+/// they keep their original lifetimes. A last use that is now in the future becomes today.
 pub(crate) fn correct_times(tx: &mut Transaction, correction: ClockCorrection) -> io::Result<()> {
     for StoredToken { id, mut record } in list(&tx.rows)? {
         let by_ms = correction.shift_for_ms(record.created_ms);
-        if by_ms > 0 {
+        let today = Some(utc_day(tx.now_ms()));
+        if by_ms > 0 || record.last_used_day > today {
+            record.last_used_day = record.last_used_day.min(today);
             record.created_ms -= by_ms;
             record.token.expires_ms = record.token.expires_ms.map(|ms| ms.saturating_sub(by_ms));
             tx.rows.write(Table::Register, keys::token_key(id), &record);
@@ -223,19 +236,41 @@ pub(crate) fn claim_join_token(tx: &mut Transaction, claim: &TokenClaim) -> io::
     Ok(Outcome::TokenClaimed { node })
 }
 
+/// Records the day of each token's last use, unless a later one is recorded. Skips tokens that no longer exist.
+pub(crate) fn record_uses(tx: &mut Transaction, uses: &[(TokenId, u32)]) -> io::Result<Outcome> {
+    // The clock may have been set back since a use.
+    let today = utc_day(tx.now_ms().saturating_add(TOKEN_USE_AHEAD_MS_MAX));
+    for &(id, day) in uses {
+        let (key, day) = (keys::token_key(id), Some(day.min(today)));
+        let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
+        if let Some(record) = record.filter(|record| record.last_used_day < day) {
+            tx.rows.write(Table::Register, key, &TokenRecord { last_used_day: day, ..record });
+        }
+    }
+    Ok(Outcome::Done)
+}
+
 /// Removes a token.
 pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
-    let key = keys::token_key(id);
-    let existed = tx.rows.get(Table::Register, &key)?.is_some();
+    let existed = tx.rows.get(Table::Register, &keys::token_key(id))?.is_some();
     if existed {
-        tx.rows.delete(Table::Register, key);
+        remove(tx, id);
         update_totals(tx, tx.tokens.tokens - 1);
     }
     Ok(Outcome::TokenRevoked { existed })
 }
 
+/// Deletes a token's row, and remembers its id. The caller must update the totals.
+fn remove(tx: &mut Transaction, id: TokenId) {
+    tx.rows.delete(Table::Register, keys::token_key(id));
+    if tx.tokens.removed.len() as u64 >= TOKENS_MAX {
+        tx.tokens.removed.remove(0);
+    }
+    tx.tokens.removed.push(id);
+}
+
 fn update_totals(tx: &mut Transaction, tokens: u64) {
-    *tx.tokens = TokenTotals { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
+    (tx.tokens.tokens, tx.tokens.changes) = (tokens, tx.tokens.changes + 1);
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
 

@@ -288,9 +288,10 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
                 None => metered.into(),
             }
         });
-    let policy = prop::option::weighted(0.9, limits).prop_map(move |limits| {
+    let policy = (prop::option::weighted(0.9, limits), prop::bool::weighted(0.8));
+    let policy = policy.prop_map(move |(limits, confirm)| {
         let type_ = BILLED.into();
-        Operation::SetPolicy(SetPolicy { namespace: space, type_, limits, revision: None })
+        Operation::SetPolicy(SetPolicy { namespace: space, type_, limits, revision: None, confirm })
     });
     let changes =
         || changes(&["a=0", "a=6", "a=soft", "a=2,hard,alert-remaining=2", "b=1", "rate=1"]);
@@ -414,7 +415,10 @@ fn seldom() -> impl Strategy<Value = OperationDraft> {
         };
         OperationDraft::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
     });
-    let revoke = (0..3u8).prop_map(|id| Operation::RevokeToken(TokenId([id; 8])));
+    let revoke = (0..3u8, prop::option::of(0..3u32)).prop_map(|(id, day)| match day {
+        Some(day) => Operation::RecordTokenUses(vec![(TokenId([id; 8]), day)]),
+        None => Operation::RevokeToken(TokenId([id; 8])),
+    });
     let (key, replaced) = (|| (0..2u8).prop_map(|byte| [byte; 32]), prop::option::of(0..2u8));
     let enroll = (0..3u64, key(), key(), replaced).prop_map(|(node, key, log, replaced)| {
         let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
@@ -458,9 +462,10 @@ fn seldom() -> impl Strategy<Value = OperationDraft> {
 /// There are two namespaces, of which one has limiters, and few types.
 fn set_policy() -> impl Strategy<Value = SetPolicy> {
     let limits = prop::option::weighted(0.85, limits());
-    (prop::bool::weighted(0.2), 0..2u8, limits).prop_map(|(elsewhere, type_, limits)| {
+    let parts = (prop::bool::weighted(0.2), 0..2u8, limits, any::<bool>());
+    parts.prop_map(|(elsewhere, type_, limits, confirm)| {
         let namespace = if elsewhere { Namespace::new("test-Other") } else { namespace() };
-        SetPolicy { namespace: namespace.id(), type_: name(type_), limits, revision: None }
+        SetPolicy { namespace: namespace.id(), type_: name(type_), limits, revision: None, confirm }
     })
 }
 

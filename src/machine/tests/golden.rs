@@ -19,7 +19,7 @@
 //! | `atomic ID LIMIT… [also=ID[:COST]] [cost=COST]` | checks both identifiers: both are counted or neither |
 //! | `reserve ID LIMIT… [also=ID[:COST]] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
 //! | `hit TYPE[:COST]… [mode=StatedCost] [mode=Report]` | a gateway's request, by these policies |
-//! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
+//! | `domain NAME [TYPE[:LIMIT]…] [repeat=n] [confirm=true]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N [from=N] size=N [generation=n]` | notes that a file has these entries; NAME may be `ledger` |
 //! | `expire NAME shard=N alarm=ms until=N [generation=n]` | removes archived entries |
 //! | `erased N [rewinds=n]`, `rewind N` | moves the archive's cursor over the ledger's redactions |
@@ -28,7 +28,7 @@
 //! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
-//! | `policy TYPE [LIMIT…] [space=NAME] [revision=n]` | stores the policy; removes it if no limit is given |
+//! | `policy TYPE [LIMIT…] [space=NAME] [revision=n] [confirm=true]` | stores the policy; removes it if no limit is given |
 //! | `plan NAME [CHANGE…] [type=TYPE] [delete=true] [repeat=n]` | `CHANGE` like `"calls=5,soft"`; default type: `api` |
 //! | `terms ID [CHANGE…] [block=true] [until=ms] [type=TYPE]` | sets overrides and a block, which expire at `until` |
 //! | … `[plan=NAME] [pending=NAME [from=ms]]` | `pending=none` is for no plan; without `from`, at the period's end |
@@ -37,6 +37,7 @@
 //! | `configure [retention=ms] [usage=ms] [keep=ms] [responses=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
 //! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
 //! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME; with the scope 128, a join token |
+//! | `use ID day=n` | a node reports a use of the token |
 //! | `claim ID by=n known=n [node=n]` | a machine uses a join token |
 //! | `revoke ID` | |
 //! | `quotas [bytes=n] [objects=n] [exempt=NAME]` | without arguments: no quotas |
@@ -328,6 +329,11 @@ impl Runner {
                 TokenClaim { token: token_id(subject.parse()?), sha256: [by; 32], node, known_max };
             return Ok(vec![Command::One(Operation::ClaimToken(claim))]);
         }
+        if name == "use" {
+            let day = u32::try_from(number(args, "day")?.ok_or("on which day?")?)?;
+            let uses = vec![(token_id(subject.parse()?), day)];
+            return Ok(vec![Command::One(Operation::RecordTokenUses(uses))]);
+        }
         if name == "revoke" {
             return Ok(vec![Command::One(Operation::RevokeToken(token_id(subject.parse()?)))]);
         }
@@ -510,6 +516,7 @@ impl Runner {
     fn policy(&self, type_: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let repeat = number(args, "repeat")?;
         let revision = number(args, "revision")?;
+        let confirm = args.take_key("confirm").is_some();
         let limits = take_limits(args)?;
         let namespace = match args.take_key("space") {
             Some(name) => Namespace::new(name).id(),
@@ -517,7 +524,8 @@ impl Runner {
         };
         let set = |type_| {
             let limits = limits.clone();
-            Command::One(Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision }))
+            let set = SetPolicy { namespace, type_, limits, revision, confirm };
+            Command::One(Operation::SetPolicy(set))
         };
         Ok(match repeat {
             None => vec![set(type_.to_owned())],
@@ -552,7 +560,9 @@ impl Runner {
             Ok(DomainPolicy { type_: format!("{name}/{key}"), limits, position })
         });
         let (namespace, prefixes) = (self.namespace.id(), vec![format!("{name}/")]);
-        let set = SetDomains { namespace, prefixes, policies: policies.collect::<Result<_>>()? };
+        let (policies, confirm) =
+            (policies.collect::<Result<_>>()?, args.take_key("confirm").is_some());
+        let set = SetDomains { namespace, prefixes, policies, confirm };
         Ok(vec![Command::One(Operation::SetDomains(set))])
     }
 
@@ -562,7 +572,7 @@ impl Runner {
             let (type_, limit) = policy.split_once(':').ok_or("a policy is TYPE:LIMIT")?;
             let limits = Some(limit.parse::<Limit>()?.into());
             let (namespace, type_) = (self.namespace.id(), type_.to_owned());
-            policies.push(SetPolicy { namespace, type_, limits, revision: None });
+            policies.push(SetPolicy { namespace, type_, limits, revision: None, confirm: false });
         }
         let namespace =
             args.take_key("space").map_or(self.namespace.id(), |name| Namespace::new(name).id());
@@ -837,6 +847,9 @@ impl Runner {
                 let TermsRecord { terms, updated_ms } = codec::decode(value)?;
                 format!("{} updated={updated_ms}", show_terms(&terms))
             }
+            Table::Register if key == "periods" => {
+                crate::records::OPEN_PERIODS.decode(value)?.to_string()
+            }
             Table::Register if key == "reservations" => {
                 let ReservationsRecord { reservations, .. } = codec::decode(value)?;
                 format!("reservations={reservations}")
@@ -845,8 +858,9 @@ impl Runner {
                 crate::records::OPEN_RESERVATIONS.decode(value)?.to_string()
             }
             Table::Register if key == "tokens" => {
-                let TokenTotals { tokens, changes, .. } = codec::decode(value)?;
-                format!("tokens={tokens} changes={changes}")
+                let TokenTotals { tokens, changes, removed, .. } = codec::decode(value)?;
+                let removed = removed.iter().map(|id| format!(" removed={}", id.0[7]));
+                format!("tokens={tokens} changes={changes}{}", removed.collect::<String>())
             }
             Table::Register if key == "holds" => {
                 let holds = crate::records::LEGAL_HOLDS.decode(value)?;
@@ -973,6 +987,7 @@ impl Runner {
     fn key(&self, table: Table, key: &[u8]) -> String {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
         match table {
+            Table::Register if key.starts_with(b"periods/") => "periods".to_owned(),
             Table::Register => match (keys::split_policy(key), keys::parse_token_key(key)) {
                 (Some((namespace, type_)), _) if namespace == self.namespace.id() => {
                     format!("policy {type_}")
@@ -1134,6 +1149,7 @@ fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
         purpose: match scopes {
             Scopes::JOIN => TokenPurpose::Join(Box::new(JoinScope {
                 incarnation: 0,
+                ca_sha256: [0; 32],
                 replaces: None,
                 holder: None,
             })),
@@ -1150,14 +1166,17 @@ fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
 }
 
 fn show_token(record: &TokenRecord) -> String {
-    let TokenRecord { token, created_ms } = record;
+    let TokenRecord { token, created_ms, last_used_day } = record;
     let Token { name, scopes, bindings, name_prefixes, expires_ms, requests_per_second, .. } =
         token;
     let scopes = scopes.names().collect::<Vec<_>>().join("+");
     let expires = expires_ms.map_or("never".to_owned(), |ms| ms.to_string());
     let places = [bindings.join("+"), name_prefixes.join("+")].join("/");
     let rate = requests_per_second.map_or(String::new(), |rate| format!(" rate={rate}"));
-    format!("name={name} may={scopes} of={places} created={created_ms} expires={expires}{rate}")
+    let used = last_used_day.map_or(String::new(), |day| format!(" used={day}"));
+    format!(
+        "name={name} may={scopes} of={places} created={created_ms} expires={expires}{rate}{used}"
+    )
 }
 
 fn show_usage(usage: &BTreeMap<NamespaceId, NamespaceSize>) -> String {
@@ -1281,7 +1300,13 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Grant { grant, is_replay } => {
             format!("{}{}", if *is_replay { "replayed: " } else { "" }, show_grant(grant))
         }
-        Outcome::PolicySet { before: None } | Outcome::PlanSet { before: None } => {
+        Outcome::PolicySet { removed: Some(removed), .. } | Outcome::DomainsSet { removed }
+            if *removed != PolicyUse::default() =>
+        {
+            format!("removed: {removed:?}")
+        }
+        Outcome::DomainsSet { .. } => "done".to_owned(),
+        Outcome::PolicySet { before: None, .. } | Outcome::PlanSet { before: None } => {
             "set, where there was none".to_owned()
         }
         Outcome::PolicySet { .. } | Outcome::PlanSet { .. } => "set, in place of one".to_owned(),

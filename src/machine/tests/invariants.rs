@@ -267,7 +267,12 @@ fn assert_policies(rows: &Memory) {
     assert_eq!(found.len() as u64, identifiers, "the rows of terms are counted");
     for policy in &stored {
         let own = found.iter().filter(|(number, _)| *number == policy.record.number);
-        assert_eq!(own.count() as u64, policy.record.identifiers, "also by policy");
+        assert_eq!(own.clone().count() as u64, policy.record.rows, "also by policy");
+        let with_terms = own.filter(|(number, identifier)| {
+            let row = rows.get(Table::Register, &keys::terms_key(*number, identifier)).unwrap();
+            !codec::decode::<TermsRecord>(&row.unwrap()).unwrap().terms.is_empty()
+        });
+        assert_eq!(with_terms.count() as u64, policy.record.identifiers, "and without empty rows");
     }
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
     assert_eq!(revisions.len(), stored.len(), "a revision is of one change");
@@ -304,6 +309,7 @@ fn assert_tokens(machine: &Machine, rows: &Memory) {
     let stored = token::list(rows).unwrap();
     assert_eq!(stored.len() as u64, tokens, "the tokens are counted");
     assert!(tokens <= TOKENS_MAX && tokens <= changes, "they are bounded");
+    assert!(machine.tokens.removed.len() as u64 <= TOKENS_MAX, "the removed ones are bounded");
     let live = stored.iter().filter(|one| !one.record.token.is_expired(machine.now_ms()));
     let names: Vec<&String> = live.map(|one| &one.record.token.name).collect();
     let distinct: BTreeSet<_> = names.iter().collect();
@@ -384,12 +390,16 @@ fn assert_accounts(rows: &Memory) {
         }
     }
     let mut uncounted = BillingRecord::load(rows).unwrap().accounts;
+    let mut periods = BTreeMap::<_, u64>::new();
     for (key, value) in rows.table(Table::Cell) {
         let Some((namespace, ..)) = keys::split_account(key) else { continue };
         *uncounted.get_mut(&namespace).unwrap() -= 1;
-        let Account { meters, .. } = codec::decode(value).unwrap();
+        let Account { type_, meters } = codec::decode(value).unwrap();
         assert!(!meters.is_empty(), "an account has a meter");
         for meter in meters {
+            for _ in &meter.periods {
+                *periods.entry(keys::period_count_key(namespace, &type_)).or_default() += 1;
+            }
             meter.assert_invariants();
             let has_rows = meter.periods.len() + meter.grants.len() > 0;
             assert!(has_rows || meter.returned > 0 || meter.holds > 0, "a meter is in use");
@@ -403,6 +413,10 @@ fn assert_accounts(rows: &Memory) {
     }
     assert!(held.is_empty(), "holds without a meter: {held:?}");
     assert!(uncounted.values().all(|accounts| *accounts == 0), "the accounts are counted");
+    let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"periods/"));
+    let counted = counted
+        .map(|(key, value)| (key.to_vec(), crate::records::OPEN_PERIODS.decode(value).unwrap()));
+    assert_eq!(counted.collect::<BTreeMap<_, _>>(), periods, "the open periods are counted");
 }
 
 /// Every statement, correction and refund adds up. Only a correction can be negative.

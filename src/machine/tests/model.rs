@@ -335,6 +335,15 @@ impl Model {
                 unreachable!("no random batch changes the voters")
             }
             Operation::ClaimToken(_) => unreachable!("no random batch has a join token"),
+            Operation::RecordTokenUses(uses) => {
+                for (id, day) in uses {
+                    let day = Some(crate::utc_day(self.now_ms + 60_000).min(*day));
+                    if let Some(record) = self.tokens.get_mut(id) {
+                        record.last_used_day = record.last_used_day.max(day);
+                    }
+                }
+                Outcome::Done
+            }
             Operation::RevokeToken(id) => {
                 let existed = self.tokens.remove(id).is_some();
                 self.token_changes += u64::from(existed);
@@ -430,8 +439,15 @@ impl Model {
         Outcome::Several(results)
     }
 
-    fn set_policy(&mut self, SetPolicy { namespace, type_, limits, .. }: &SetPolicy) -> Outcome {
+    fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
+        let SetPolicy { namespace, type_, limits, confirm, .. } = set;
         let key = (*namespace, type_.clone());
+        let removed = self.policies.get(&key).filter(|_| limits.is_none());
+        let removed =
+            removed.map(|old| PolicyUse { identifiers: old.terms.len() as u64, open_periods: 0 });
+        if let Some(used) = removed.filter(|used| used.identifiers > 0 && !confirm) {
+            return Outcome::Rejected(Rejection::PolicyInUse(used));
+        }
         let old = self.policies.remove(&key);
         let before = old.as_ref().map(|old| old.limits.clone());
         match (old, limits.clone()) {
@@ -446,7 +462,7 @@ impl Model {
             }
             (old, None) => self.orphaned += u64::from(old.is_some_and(|old| !old.terms.is_empty())),
         }
-        Outcome::PolicySet { before }
+        Outcome::PolicySet { before, removed }
     }
 
     fn set_plan(&mut self, SetPlan { namespace, type_, name, limits }: &SetPlan) -> Outcome {
@@ -503,7 +519,8 @@ impl Model {
         if live.contains_key(id) || live.values().any(|record| record.token.name == token.name) {
             return Outcome::Rejected(Rejection::TokenExists);
         }
-        live.insert(*id, TokenRecord { token: token.clone(), created_ms: now_ms });
+        let record = TokenRecord { token: token.clone(), created_ms: now_ms, last_used_day: None };
+        live.insert(*id, record);
         self.tokens = live;
         self.token_changes += 1;
         Outcome::TokenCreated { created_ms: now_ms }

@@ -225,8 +225,8 @@ async fn the_routes_at_the_root_serve_every_binding() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_for_some_names_touches_no_others() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
-    let operator = cluster.api();
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = &cluster.api().clone();
     let tenant = async |name: &str| {
         let policy = json!({"limits": {"requests": 5, "windowMs": 600_000}});
         send(operator, Method::PUT, 1, &format!("/admin/policies/{name}"), &policy).await;
@@ -277,6 +277,42 @@ async fn a_token_for_some_names_touches_no_others() {
             post(&b, &format!("{path}/commit"), json!({})).await.json()["state"],
             "committed"
         );
+    }
+
+    // A proxy may add the token to another site's form.
+    let form = b.request(Method::POST, 1, "/check").body(of_b.to_string());
+    let headers = [("content-type", "text/plain"), ("origin", "https://evil.example")];
+    let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+    let form = form.headers(headers.into_iter().collect());
+    Response::fetch(form).await.unwrap().problem(403, "cross_origin");
+
+    // Each rejection is counted under its token, even if the token is revoked, and the node stops at once.
+    let (gone, secret) = create(operator, 1, json!({"name": "gone", "scopes": ["log"]})).await;
+    assert_eq!(operator.delete(1, &format!("{PATH}/{gone}")).await.status, 200);
+    create(operator, 1, json!({"name": "idle", "scopes": ["log"]})).await;
+    let today = || tallykeep_machine::day_name(tallykeep_machine::utc_day(now_ms()));
+    let first_day = today();
+    assert_eq!(a.get(1, "/openapi.json").await.status, 200);
+    assert!(cluster.terminate(1).await.0.success());
+    cluster.start_node(1).await;
+    operator.with_token(Some(&secret)).wait_status(1, "/export", 401).await;
+    let expected = [("a", "forbidden", 11), ("b", "forbidden", 2), (&gone, "invalid", 1)];
+    wait_until("the rejections are recorded", async || {
+        let entries = operator.admin_log(1, &json!({"type": "login"})).await;
+        let sum = |token: &str, reason: &str| -> u64 {
+            let is_own = |it: &&Value| it["userId"] == token || it["details"]["tokenName"] == token;
+            entries.iter().filter(is_own).filter_map(|it| it["details"][reason].as_u64()).sum()
+        };
+        let is_counted = expected.iter().all(|(token, reason, count)| sum(token, reason) == *count);
+        is_counted.then_some(()).ok_or(format!("{entries:?}"))
+    })
+    .await;
+    for token in operator.get(1, PATH).await.json()["tokens"].as_array().unwrap() {
+        let day = token["lastUsedDay"].as_str().map(str::to_owned);
+        match token["name"].as_str().unwrap() {
+            "a" => assert!(day == Some(first_day.clone()) || day == Some(today()), "{token}"),
+            name => assert_eq!(day.is_none(), name == "idle", "{token}"),
+        }
     }
 }
 
@@ -540,6 +576,16 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
 
+    // A secret in place of an id or a name.
+    let digits = secret.rsplit_once('_').expect("a secret").1;
+    for id in [&secret, &secret.replace('_', "%5F"), digits] {
+        operator.delete(1, &format!("{PATH}/{id}")).await.problem(400, "invalid_parameter");
+    }
+    operator.delete(1, &format!("{PATH}/{id}?id={secret}")).await.problem(400, "invalid_parameter");
+    let named = json!({"name": secret, "scopes": ["check"]});
+    send(&operator, Method::POST, 1, PATH, &named).await.problem(400, "invalid_field");
+    entries("tokens.delete", 8).await;
+
     cluster.assert_equal_state().await;
     for node in cluster.ids() {
         let (status, _) = cluster.terminate(node).await;
@@ -627,6 +673,8 @@ async fn operators_keep_tokens_by_the_command() {
     assert_eq!(code, Some(0), "{stdout}");
     let (code, _, stderr) = run_as(operator, &["tokens", "revoke", "app"]).await;
     assert_eq!(code, Some(4), "{stderr}");
+    let (code, _, stderr) = run_as(operator, &["tokens", "revoke", token]).await;
+    assert!(code == Some(4) && !stderr.contains(token), "{stderr}");
     for id in cluster.ids() {
         app.wait_status(id, "/openapi.json", 401).await;
     }

@@ -16,7 +16,8 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::bounds::TOKEN_RESTRICTIONS_MAX;
 use tallykeep_api_types::cluster::secret::{self, Secret};
 use tallykeep_api_types::{DeleteResponse, TokenResponse, Tokens};
-use tallykeep_machine::cluster::token;
+use tallykeep_machine::cluster::token::{self, TokenRecord};
+use tallykeep_machine::day_name;
 use tallykeep_machine::{NewToken, Operation, Outcome, StoredToken, Token, TokenId, TokenPurpose};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -32,9 +33,7 @@ use crate::middleware::auth::with_audit_details;
 /// `GET /admin/tokens`: lists all tokens, including expired ones.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
     let stored = api.cluster.read(token::list).await?;
-    let views = stored
-        .into_iter()
-        .map(|StoredToken { id, record }| to_api_token(id, record.token, record.created_ms));
+    let views = stored.into_iter().map(|StoredToken { id, record }| to_api_token(id, record));
     Ok(json_response(&Tokens { tokens: views.collect() }))
 }
 
@@ -44,7 +43,8 @@ pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
     let created = async {
         let now_ms = api.cluster.now_ms();
         let (token, id) = (build_token(&api, body.parse_strict()?, now_ms)?, new_id()?);
-        let mut view = to_api_token(id, token.clone(), now_ms);
+        let record = TokenRecord { token: token.clone(), created_ms: now_ms, last_used_day: None };
+        let mut view = to_api_token(id, record);
         what = json!(view);
         let (created_ms, secret) = store(&api, id, token).await?;
         view.created_time = created_ms;
@@ -99,6 +99,10 @@ pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
 /// Validates a request for a token, and builds the token without its secret.
 fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
     let api::NewToken { name, scopes, bindings, name_prefixes, tenant, ttl_ms, .. } = request;
+    let name = String::from(name);
+    if secret::hide(&name) != name {
+        return Err(Error::invalid_field("name must not contain the secret of a token"));
+    }
     if scopes == Scopes::default() {
         return Err(Error::invalid_field("scopes must not be empty"));
     }
@@ -133,7 +137,7 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
     Ok(Token {
         purpose: tenant
             .map_or(TokenPurpose::General, |name| TokenPurpose::Tenant(String::from(name).into())),
-        name: name.into(),
+        name,
         scopes,
         bindings,
         name_prefixes,
@@ -188,7 +192,8 @@ fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Stri
     Ok(())
 }
 
-fn to_api_token(id: TokenId, token: Token, created_ms: u64) -> api::Token {
+fn to_api_token(id: TokenId, record: TokenRecord) -> api::Token {
+    let TokenRecord { token, created_ms, last_used_day } = record;
     api::Token {
         id: hex::encode(id.0),
         tenant: token.tenant().map(str::to_owned),
@@ -198,6 +203,7 @@ fn to_api_token(id: TokenId, token: Token, created_ms: u64) -> api::Token {
         name_prefixes: token.name_prefixes,
         created_time: created_ms,
         expires_time: token.expires_ms,
+        last_used_day: last_used_day.map(day_name),
         requests_per_second: token.requests_per_second,
     }
 }

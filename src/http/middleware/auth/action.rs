@@ -16,6 +16,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
+use tallykeep_api_types::cluster::secret;
+use tallykeep_machine::TokenId;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Filter;
 
@@ -28,6 +30,9 @@ use crate::routing::route::Route;
 
 /// The placeholder for a value that is not recorded.
 const HIDDEN: &str = "hidden";
+
+/// The beginning of the paths that contain a token's id.
+const TOKENS_PATH: &str = "/admin/tokens/";
 
 /// The query parameters whose values are recorded in the admin audit log. Filters on the text of entries are not among
 /// them, because their values may be sensitive.
@@ -69,7 +74,11 @@ fn redacted_target(uri: &Uri) -> String {
         }
         _ => HIDDEN.to_owned(),
     };
-    let mut target = uri.path().to_owned();
+    let mut target = match uri.path().strip_prefix(TOKENS_PATH) {
+        // Anything but an id may be a secret, in any encoding.
+        Some(id) if id.len() != 2 * size_of::<TokenId>() => format!("{TOKENS_PATH}{HIDDEN}"),
+        _ => uri.path().to_owned(),
+    };
     for (index, pair) in uri.query().into_iter().flat_map(|query| query.split('&')).enumerate() {
         target.push(if index == 0 { '?' } else { '&' });
         target += &parameter(pair);
@@ -177,6 +186,7 @@ impl Drop for AuditedRequest {
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {
             if let Err(error) = record.write(&entry).await {
+                let entry = secret::hide(&entry.to_string());
                 tracing::warn!(%error, "cannot write the result of an admin request to the audit log: {entry}");
             }
         });

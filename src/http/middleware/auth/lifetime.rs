@@ -91,7 +91,7 @@ mod tests {
             requests_per_second: None,
             sha256: [0; 32],
         };
-        Bearer::new("id".to_owned(), token)
+        Bearer::new("id".to_owned(), token, None)
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@
 //! With `[auth]` in the configuration, a request needs a token: either a configured token, or one that is stored in the
 //! cluster ([`tallykeep_machine::cluster::token`]) and replicated to this node. The tokens are in memory, so a request
 //! costs one hash and one lookup, and an atomic update if its token has a rate limit. Without `[auth]`, every client
-//! that can connect may do everything, except web pages of other sites (`same_origin.rs`).
+//! that can connect may do everything. Web pages of other sites are restricted in both cases (`same_origin.rs`).
 //!
 //! A node that has just started does not know which tokens were revoked while it was down. Until it has caught up with
 //! the cluster, it accepts the configured tokens, and responds to all others with 503. If it later stops receiving the
@@ -28,9 +28,9 @@ use axum::http::{HeaderMap, HeaderName, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::cluster::token;
+use tallykeep_machine::cluster::token::{self, TokenTotals};
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{ObjectRef, Token, TokenId, TokenPurpose, parse_day};
+use tallykeep_machine::{ObjectRef, Operation, Token, TokenId, TokenPurpose, parse_day, utc_day};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_propose::Proposer;
@@ -42,10 +42,12 @@ use crate::base::budget::Client;
 use crate::base::percent::percent_decode;
 use crate::base::request_id::RequestId;
 use crate::bindings::{ADMIN_LOG, Bindings, Class};
+use crate::bounds::TOKEN_USE_INTERVAL;
 use crate::routing::route::{Access, Route};
 use crate::routing::target::Target;
 
 pub(crate) use action::{describe_filter, with_audit_details};
+pub(crate) use rejected::Login;
 pub use same_origin::HostNames;
 pub use shared::SharedFiles;
 
@@ -155,11 +157,11 @@ pub struct Guard {
     /// `None` if clients need no tokens.
     table: Option<TokenTable>,
     record_reads: bool,
-    /// The host names that requests may use if clients need no tokens.
+    /// The host names under which browsers reach this node.
     pub(crate) hosts: HostNames,
     /// Whether this node has applied everything that was acknowledged before it started.
     is_current: AtomicBool,
-    rejected_logins: RejectedLogins,
+    pub(super) rejected_logins: RejectedLogins,
     /// See [`Auth::shared`].
     pub(crate) shared: Option<SharedFiles>,
     /// The admin audit log.
@@ -221,6 +223,15 @@ impl Guard {
         Ok(VisibleLogs { bearer, record: self.record.clone() })
     }
 
+    /// Determines who sent a request that [`Self::authorize`] has rejected.
+    pub(super) fn identify(&self, headers: &HeaderMap) -> Login {
+        let Some(table) = &self.table else { return Login::default() };
+        match table.find(headers, || self.node.now_ms()) {
+            Ok(TokenMatch::Operator(it) | TokenMatch::Stored(it)) => Login::from_bearer(Some(&it)),
+            Err(failure) => Login { token: table.find_label(headers), failure: Some(failure) },
+        }
+    }
+
     fn find_token(&self, headers: &HeaderMap) -> Option<TokenMatch> {
         self.table.as_ref()?.find(headers, || self.node.now_ms()).ok()
     }
@@ -241,11 +252,31 @@ impl Guard {
         self.proposer.check_bindings()
     }
 
-    /// Keeps the tokens in memory in sync with the replicated state, and records rejected tokens in the admin audit
-    /// log. Runs until dropped.
+    /// Keeps the tokens in memory in sync with the replicated state, and records their uses and the rejected logins.
+    /// Runs until dropped.
     pub async fn run(&self) {
-        let Some(table) = &self.table else { return std::future::pending().await };
-        tokio::join!(self.sync_tokens(table), self.rejected_logins.run(&self.record));
+        let record_uses = async {
+            while self.needs_tokens() {
+                sleep(TOKEN_USE_INTERVAL).await;
+                self.record_uses().await;
+            }
+        };
+        tokio::join!(self.sync_tokens(), record_uses, self.rejected_logins.run(&self.record));
+    }
+
+    /// Records the uses of tokens and the rejected logins that are still in memory. Call it before the node stops.
+    pub async fn flush(&self) {
+        tokio::join!(self.record_uses(), self.rejected_logins.write(&self.record));
+    }
+
+    /// Stores the day of each token's last use, unless it is stored already. After a failure, the next call retries.
+    async fn record_uses(&self) {
+        let Some(table) = &self.table else { return };
+        let uses = table.collect_uses(utc_day(self.node.now_ms()));
+        let operation = Operation::RecordTokenUses(uses.clone());
+        if !uses.is_empty() && self.proposer.execute(None, operation).await.is_ok() {
+            table.mark_recorded(&uses);
+        }
     }
 
     /// Records an action that the node initiated itself in the admin audit log. Logs a warning on failure.
@@ -255,7 +286,8 @@ impl Guard {
         }
     }
 
-    async fn sync_tokens(&self, table: &TokenTable) {
+    async fn sync_tokens(&self) {
+        let Some(table) = &self.table else { return };
         let mut changes = self.node.token_changes();
         loop {
             changes.borrow_and_update();
@@ -289,7 +321,11 @@ impl Guard {
     }
 
     fn reload_tokens(&self, table: &TokenTable) {
-        if let Err(error) = table.replace(|| token::list(self.node.state())) {
+        let read = || {
+            *table.removed.write() = TokenTotals::load(self.node.state())?.removed;
+            token::list(self.node.state())
+        };
+        if let Err(error) = table.replace(read) {
             // Other code stops the node if its state cannot be read.
             tracing::error!(%error, "cannot read the tokens");
         }
@@ -313,7 +349,7 @@ impl Guard {
         let bearer = match &self.table {
             _ if access == Access::Open => None,
             None => self.hosts.check(uri, headers).map(|()| None)?,
-            Some(table) => Some(self.check_token(table, request, target, source)?),
+            Some(table) => Some(self.check_token(table, request, target)?),
         };
         if access != Access::Open && !target.route().is_some_and(|route| route.is_node_local) {
             self.proposer.check_bindings()?;
@@ -343,7 +379,6 @@ impl Guard {
         table: &TokenTable,
         request: &Request<B>,
         target: &Target,
-        source: IpAddr,
     ) -> Result<Arc<Bearer>> {
         let found = table.find(request.headers(), || self.node.now_ms());
         let has_started = || self.is_current.load(Ordering::Acquire);
@@ -353,11 +388,11 @@ impl Guard {
             Ok(TokenMatch::Operator(bearer)) => bearer,
             Ok(TokenMatch::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
             Err(why) if why == table::AuthFailure::Missing || is_current() => {
-                self.rejected_logins.count_unauthenticated(source, why);
                 return Err(unauthenticated_error());
             }
             Ok(TokenMatch::Stored(_)) | Err(_) => return Err(stale_tokens_error()),
         };
+        bearer.mark_used();
         // Rejected requests count towards the rate limit too, because checking them costs work.
         if let Err(max) = bearer.check_rate() {
             metrics().http_token_limited.inc();
@@ -366,11 +401,9 @@ impl Guard {
                 format!("the token {name:?} is limited to {max} requests a second on each node");
             return Err(Error::new(Code::TokenRateLimited, why));
         }
-        if let Some(route) = target.any_route_for_path()
-            && let Err(error) = self.check_access(&bearer.token, route, target)
-        {
-            self.rejected_logins.count_forbidden(source, &bearer);
-            return Err(error);
+        self.hosts.check_form(request)?;
+        if let Some(route) = target.any_route_for_path() {
+            self.check_access(&bearer.token, route, target)?;
         }
         Ok(bearer)
     }
@@ -545,7 +578,7 @@ mod tests {
         let known = Secret::generate("8899aabbccddeeff").unwrap();
         let id = TokenId(hex::decode("8899aabbccddeeff").unwrap().try_into().unwrap());
         let token = Token { sha256: known.sha256(), ..token(Scopes::ALL, &[], &[]) };
-        let record = TokenRecord { token, created_ms: 0 };
+        let record = TokenRecord { token, created_ms: 0, last_used_day: None };
         let read = || Ok::<_, ()>(vec![StoredToken { id, record }]);
         guard.table.as_ref().unwrap().replace(read).unwrap();
         for (token, read, changed) in

@@ -6,6 +6,7 @@
 
 use serde_json::Value;
 
+use tallykeep_api_types::cluster::secret;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef};
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -28,15 +29,16 @@ impl AdminLog {
         Self { proposer, shard }
     }
 
-    /// Appends an entry, given in the format of a `/log` request.
+    /// Appends an entry, given in the format of a `/log` request. Hides the secrets of tokens in it, which clients may
+    /// have sent in place of an id or a name.
     ///
     /// # Errors
     /// See [`Proposer::append_admin_entry`].
-    pub(super) async fn write(&self, entry: &Value) -> Result<()> {
+    pub(crate) async fn write(&self, entry: &Value) -> Result<()> {
+        let entry = secret::hide(&entry.to_string());
         tracing::info!(target: "tallykeep::record", "{entry}");
         let Some((object, key)) = &self.shard else { return Ok(()) };
-        let entry =
-            json::parse_log_body(&serde_json::to_vec(entry).expect("a value serializes to JSON"))?;
+        let entry = json::parse_log_body(entry.as_bytes())?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
         match self.proposer.append_admin_entry(entry.into_command(shard)).await? {
             Outcome::Logged { .. } => Ok(()),

@@ -1,51 +1,62 @@
-//! Counts rejected logins, and records them in at most one entry per source and minute.
+//! Counts the responses with status 401 or 403, and records them in at most one entry per token, source and minute.
 //!
-//! A flood of them is therefore visible, but does not fill the disk. Counts that could not be written are carried over
-//! to the next entry.
+//! A flood of them is therefore visible, but does not fill the disk. Counts that could not be written are carried over.
+//! Only a known token gets entries of its own, so strangers can neither grow the counts in memory nor hide a token's.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use axum::http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::record::AdminLog;
-use super::table::{AuthFailure, Bearer};
+use super::table::{AuthFailure, Bearer, TokenLabel};
 use crate::bounds::{
-    REJECTED_LOGINS_INTERVAL, REJECTED_LOGINS_LINGER, REJECTED_LOGINS_SOURCES_MAX,
+    REJECTED_LOGINS_ENTRIES_MAX, REJECTED_LOGINS_INTERVAL, REJECTED_LOGINS_LINGER,
+    REJECTED_LOGINS_SOURCES_MAX,
 };
 
-/// The number of rejected requests from one source, by reason.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// Who sent a rejected request.
+#[derive(Default)]
+pub(crate) struct Login {
+    /// The token that the request names, if it is known.
+    pub(super) token: Option<TokenLabel>,
+    /// Why the request had no valid token when it arrived.
+    pub(super) failure: Option<AuthFailure>,
+}
+
+impl Login {
+    /// Returns the login of a request that had a valid token, or needed none.
+    pub(crate) fn from_bearer(bearer: Option<&Bearer>) -> Self {
+        Self { token: bearer.map(|it| (it.id.clone(), Some(it.token.name.clone()))), failure: None }
+    }
+}
+
+/// The token and the source that an entry is about. Sources beyond the bounds are combined as `None`.
+type Subject = (Option<TokenLabel>, Option<IpAddr>);
+
+/// The number of rejections of one subject, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Counts {
     missing: u64,
     invalid: u64,
     expired: u64,
-    /// Number of requests whose token is valid, but lacks the required permission.
+    /// The number of responses and items of batches with status 403.
     forbidden: u64,
-    /// The id and the name of the token of the last forbidden request.
-    bearer: Option<(String, String)>,
 }
 
 impl Counts {
-    fn add(&mut self, other: Self) {
-        self.missing += other.missing;
-        self.invalid += other.invalid;
-        self.expired += other.expired;
-        self.forbidden += other.forbidden;
-        self.bearer = other.bearer.or(self.bearer.take());
-    }
-
     /// Builds the audit entry for these counts.
-    fn to_entry(&self, source: Option<IpAddr>) -> Value {
-        let Self { missing, invalid, expired, forbidden, bearer } = self;
+    fn to_entry(self, (token, source): &Subject) -> Value {
+        let Self { missing, invalid, expired, forbidden } = self;
         let count = missing + invalid + expired + forbidden;
         let mut details = json!({"count": count, "missing": missing, "invalid": invalid,
             "expired": expired, "forbidden": forbidden});
         let mut entry = json!({"type": "login", "action": "refused"});
-        if let Some((id, name)) = bearer {
+        if let Some((id, name)) = token {
             entry["userId"] = json!(id);
             details["tokenName"] = json!(name);
         }
@@ -58,75 +69,95 @@ impl Counts {
     }
 }
 
-/// The rejected requests that have not been recorded yet.
+/// The rejections that have not been recorded yet.
 #[derive(Default)]
 struct PendingCounts {
-    sources: HashMap<IpAddr, Counts>,
-    /// The combined counts of all sources beyond [`REJECTED_LOGINS_SOURCES_MAX`].
-    others: Counts,
+    /// The counts of each subject, and the round in which the first of them was added.
+    subjects: HashMap<Subject, (u64, Counts)>,
+    /// The number of calls of [`Self::take`].
+    round: u64,
 }
 
 impl PendingCounts {
-    fn add(&mut self, source: Option<IpAddr>, counts: Counts) {
-        let is_room = self.sources.len() < REJECTED_LOGINS_SOURCES_MAX;
-        match source.filter(|ip| is_room || self.sources.contains_key(ip)) {
-            Some(ip) => self.sources.entry(ip).or_default().add(counts),
-            None => self.others.add(counts),
+    fn add(&mut self, mut subject: Subject, new: Counts) {
+        let is_known = subject.0.is_some();
+        let max = if is_known { REJECTED_LOGINS_ENTRIES_MAX } else { REJECTED_LOGINS_SOURCES_MAX };
+        if self.subjects.len() >= max && !self.subjects.contains_key(&subject) {
+            subject.1 = None;
         }
+        let (_, counts) = self.subjects.entry(subject).or_insert((self.round, Counts::default()));
+        counts.missing += new.missing;
+        counts.invalid += new.invalid;
+        counts.expired += new.expired;
+        counts.forbidden += new.forbidden;
     }
 
-    fn take(&mut self) -> Vec<(Option<IpAddr>, Counts)> {
-        let Self { sources, others } = std::mem::take(self);
-        let others = Some((None, others)).filter(|(_, counts)| *counts != Counts::default());
-        sources.into_iter().map(|(ip, counts)| (Some(ip), counts)).chain(others).collect()
+    /// Removes the counts for one minute's entries. Those that have waited longest come first, so that none starves.
+    fn take(&mut self) -> Vec<(Subject, Counts)> {
+        let mut all = Vec::from_iter(self.subjects.drain());
+        all.sort_by_key(|(_, (round, _))| *round);
+        self.subjects.extend(all.split_off(all.len().min(REJECTED_LOGINS_ENTRIES_MAX)));
+        self.round += 1;
+        all.into_iter().map(|(subject, (_, counts))| (subject, counts)).collect()
     }
 }
 
-/// Aggregates the requests that a node rejected because of their token, for the admin audit log.
+/// Aggregates the requests that a node rejected with 401 or 403, for the admin audit log.
 #[derive(Default)]
-pub(super) struct RejectedLogins {
+pub(crate) struct RejectedLogins {
     pending: Mutex<PendingCounts>,
     added: Notify,
 }
 
 impl RejectedLogins {
-    /// Counts a request without a valid token.
-    pub(super) fn count_unauthenticated(&self, source: IpAddr, reason: AuthFailure) {
-        let mut counts = Counts::default();
-        match reason {
-            AuthFailure::Missing => counts.missing = 1,
-            AuthFailure::Invalid => counts.invalid = 1,
-            AuthFailure::Expired => counts.expired = 1,
+    /// Counts a response if its status is 401 or 403, or if it has `forbidden_items`. Only then is `login` called.
+    pub(crate) fn count(
+        &self,
+        source: IpAddr,
+        status: StatusCode,
+        forbidden_items: u64,
+        login: impl FnOnce() -> Login,
+    ) {
+        let forbidden = forbidden_items + u64::from(status == StatusCode::FORBIDDEN);
+        if forbidden == 0 && status != StatusCode::UNAUTHORIZED {
+            return;
         }
-        self.add_counts(Some(source), counts);
-    }
-
-    /// Counts a request whose token is valid, but lacks the required permission.
-    pub(super) fn count_forbidden(&self, source: IpAddr, bearer: &Bearer) {
-        let bearer = Some((bearer.id.clone(), bearer.token.name.clone()));
-        self.add_counts(Some(source), Counts { forbidden: 1, bearer, ..Counts::default() });
-    }
-
-    fn add_counts(&self, source: Option<IpAddr>, counts: Counts) {
-        self.pending.lock().add(source, counts);
+        let (Login { token, failure }, mut counts) = (login(), Counts::default());
+        match failure {
+            _ if forbidden > 0 => counts.forbidden = forbidden,
+            Some(AuthFailure::Missing) => counts.missing = 1,
+            Some(AuthFailure::Expired) => counts.expired = 1,
+            // A token can also end while its request waits.
+            Some(AuthFailure::Invalid) | None => counts.invalid = 1,
+        }
+        self.pending.lock().add((token, Some(source)), counts);
         self.added.notify_one();
     }
 
     /// Periodically writes the counts to the admin audit log. Never returns.
     pub(super) async fn run(&self, record: &AdminLog) {
         loop {
-            self.added.notified().await;
-            sleep(REJECTED_LOGINS_LINGER).await;
-            let seen = self.pending.lock().take();
-            for (source, counts) in seen {
-                let written = record.write(&counts.to_entry(source)).await;
-                if let Err(error) = written {
-                    tracing::warn!(%error, "cannot write rejected logins to the audit log yet");
-                    self.add_counts(source, counts);
-                }
+            if self.pending.lock().subjects.is_empty() {
+                self.added.notified().await;
+                // The notification may be for counts that are already written.
+                continue;
             }
+            sleep(REJECTED_LOGINS_LINGER).await;
+            self.write(record).await;
             sleep(REJECTED_LOGINS_INTERVAL).await;
         }
+    }
+
+    /// Writes one minute's entries to the admin audit log.
+    pub(super) async fn write(&self, record: &AdminLog) {
+        let seen = self.pending.lock().take();
+        let writes = seen.into_iter().map(|(subject, counts)| async move {
+            if let Err(error) = record.write(&counts.to_entry(&subject)).await {
+                tracing::warn!(%error, "cannot write rejected logins to the audit log yet");
+                self.pending.lock().add(subject, counts);
+            }
+        });
+        futures_util::future::join_all(writes).await;
     }
 }
 
@@ -134,43 +165,76 @@ impl RejectedLogins {
 mod tests {
     use super::*;
 
-    fn ip(last: usize) -> IpAddr {
-        IpAddr::from([10, 0, 0, u8::try_from(last).unwrap()])
+    fn ip(number: usize) -> IpAddr {
+        IpAddr::from(u32::try_from(number).unwrap().to_be_bytes())
+    }
+
+    fn label(number: usize) -> Option<TokenLabel> {
+        Some((number.to_string(), None))
+    }
+
+    fn reject(logins: &RejectedLogins, source: usize, token: Option<TokenLabel>) {
+        let login = || Login { token, failure: Some(AuthFailure::Invalid) };
+        logins.count(ip(source), StatusCode::UNAUTHORIZED, 0, login);
     }
 
     #[test]
-    fn a_flood_comes_to_few_entries_and_nothing_is_lost() {
+    fn a_flood_comes_to_few_entries_and_hides_no_token() {
         let logins = RejectedLogins::default();
-        for number in 0..1000 {
-            logins.count_unauthenticated(ip(number % 100), AuthFailure::Invalid);
-            logins.count_unauthenticated(ip(0), AuthFailure::Missing);
-        }
+        (0..1000).for_each(|source| reject(&logins, source, None));
+        reject(&logins, 2000, label(1));
         let seen = logins.pending.lock().take();
-        assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 1);
-        let sum = |of: fn(&Counts) -> u64| seen.iter().map(|(_, counts)| of(counts)).sum::<u64>();
-        assert_eq!((sum(|one| one.missing), sum(|one| one.invalid)), (1000, 1000));
-        let first = seen.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
-        assert_eq!((first.1.missing, first.1.invalid), (1000, 10));
+        assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 2);
+        assert_eq!(seen.iter().map(|(_, counts)| counts.invalid).sum::<u64>(), 1001);
+        let once = Counts { invalid: 1, ..Counts::default() };
+        assert!(seen.contains(&((label(1), Some(ip(2000))), once)));
         assert!(logins.pending.lock().take().is_empty());
-        // Counts that are put back are added to the new ones.
-        logins.count_unauthenticated(ip(0), AuthFailure::Expired);
-        for (source, counts) in seen {
-            logins.add_counts(source, counts);
-        }
-        let again = logins.pending.lock().take();
-        let first = again.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
-        assert_eq!((first.1.missing, first.1.expired), (1000, 1));
     }
 
     #[test]
-    fn an_entry_says_how_many_and_from_where() {
-        let bearer = Some(("00ff".to_owned(), "ci".to_owned()));
-        let counts = Counts { invalid: 2, forbidden: 1, bearer, ..Counts::default() };
+    fn many_tokens_take_turns_and_nothing_is_lost() {
+        let (logins, tokens) = (RejectedLogins::default(), 3 * REJECTED_LOGINS_ENTRIES_MAX);
+        let mut written = vec![0; tokens];
+        let mut write = || {
+            let seen = logins.pending.lock().take();
+            assert!(seen.len() <= REJECTED_LOGINS_ENTRIES_MAX);
+            for ((token, _), counts) in seen {
+                written[token.unwrap().0.parse::<usize>().unwrap()] += counts.invalid;
+            }
+            written.clone()
+        };
+        for round in 1..=4 {
+            for number in 0..10 * tokens {
+                reject(&logins, number, label(number % tokens));
+            }
+            assert!(logins.pending.lock().subjects.len() <= REJECTED_LOGINS_ENTRIES_MAX + tokens);
+            let written = write();
+            assert!(round < 4 || !written.contains(&0), "{written:?}");
+        }
+        assert_eq!((0..4).map(|_| write()).last().unwrap(), vec![40; tokens]);
+    }
+
+    #[test]
+    fn an_entry_says_who_how_often_and_from_where() {
+        let logins = RejectedLogins::default();
+        let token = Some(("00ff".to_owned(), Some("ci".to_owned())));
+        for (status, items, failure) in [
+            (200, 0, None),
+            (429, 0, Some(AuthFailure::Invalid)),
+            (200, 2, None),
+            (403, 0, None),
+            (401, 0, None),
+            (401, 0, Some(AuthFailure::Expired)),
+        ] {
+            let login = || Login { token: token.clone(), failure };
+            logins.count(ip(7), StatusCode::from_u16(status).unwrap(), items, login);
+        }
+        let [(subject, counts)] = &logins.pending.lock().take()[..] else { panic!("one entry") };
         let expected = json!({"type": "login", "action": "refused", "userId": "00ff",
-            "ip": "10.0.0.7", "details": {"count": 3, "missing": 0, "invalid": 2, "expired": 0,
-            "forbidden": 1, "tokenName": "ci"}});
-        assert_eq!(counts.to_entry(Some(ip(7))), expected);
-        let entry = Counts { missing: 1, ..Counts::default() }.to_entry(None);
+            "ip": "0.0.0.7", "details": {"count": 5, "missing": 0, "invalid": 1, "expired": 1,
+            "forbidden": 3, "tokenName": "ci"}});
+        assert_eq!(counts.to_entry(subject), expected);
+        let entry = counts.to_entry(&(None, None));
         assert!(entry.get("ip").is_none() && entry.get("userId").is_none(), "{entry}");
     }
 }

@@ -1,4 +1,4 @@
-//! Rejects cross-site browser requests, on a node without API tokens.
+//! Rejects cross-site browser requests.
 //!
 //! A browser that can reach the node sends requests for any page that is open in it. The page cannot read the response,
 //! but the node would have executed the request. A page whose own host name resolves to the node (DNS rebinding) could
@@ -6,15 +6,18 @@
 //! own name, and `Origin` and `Sec-Fetch-Site` identify the page that sent the request. Only browsers send these two
 //! headers.
 //!
-//! With API tokens, these checks are not needed: no browser adds a token by itself.
+//! No browser adds an API token by itself, but a proxy may. So a node with tokens rejects only the cross-site writes that
+//! a browser sends without first asking the server (a CORS preflight).
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 
 use tallykeep_primitives::error::{Code, Error, Result};
+
+use crate::base::body::is_json;
 
 /// The header in which a browser reports whether the requesting page belongs to the same site (W3C Fetch Metadata).
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -46,10 +49,28 @@ impl HostNames {
             return Err(host_error(foreign));
         }
         let origin = headers.get(ORIGIN).map(header_str);
-        let is_own_page = |site: &HeaderValue| matches!(site.as_bytes(), b"same-origin" | b"none");
         let is_foreign = headers.get_all(SEC_FETCH_SITE).iter().any(|site| !is_own_page(site))
             || origin.is_some_and(|origin| !self.is_same_origin(origin, hosts().next()));
         if is_foreign { Err(cross_origin_error(origin)) } else { Ok(()) }
+    }
+
+    /// Rejects a cross-site `POST` that is not declared as JSON, such as that of a form.
+    ///
+    /// # Errors
+    /// [`Code::CrossOrigin`].
+    pub(super) fn check_form<B>(&self, request: &Request<B>) -> Result<()> {
+        let headers = request.headers();
+        let origin = headers.get(ORIGIN).map(header_str);
+        let host = || {
+            headers.get(HOST).map(header_str).or(request.uri().authority().map(Authority::as_str))
+        };
+        // The browser's own verdict comes first, because a proxy may have replaced `Host`.
+        let is_foreign = match headers.get(SEC_FETCH_SITE) {
+            Some(site) => !is_own_page(site),
+            None => origin.is_some_and(|origin| !self.is_same_origin(origin, host())),
+        };
+        let is_rejected = is_foreign && request.method() == Method::POST && !is_json(headers);
+        if is_rejected { Err(cross_origin_error(origin)) } else { Ok(()) }
     }
 
     /// Returns true if `host` is a name of this node, or cannot be used in a DNS rebinding attack. The latter holds for
@@ -85,6 +106,10 @@ impl HostNames {
     }
 }
 
+fn is_own_page(site: &HeaderValue) -> bool {
+    matches!(site.as_bytes(), b"same-origin" | b"none")
+}
+
 fn contains_host(names: &[String], host: &str) -> bool {
     names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
@@ -118,8 +143,8 @@ fn host_error(host: &str) -> Error {
 
 fn cross_origin_error(origin: Option<&str>) -> Error {
     let message = format!(
-        "requests from web pages of other sites ({}) are rejected while the node needs no API tokens. Configure \
-         [auth], or, if the page is this node's behind a proxy, add the proxy's name to allowed_hosts",
+        "requests from web pages of other sites ({}) need API tokens ([auth]) and Content-Type: \
+         application/json. If the page is this node's behind a proxy, add the proxy's name to allowed_hosts",
         origin.map_or_else(|| "unnamed".to_owned(), truncate)
     );
     Error::new(Code::CrossOrigin, message)
@@ -186,6 +211,35 @@ mod tests {
         assert_eq!(rejection("https://[::1]:7001/check", &[]), None);
         let twice = [("host", "localhost"), ("host", "evil.example")];
         assert_eq!(rejection("/check", &twice), Some("host_not_allowed"));
+    }
+
+    #[test]
+    fn with_tokens_only_posts_without_a_preflight_are_rejected() {
+        let (evil, cross) = (("origin", "https://evil.example"), ("sec-fetch-site", "cross-site"));
+        let (plain, json) = (("content-type", "text/plain"), ("content-type", "application/json"));
+        let cases: [(&str, &[(&str, &str)], bool); 9] = [
+            ("POST", &[evil, cross, plain], false),
+            ("POST", &[evil, ("content-type", "text/plain;application/json")], false),
+            ("POST", &[("origin", "null")], false),
+            ("POST", &[("sec-fetch-site", "same-site")], false),
+            ("POST", &[evil, cross, json], true),
+            ("GET", &[evil, cross], true),
+            ("POST", &[plain], true),
+            ("POST", &[("origin", "http://node:7001"), plain], true),
+            // Behind a proxy that does not pass `Host` on.
+            (
+                "POST",
+                &[("origin", "https://proxy.example"), ("sec-fetch-site", "same-origin")],
+                true,
+            ),
+        ];
+        for (method, headers, passes) in cases {
+            let request = Request::builder().method(method).header(HOST, "node:7001");
+            let request =
+                headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
+            let checked = HostNames::default().check_form(&request.body(()).unwrap());
+            assert_eq!(checked.is_ok(), passes, "{method} {headers:?}");
+        }
     }
 
     #[test]

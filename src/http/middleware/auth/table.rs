@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
@@ -28,13 +30,32 @@ pub(crate) struct Bearer {
     pace: Option<TokenLimiter>,
     /// Cancelled when the token is revoked.
     pub(super) revoked: CancellationToken,
+    /// Whether a request has used the token since the last [`TokenTable::collect_uses`].
+    is_used: AtomicBool,
+    /// The day of the last use on this node, and the last day that is known to be stored, in days since the Unix
+    /// epoch. They differ while a write is due.
+    used_day: AtomicU32,
+    recorded_day: AtomicU32,
 }
 
+/// The id of a known token, and its name if the node has it.
+pub(super) type TokenLabel = (String, Option<String>);
+
 impl Bearer {
-    pub(super) fn new(id: String, token: Token) -> Self {
+    pub(super) fn new(id: String, token: Token, last_used_day: Option<u32>) -> Self {
         let pace = token.requests_per_second.map(TokenLimiter::new);
         let client = Client::from_token(*token.sha256.first_chunk().expect("32 bytes"));
-        Self { id, token, client, pace, revoked: CancellationToken::new() }
+        let (revoked, is_used) = Default::default();
+        let [used_day, recorded_day] = [last_used_day.unwrap_or(0); 2].map(AtomicU32::new);
+        Self { id, token, client, pace, revoked, is_used, used_day, recorded_day }
+    }
+
+    /// Notes that a request has used the token.
+    pub(super) fn mark_used(&self) {
+        // Most requests only read the flag, so that the cores can share its cache line.
+        if !self.is_used.load(Relaxed) {
+            self.is_used.store(true, Relaxed);
+        }
     }
 
     /// Counts a request towards the token's rate limit.
@@ -73,6 +94,8 @@ pub(super) enum TokenMatch {
 pub(super) struct TokenTable {
     operators: Vec<Arc<Bearer>>,
     stored: RwLock<HashMap<TokenId, Arc<Bearer>>>,
+    /// The ids of former tokens.
+    pub(super) removed: RwLock<Vec<TokenId>>,
     /// Held while the tokens are reloaded, so that an older list never replaces a newer one.
     replacing: Mutex<()>,
 }
@@ -88,11 +111,12 @@ impl TokenTable {
                 sha256: *sha256,
                 ..Token::default()
             };
-            Arc::new(Bearer::new(secret::OPERATOR.to_owned(), token))
+            Arc::new(Bearer::new(secret::OPERATOR.to_owned(), token, None))
         };
         Self {
             operators: operators.iter().map(bearer).collect(),
             stored: RwLock::default(),
+            removed: RwLock::default(),
             replacing: Mutex::default(),
         }
     }
@@ -107,7 +131,8 @@ impl TokenTable {
         let before = self.stored.read().clone();
         let bearers = read()?.into_iter().map(|StoredToken { id, record }| {
             let same = before.get(&id).filter(|known| known.token == record.token).cloned();
-            let new = || Arc::new(Bearer::new(hex::encode(id.0), record.token));
+            let new =
+                || Arc::new(Bearer::new(hex::encode(id.0), record.token, record.last_used_day));
             (id, same.unwrap_or_else(new))
         });
         let bearers: HashMap<_, _> = bearers.collect();
@@ -118,6 +143,37 @@ impl TokenTable {
             }
         }
         Ok(())
+    }
+
+    /// Returns the stored tokens whose last use is not recorded yet, each with its day. The uses since the last call
+    /// count for `today`, in days since the Unix epoch.
+    pub(super) fn collect_uses(&self, today: u32) -> Vec<(TokenId, u32)> {
+        let collect = |(id, bearer): (&TokenId, &Arc<Bearer>)| {
+            if bearer.is_used.swap(false, Relaxed) {
+                bearer.used_day.store(today, Relaxed);
+            }
+            let day = bearer.used_day.load(Relaxed);
+            (day != bearer.recorded_day.load(Relaxed)).then_some((*id, day))
+        };
+        self.stored.read().iter().filter_map(collect).collect()
+    }
+
+    /// Notes that the cluster has stored `uses`, from [`Self::collect_uses`].
+    pub(super) fn mark_recorded(&self, uses: &[(TokenId, u32)]) {
+        for (id, day) in uses {
+            self.stored.read().get(id).inspect(|it| it.recorded_day.store(*day, Relaxed));
+        }
+    }
+
+    /// Returns the token that a request names, if its id is or was that of a token. The secret is not checked.
+    pub(super) fn find_label(&self, headers: &HeaderMap) -> Option<TokenLabel> {
+        let text = secret::parse_token_id(parse_bearer(headers).ok()?)?;
+        if text == secret::OPERATOR {
+            return Some((text.to_owned(), None));
+        }
+        let id = TokenId(hex::FromHex::from_hex(text).ok()?);
+        let name = self.stored.read().get(&id).map(|bearer| bearer.token.name.clone());
+        (name.is_some() || self.removed.read().contains(&id)).then(|| (hex::encode(id.0), name))
     }
 
     /// Looks up the token in a request's headers. `now_ms` is only called for a token that can expire.
@@ -192,7 +248,7 @@ mod tests {
             requests_per_second: None,
             sha256: secret.sha256(),
         };
-        let record = TokenRecord { token, created_ms: 1 };
+        let record = TokenRecord { token, created_ms: 1, last_used_day: Some(7) };
         StoredToken { id: TokenId(id), record }
     }
 
@@ -273,6 +329,42 @@ mod tests {
         replace(vec![limited(None)]);
         for _ in 0..100 {
             assert_eq!(take(), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_use_is_due_once_a_day_until_it_is_recorded() {
+        let (table, id) = (TokenTable::new(&[]), TokenId([1; 8]));
+        let secret = Secret::generate(&hex::encode(id.0)).unwrap();
+        let all = vec![stored(id.0, &secret, None), stored([2; 8], &secret, None)];
+        table.replace(|| Ok::<_, Infallible>(all)).unwrap();
+        let bearer = table.stored.read()[&id].clone();
+        bearer.mark_used();
+        assert_eq!(table.collect_uses(7), [], "it was recorded before this node started");
+        assert_eq!(table.collect_uses(8), [], "it was not used");
+        bearer.mark_used();
+        assert_eq!(table.collect_uses(8), [(id, 8)]);
+        assert_eq!(table.collect_uses(9), [(id, 8)], "the write has failed");
+        table.mark_recorded(&[(id, 8)]);
+        assert_eq!(table.collect_uses(9), []);
+        bearer.mark_used();
+        table.mark_recorded(&table.collect_uses(9));
+        bearer.mark_used();
+        assert_eq!(table.collect_uses(9), []);
+    }
+
+    #[test]
+    fn only_the_ids_of_present_and_former_tokens_are_known() {
+        let table = TokenTable::new(&[]);
+        let secret = Secret::generate(&hex::encode([0xaa; 8])).unwrap();
+        table.replace(|| Ok::<_, Infallible>(vec![stored([0xaa; 8], &secret, None)])).unwrap();
+        table.removed.write().push(TokenId([2; 8]));
+        let find = |id: &str| table.find_label(&headers(&[&format!("Bearer tk_{id}_00")]));
+        assert_eq!(find(&"A".repeat(16)), Some(("a".repeat(16), Some("n".to_owned()))));
+        assert_eq!(find(&"02".repeat(8)), Some(("02".repeat(8), None)));
+        assert_eq!(find("operator"), Some(("operator".to_owned(), None)));
+        for invented in [&"03".repeat(8), secret.text(), ""] {
+            assert_eq!(find(invented), None);
         }
     }
 
