@@ -53,14 +53,14 @@ use crate::bounds::{
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
-pub use backups::BackupSettings;
+pub use backups::{BackupSettings, RECOVERY_KEY};
 pub use ledger::{LedgerSettings, WitnessSettings};
 pub use memory::MemoryPlan;
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::render_reference;
 pub use schema::Millis;
-pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, wrangler_file_name};
+pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, RECOVERY_FILE, wrangler_file_name};
 pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
 pub use tls::{CaFiles, CertificateFiles, ExposedListener, PeerFiles, TlsSettings};
@@ -134,6 +134,9 @@ pub struct Settings {
     /// Allow other machines to connect without TLS or tokens, as `serve --insecure` does.
     #[serde(default)]
     pub insecure: bool,
+    /// The path at which a recovery file would be beside the configuration file. This is not a setting.
+    #[serde(skip)]
+    pub recovery_file: Option<PathBuf>,
     /// Whether nodes with empty data directories start a new cluster once all of `nodes` respond. With `false`, which
     /// `tallykeep init` and `join` write, such a node waits for a cluster that lists it as a member, and `nodes` need
     /// not be complete.

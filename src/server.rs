@@ -44,6 +44,8 @@ use crate::os::descriptors;
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// How long a stopping node still accepts requests, so that load balancers notice the failing `/readyz`.
 const READYZ_NOTICE: Duration = Duration::from_millis(300);
+/// How long a stopping node tries to record the last uses of tokens and the last rejected logins.
+const ACCESS_FLUSH_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Why a node did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]
@@ -191,7 +193,13 @@ async fn run_node(
     background.spawn("archive", archiving);
     let reloadable: Vec<Arc<dyn Reloadable>> =
         certificates.watched.iter().map(|(one, _)| one.clone()).collect();
-    let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
+    let recovery_file = settings.recovery_file.clone();
+    let monitored = Monitored {
+        certificates: reloadable,
+        backups: backups.clone(),
+        archive_error,
+        recovery_file,
+    };
     let mut router = Router::default();
     let signer = cosign.clone();
     tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.persist_log_roots());
@@ -244,8 +252,8 @@ async fn run_node(
         let run = async move { backups.run(&node, |entry| guard.record_node_event(entry)).await };
         background.spawn("backups", run);
     }
-    let guard = api.guard.clone();
-    background.spawn("tokens", async move { guard.run().await });
+    let (guard, running) = (api.guard.clone(), api.guard.clone());
+    background.spawn("tokens", async move { running.run().await });
     let (tracer, exporter) = traces.unzip();
     let tracer = tracer.unwrap_or_default();
     let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request_threshold() };
@@ -304,6 +312,9 @@ async fn run_node(
     }
     drop(stop);
     serving.join_all().await;
+    if failure.is_none() {
+        let _ = timeout(ACCESS_FLUSH_TIMEOUT, guard.flush()).await;
+    }
     // No more spans can come. Waits until the last ones are exported.
     let _ = timeout(SPANS_FLUSH_TIMEOUT, exporting.join_next()).await;
     joined.abort();
@@ -477,6 +488,7 @@ fn raft_settings(settings: &Settings) -> RaftSettings {
         ),
         disk_reserve_bytes: settings.storage.disk_reserve_bytes,
         version_max: settings.version_max,
+        safeguards: settings.list_safeguards(),
     }
 }
 

@@ -192,6 +192,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="alarms_late", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="file_descriptors_low", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_filling", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="backup_broken", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_reserve_reached", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_fails", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="writes_stopped", severity="critical"}', values: '1x40' }
@@ -210,6 +211,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires_soon", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="token_expires", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="recovery_file_on_node", severity="warning"}', values: '1x40' }
     promql_expr_test:
       - expr: *firing
         eval_time: 0m
@@ -240,11 +242,13 @@ tests:
           - { labels: '{alertname="TallykeepWarning", finding="deletion_paused"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="file_descriptors_low"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="disk_filling"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="backup_broken"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="follower_behind"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="proposal_queue_full"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="quota_near"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="signing_keys_missing"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="token_expires"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="recovery_file_on_node"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="witness_rejects"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="witness_unavailable"}', value: 1 }
 

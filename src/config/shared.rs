@@ -58,6 +58,8 @@ pub const CA_CERTIFICATE: &str = "ca.crt";
 pub const CA_KEY: &str = "ca.key";
 /// File name of the operator's token, in the configuration directory.
 pub const OPERATOR_TOKEN: &str = "operator.token";
+/// File name of the recovery file that `init` writes to the configuration directory.
+pub const RECOVERY_FILE: &str = "recovery.toml";
 
 /// Returns the file name for a copy of this wrangler file in the configuration directory.
 pub fn wrangler_file_name(path: &Path) -> String {

@@ -67,13 +67,14 @@ impl Settings {
         }
         log_variables(&environment, &given);
         let settings = Self::parse(path, &text, &given)?;
+        let recovery_file = Some(path.with_file_name(super::RECOVERY_FILE));
         // Like any argument, `--data` is relative to the working directory.
-        Ok(Self { data: overrides.data.unwrap_or(settings.data), ..settings })
+        Ok(Self { data: overrides.data.unwrap_or(settings.data), recovery_file, ..settings })
     }
 
-    /// Parses `text` as if it were the file at `path`, and ignores the environment.
+    /// Parses `text` as if it were the file at `path`, and applies the environment.
     pub(crate) fn from_text(path: &Path, text: &str) -> Result<Self, SettingsError> {
-        Self::parse(path, text, &[])
+        Self::parse(path, text, &read_env_overrides(&env::vars_os().collect())?)
     }
 
     /// Parses `text`, the contents of the file at `path`, applies `overrides`, and validates the result.

@@ -29,6 +29,11 @@ pub fn restart() -> io::Error {
     Command::new(program.map_or(called.clone(), Into::into)).arg0(called).args(arguments).exec()
 }
 
+/// Denies other users access to all files and directories that this process creates from now on, including RocksDB's.
+pub fn make_new_files_private() {
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+}
+
 /// Checks that the data directory belongs to the current user, or contains no data yet. Otherwise the node could not
 /// open the files that this command writes there.
 ///

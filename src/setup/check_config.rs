@@ -41,7 +41,7 @@ pub enum Command {
         /// The node's configuration file.
         #[arg(long, value_name = "FILE", default_value = CONFIG)]
         config: PathBuf,
-        /// Replace a lost recovery file by creating one with a new key.
+        /// Replace a lost or stolen recovery file by creating one with a new key.
         #[arg(long)]
         new_key: bool,
     },

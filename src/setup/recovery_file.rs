@@ -62,6 +62,10 @@ pub(super) fn write(file: &RecoveryFile, path: &Path) -> Result<(), Error> {
 pub(super) fn refresh(path: &Path, config: &Path, new_key: bool) -> Result<String, Error> {
     let mut settings = Settings::load(config, Overrides::default()).map_err(setting_error)?;
     let earlier = read_if_exists(path)?;
+    if earlier.is_some() && new_key {
+        let path = path.display();
+        return Err(Error::Setting(format!("{path} already exists: --new-key needs a new file")));
+    }
     let recovery_key = earlier.as_ref().map_or_else(rand::random, |file| file.recovery_key);
     let public_key = RecoveryFile::derive_public_key(&recovery_key, &settings.cluster).to_text();
     let configured = settings.ledger.recovery_key.replace(public_key.clone());

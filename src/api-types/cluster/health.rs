@@ -57,6 +57,7 @@ finding_kinds! {
     NotReady = "not_ready", Critical, "read the node's log";
     PeerUnreachable = "peer_unreachable", Critical, "check the firewall, the address and the certificates";
     NonVoter = "non_voter", Warning, "finish adding it, or remove it";
+    OutdatedNode = "outdated_node", Warning, "find the machine with the outdated node, and keep that node stopped";
     FollowerBehind = "follower_behind", Warning, "wait if it has just started, or check its disk and network";
     ApplyBehind = "apply_behind", Warning, "check its CPU and disk";
     UpgradeUnfinished = "upgrade_unfinished", Warning, "finish the upgrade, and remove version_max";
@@ -74,12 +75,14 @@ finding_kinds! {
     AuditDiffers = "audit_differs", Critical, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
     KeysNotEndorsed = "keys_not_endorsed", Warning, "once all machines have joined, run `tallykeep members endorse`";
+    RecoveryFileOnNode = "recovery_file_on_node", Warning, "move it off the cluster's machines, and keep it secret";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
     WitnessUnavailable = "witness_unavailable", Warning, "check that it runs, and that the nodes reach it";
     WitnessRejects = "witness_rejects", Warning, "check its key, and that it knows the ledger";
     WitnessConflict = "witness_conflict", Critical, "keep all data directories";
     ArchiveFails = "archive_fails", Critical, "check the directory or bucket, and its permissions";
     BackupFails = "backup_fails", Warning, "check the directory or bucket, and its permissions";
+    BackupBroken = "backup_broken", Warning, "check the storage, and back up by hand";
     BackupOld = "backup_old", Critical, "back up by hand until the schedule works";
     SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
     QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";

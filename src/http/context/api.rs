@@ -1,5 +1,6 @@
 //! The state that all handlers share.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -70,6 +71,8 @@ pub struct Monitored {
     pub backups: Option<Arc<Backups>>,
     /// The archive's current error. Only set while this node is the leader and archiving fails.
     pub archive_error: watch::Sender<Option<tallykeep_archive::Failure>>,
+    /// The path at which a recovery file would be beside this node's configuration.
+    pub recovery_file: Option<PathBuf>,
 }
 
 /// The sizes of the resource budgets that all clients share. They are smaller on a node with a memory limit;

@@ -49,6 +49,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
         reaches_majority: node.check_quorum().is_ok(),
         is_untrusted: node.corruption_monitor().fault().is_some(),
         clock: node.clock_report(),
+        outsiders: node.identity().recent_outsiders(),
         expiries,
         queue_percent: api.proposer.queue_fill_percent(),
         quotas: quotas.collect(),
@@ -76,6 +77,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 are_writes_stopped: api.cluster.update_store_gauges()?,
                 has_signing_keys: api.cosign.has_all_keys(),
                 awaits_recovery_key: api.cosign.awaits_recovery_key(),
+                recovery_file: api.monitored.recovery_file.clone().filter(|path| path.exists()),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
                 tokens: token::list(api.cluster.state())?
                     .into_iter()

@@ -1,6 +1,7 @@
 //! Decides which findings apply. Pure: no I/O, and no clock.
 
 use std::cmp::Reverse;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tallykeep_api_types::FindingKind::{self, *};
@@ -35,6 +36,8 @@ pub(super) struct Observations {
     /// Whether the node's data is corrupt or has diverged.
     pub(super) is_untrusted: bool,
     pub(super) clock: Clock,
+    /// The removed nodes and the nodes of other incarnations that have called recently: each id, and a description.
+    pub(super) outsiders: Vec<(u64, &'static str)>,
     /// The name of each listener with TLS, and when its certificates expire.
     pub(super) expiries: Vec<(&'static str, Expiry)>,
     pub(super) queue_percent: usize,
@@ -58,6 +61,8 @@ pub(super) struct DiskObservations {
     pub(super) are_writes_stopped: bool,
     pub(super) has_signing_keys: bool,
     pub(super) awaits_recovery_key: bool,
+    /// The recovery file beside this node's configuration, if there is one.
+    pub(super) recovery_file: Option<PathBuf>,
     pub(super) is_erasure_pending: bool,
     pub(super) tokens: Vec<Token>,
     pub(super) descriptors_percent: u64,
@@ -66,7 +71,10 @@ pub(super) struct DiskObservations {
 /// Returns all findings, critical ones first.
 pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
-    findings.check_members(&cluster.view, observed);
+    // The members reject a removed node, which is no reason to repair anything.
+    if !cluster.view.removed {
+        findings.check_members(&cluster.view, observed);
+    }
     findings.check_own_node(cluster.view.id, observed);
     if let Some(backups) = &cluster.backups {
         findings.check_backups(cluster.view.id, backups, observed.backup_age_ms);
@@ -137,6 +145,9 @@ impl Findings {
         if let Some(why) = &observed.not_ready {
             self.add(NotReady, id, format!("not ready ({why})"));
         }
+        for (caller, why) in &observed.outsiders {
+            self.add(OutdatedNode, id, format!("recent contact from node {caller}, which {why}"));
+        }
         if observed.is_untrusted {
             self.add(DataUntrusted, id, "the data is corrupt or has diverged");
         }
@@ -179,6 +190,9 @@ impl Findings {
         }
         if observed.are_writes_stopped {
             self.add(WritesStopped, id, "RocksDB has stopped writes");
+        }
+        if let Some(path) = observed.recovery_file.as_ref().map(|path| path.display()) {
+            self.add(RecoveryFileOnNode, id, format!("the recovery key is in {path}"));
         }
         if observed.is_erasure_pending {
             self.add(ErasurePending, id, "redacted entries are not erased from the disk yet");
@@ -223,7 +237,7 @@ impl Findings {
     }
 
     fn check_backups(&mut self, id: u64, backups: &Backups, age_ms: u64) {
-        let Backups { url, newest_time, interval_ms, error, deleted_for_space } = backups;
+        let Backups { url, newest_time, interval_ms, error, deleted_for_space, broken } = backups;
         if *deleted_for_space {
             let message = format!(
                 "the oldest backups in {url} were deleted, because the disk is short of space"
@@ -232,6 +246,10 @@ impl Findings {
         }
         if let Some(error) = error {
             self.add(BackupFails, id, format!("the last backup has failed ({error})"));
+        }
+        if let Some(newest) = broken.last() {
+            let message = format!("broken backups in {url}: {}, such as {newest}", broken.len());
+            self.add(BackupBroken, id, message);
         }
         let is_overdue = age_ms > interval_ms.saturating_mul(2);
         if newest_time.is_none() && (is_overdue || error.is_some()) {

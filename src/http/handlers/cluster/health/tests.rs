@@ -46,6 +46,7 @@ impl Fixture {
             not_ready: None,
             reaches_majority: true,
             is_untrusted: false,
+            outsiders: Vec::new(),
             clock: Clock { node: 1, time, wall_time: time, majority_time, unconfirmed_ms: 0 },
             expiries: vec![("peers", expiry)],
             queue_percent: 50,
@@ -99,6 +100,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.peer().ready = false, NotReady, Some(2), "/readyz"),
     (|it| it.peer().role = Role::Unreachable, PeerUnreachable, Some(1), "node 2 at n2:7101"),
     (|it| it.peer().member.voter = false, NonVoter, Some(2), "vote"),
+    (|it| it.own.outsiders = vec![(4, "was removed")], OutdatedNode, Some(1), "node 4, which was removed"),
     (|it| it.peer().last_log = Some(9_999), FollowerBehind, Some(2), "10001"),
     (|it| it.peer().applied = Some(9_999), ApplyBehind, Some(2), "10001"),
     (|it| it.peer().version_max = Some(1), UpgradeUnfinished, Some(2), "version 1"),
@@ -122,11 +124,13 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().quarantined_copies = 2, DataQuarantined, Some(1), "2"),
     (|it| it.stored().has_signing_keys = false, SigningKeysMissing, None, "key"),
     (|it| it.stored().awaits_recovery_key = true, KeysNotEndorsed, None, "auditors"),
+    (|it| it.stored().recovery_file = Some("/r".into()), RecoveryFileOnNode, Some(1), "in /r"),
     (|it| it.stored().is_erasure_pending = true, ErasurePending, Some(1), "redacted"),
     (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
     (|it| it.own.clock.time += 1, TokenExpires, None, "\"shop\" expires at 2027-01-15T00:00:00Z"),
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
     (|it| it.backups().deleted_for_space = true, DiskFilling, Some(1), "in b were deleted"),
+    (|it| it.backups().broken = vec!["a.tar: why".into()], BackupBroken, Some(1), "a.tar: why"),
     (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
     (|it| it.own.witnesses[0].1 *= 2, WitnessUnavailable, None, "witness w"),
     (|it| it.fail_witness(WitnessFailure::Rejected), WitnessRejects, None, "(why)"),
@@ -166,6 +170,8 @@ fn a_node_that_is_cut_off_reports_nothing_from_its_old_state() {
     seen.own.clock.majority_time = None;
     seen.own.witnesses[0].1 *= 2;
     assert_eq!(seen.kinds(), ["no_leader", "not_ready"]);
+    seen.cluster.view.removed = true;
+    assert_eq!(seen.kinds(), ["not_ready"]);
 }
 
 #[test]
