@@ -7,6 +7,7 @@
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
 //! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
+//! | register (a type's open periods) | `"periods/"` ‖ namespace ‖ hash of the type | 8 + 8 + 8 |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
 //! | register (a client's idempotency keys) | `"keys/"` ‖ client | 5 + 16 |
@@ -50,6 +51,8 @@ pub const VERSION: &[u8] = b"version";
 /// The key of the row in which `raft` records where each leader's entries start. The state machine does not read this
 /// row.
 pub const EPOCHS: &[u8] = b"epochs";
+/// The key of the row in which `raft` records the ids of removed nodes. The state machine does not read this row.
+pub const REMOVED_NODES: &[u8] = b"removed";
 /// The key of the row with the cluster's settings. Absent until a leader has applied settings.
 pub const SETTINGS: &[u8] = b"settings";
 /// The key of the row with the archive's state. Absent until a node has registered its signing key or an archive is
@@ -153,6 +156,11 @@ pub fn type_hash(type_: &str) -> u64 {
 /// Returns the key of an account: `"accounts" ‖ namespace ‖ hash of the type ‖ identifier`.
 pub fn account_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
     [ACCOUNT, &namespace.0, &type_hash.to_be_bytes(), identifier.as_bytes()].concat()
+}
+
+/// Returns the key of the row that counts the open periods of a type's accounts. The row is absent if there are none.
+pub fn period_count_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
+    [&b"periods/"[..], &namespace.0, &type_hash(type_).to_be_bytes()].concat()
 }
 
 /// Returns the key of a closed period of the account with the key `account`. The start is inverted, so that a forward scan

@@ -13,6 +13,8 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 16;
 pub const LINK_QUEUE_MAX: usize = 1024;
 /// Maximum number of open connections from peers.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
+/// Maximum number of removed nodes, and nodes of other incarnations, whose recent contact a node remembers.
+pub const OUTSIDERS_MAX: usize = 16;
 /// Maximum number of host names whose addresses a node caches. Each may have a thread that waits for a name server.
 pub const HOST_NAMES_MAX: usize = 64;
 /// Maximum number of requests from one peer connection that are handled concurrently.

@@ -1,6 +1,6 @@
 //! How a node identifies itself to its peers, and which nodes it accepts as peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +12,12 @@ use tokio::time::Instant;
 use tallykeep_primitives::codec::Format;
 
 use super::PROTOCOL;
+use crate::bounds::OUTSIDERS_MAX;
 
 /// Maximum expected interval between two requests from a running peer. Nodes poll each other's status twice a second.
 const CALL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// How long a node reports the last contact from a removed node, or from a node of another incarnation.
+const OUTSIDER_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new id, so
 /// that nodes with the old data are rejected.
@@ -89,6 +92,8 @@ pub struct HelloRejection {
     pub why: String,
     /// Set if the caller was rejected because a newer process has started with the same node id.
     pub later: Option<LaterProcess>,
+    /// Whether the caller was rejected because its node id was removed from the cluster.
+    pub is_removed: bool,
 }
 
 /// A newer process that has the same node id as the caller.
@@ -102,7 +107,7 @@ pub struct LaterProcess {
 
 impl From<String> for HelloRejection {
     fn from(why: String) -> Self {
-        Self { why, later: None }
+        Self { why, later: None, is_removed: false }
     }
 }
 
@@ -126,6 +131,12 @@ struct IdentityState {
     heard: BTreeMap<u64, Instant>,
     /// For each node, the last process that was still connected when a newer process started with the same node id.
     displaced: BTreeMap<u64, DisplacedProcess>,
+    /// The ids of the nodes that were removed from the cluster.
+    removed: BTreeSet<u64>,
+    /// Whether the latest reply to a hello of this node said that this node was removed.
+    is_told_removed: bool,
+    /// When each removed node, or node of another incarnation, last called, and why it was rejected.
+    outsiders: BTreeMap<u64, (Instant, &'static str)>,
 }
 
 /// A peer's process that this node disconnected because a newer process started with the same node id.
@@ -174,6 +185,41 @@ impl Identity {
                 (known.start, known.superseded) = (start.map(Start::new), None);
             }
             before != (known.incarnation, known.start)
+        });
+    }
+
+    /// Sets the ids of the nodes that were removed from the cluster. Connections to and from these nodes are closed,
+    /// and new ones are rejected.
+    pub fn set_removed(&self, ids: BTreeSet<u64>) {
+        self.known.send_if_modified(|known| {
+            let before = std::mem::replace(&mut known.removed, ids);
+            before != known.removed
+        });
+    }
+
+    /// Returns true if node `id` was removed from the cluster. A node often does not receive the log entry that removes
+    /// it, so for this node's own id, the word of a peer counts too.
+    pub fn is_removed(&self, id: u64) -> bool {
+        let known = self.known.borrow();
+        known.removed.contains(&id) || id == self.id && known.is_told_removed
+    }
+
+    /// Returns the id of each removed node, and of each node of another incarnation, that has called within the last
+    /// minute. Each id comes with a phrase such as "was removed".
+    pub fn recent_outsiders(&self) -> Vec<(u64, &'static str)> {
+        let known = self.known.borrow();
+        let recent =
+            known.outsiders.iter().filter(|(_, (at, _))| at.elapsed() < OUTSIDER_REPORTED_FOR);
+        recent.map(|(id, (_, why))| (*id, *why)).collect()
+    }
+
+    fn record_outsider(&self, id: u64, why: &'static str) {
+        self.known.send_if_modified(|IdentityState { outsiders, .. }| {
+            outsiders.retain(|other, (at, _)| *other != id && at.elapsed() < OUTSIDER_REPORTED_FOR);
+            if outsiders.len() < OUTSIDERS_MAX {
+                outsiders.insert(id, (Instant::now(), why));
+            }
+            false
         });
     }
 
@@ -279,6 +325,7 @@ impl Identity {
             return Err(format!("this is node {}, not {}", self.id, hello.to).into());
         }
         if self.known.borrow().is_from_other_cluster(hello) {
+            self.record_outsider(hello.from, "belongs to another incarnation of the cluster");
             let why = format!(
                 "cluster {:?} was recreated (from a backup, by `recover` or on empty disks), and one of \
                  nodes {} and {} still has data from before, which may be the only copy. If this was \
@@ -286,6 +333,11 @@ impl Identity {
                 self.cluster, self.id, hello.from
             );
             return Err(why.into());
+        }
+        if self.is_removed(hello.from) {
+            self.record_outsider(hello.from, "was removed");
+            let why = format!("node {} was removed from cluster {:?}", hello.from, self.cluster);
+            return Err(HelloRejection { is_removed: true, ..why.into() });
         }
         if hello.start.is_some_and(|start| !self.record_peer_start(hello.from, start)) {
             self.record_replaced_process(hello, true);
@@ -300,7 +352,7 @@ impl Identity {
             };
             let why = format!("node {id} knows of a later start of node {from}: {what}");
             let later = Some(LaterProcess { start: self.start_count(from), is_running });
-            return Err(HelloRejection { why, later });
+            return Err(HelloRejection { later, ..why.into() });
         }
         self.record_contact(hello);
         Ok(self.process_start())
@@ -316,6 +368,14 @@ impl Identity {
         hello: &Hello,
         welcome: Result<Option<Start>, HelloRejection>,
     ) -> Result<Option<Start>, String> {
+        // Whatever a removed node replies must have no effect.
+        if self.is_removed(hello.to) {
+            return Err(format!("node {} was removed", hello.to));
+        }
+        self.known.send_if_modified(|known| {
+            known.is_told_removed = welcome.as_ref().is_err_and(|rejection| rejection.is_removed);
+            false
+        });
         match welcome {
             Ok(Some(start)) if !self.record_peer_start(hello.to, start) => {
                 Err(format!("node {} has since been restarted elsewhere", hello.to))
@@ -345,15 +405,22 @@ impl Identity {
         .await;
     }
 
-    /// Waits until the connection that was opened with `hello` is outdated: either this node's identity has changed, or
-    /// the peer's process, identified by `start`, was replaced by a newer process.
+    /// Waits until node `id` is removed from the cluster.
+    pub(super) async fn wait_until_removed(&self, id: u64) {
+        self.wait_until(|known| known.removed.contains(&id)).await;
+    }
+
+    /// Waits until the connection that was opened with `hello` is outdated: this node's identity has changed, the peer
+    /// was removed, or the peer's process, identified by `start`, was replaced by a newer process.
     pub(super) async fn wait_until_link_stale(&self, hello: &Hello, start: Option<Start>) {
         let mut there = start;
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.to).copied();
             // A process that replied without a start may have joined since.
             there = there.or(latest);
-            (known.incarnation, known.start) != (hello.incarnation, hello.start) || there != latest
+            (known.incarnation, known.start) != (hello.incarnation, hello.start)
+                || there != latest
+                || known.removed.contains(&hello.to)
         })
         .await;
     }
@@ -374,6 +441,8 @@ impl IdentityState {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::timeout;
+
     use super::*;
 
     fn started(id: u64, start: u64) -> Identity {
@@ -444,6 +513,56 @@ mod tests {
         let (later, why) = earlier.wait_until_superseded().await;
         assert_eq!(later, LaterProcess { start: 8, is_running: true });
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_removed_node_is_rejected_in_both_directions_and_learns_why() {
+        let (node, gone) = (started(1, 1), started(2, 1));
+        let (hello, own) = (gone.build_hello(1), node.build_hello(2));
+        let stale = || timeout(CALL_INTERVAL_MAX, node.wait_until_link_stale(&own, None));
+        stale().await.unwrap_err();
+        node.set_removed([2].into());
+        stale().await.unwrap();
+
+        let why = gone.accept_welcome(&hello, node.accept_hello(&hello)).unwrap_err();
+        assert_eq!(
+            (why.as_str(), gone.is_removed(2)),
+            ("node 2 was removed from cluster \"c\"", true)
+        );
+        assert!(node.accept_hello(&Identity::new("c", 2, None).build_hello(1)).is_err(), "wiped");
+        assert!(node.accept_hello(&started(9, 1).build_hello(1)).is_ok(), "an unknown id");
+
+        assert!(node.accept_welcome(&own, Ok(None)).is_err());
+        let lie = HelloRejection { is_removed: true, ..String::new().into() };
+        node.accept_welcome(&own, Err(lie)).unwrap_err();
+        assert!(!node.is_removed(1));
+
+        // After `recover`, the id is free again.
+        node.set_removed([].into());
+        gone.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
+        assert!(!gone.is_removed(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn contact_from_outsiders_is_reported_for_a_while_and_is_bounded() {
+        let node = Identity::new("c", 1, Some(1.into()));
+        node.set_removed([2].into());
+        let call = |cluster, id, incarnation: u128| {
+            let caller = Identity::new(cluster, id, Some(incarnation.into()));
+            node.accept_hello(&caller.build_hello(1)).unwrap_err();
+        };
+        call("another", 3, 2);
+        assert_eq!(node.recent_outsiders(), []);
+        (3..100).for_each(|id| call("c", id, 2));
+        assert_eq!(node.recent_outsiders().len(), OUTSIDERS_MAX);
+        tokio::time::sleep(OUTSIDER_REPORTED_FOR / 2).await;
+        call("c", 3, 2);
+        tokio::time::sleep(OUTSIDER_REPORTED_FOR / 2).await;
+        call("c", 2, 1);
+        let other = "belongs to another incarnation of the cluster";
+        assert_eq!(node.recent_outsiders(), [(2, "was removed"), (3, other)]);
+        tokio::time::sleep(OUTSIDER_REPORTED_FOR).await;
+        assert_eq!(node.recent_outsiders(), []);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub use link::{Addresses, CallError, Link};
 pub use listen::listen;
 pub use names::{DnsCache, Lookup, ResolvedNames, ResolvingDial, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
-pub use transport::{Accept, Caller, Connection, Dial, Tcp};
+pub use transport::{Accept, Caller, Connection, Dial, Tcp, network_of};
 
 use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 

@@ -1,6 +1,7 @@
 //! TCP with mutual TLS: both sides prove their node id.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -41,13 +42,14 @@ impl Accept for TlsListener {
     type Connection = InboundStream<TcpStream>;
     type Handshake = BoxFuture<'static, io::Result<(Self::Connection, Caller)>>;
 
-    async fn accept(&mut self) -> io::Result<Self::Handshake> {
-        let (stream, _) = self.listener.accept().await?;
+    async fn accept(&mut self) -> io::Result<(Self::Handshake, IpAddr)> {
+        let (stream, from) = self.listener.accept().await?;
         stream.set_nodelay(true)?;
         let peers = self.peers.clone();
-        Ok(Box::pin(async move {
+        let handshake = async move {
             let (stream, certified) = peers.accept(stream).await?;
             Ok((stream, Caller::Certified(certified)))
-        }))
+        };
+        Ok((Box::pin(handshake), from.ip()))
     }
 }

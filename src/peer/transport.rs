@@ -2,6 +2,7 @@
 
 use std::future::{Future, Ready, ready};
 use std::io;
+use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,11 +32,20 @@ pub trait Accept: Send + 'static {
     /// accepted.
     type Handshake: Future<Output = io::Result<(Self::Connection, Caller)>> + Send + 'static;
 
-    /// Accepts the next connection.
+    /// Accepts the next connection, and also returns the address that it comes from.
     ///
     /// # Errors
     /// The future fails if this connection could not be accepted. Later calls may still succeed.
-    fn accept(&mut self) -> impl Future<Output = io::Result<Self::Handshake>> + Send;
+    fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Handshake, IpAddr)>> + Send;
+}
+
+/// Returns the network by which connections and requests from `address` are limited. An ISP usually assigns an IPv4
+/// address, or the first 64 bits of an IPv6 address, to one customer.
+pub fn network_of(address: IpAddr) -> [u8; 16] {
+    match address.to_canonical() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => (u128::from(ip) & !u128::from(u64::MAX)).to_be_bytes(),
+    }
 }
 
 /// The identity of a connecting peer, as far as the transport has verified it.
@@ -78,9 +88,9 @@ impl Accept for TcpListener {
     type Connection = TcpStream;
     type Handshake = Ready<io::Result<(TcpStream, Caller)>>;
 
-    async fn accept(&mut self) -> io::Result<Self::Handshake> {
-        let (stream, _) = TcpListener::accept(self).await?;
+    async fn accept(&mut self) -> io::Result<(Self::Handshake, IpAddr)> {
+        let (stream, from) = TcpListener::accept(self).await?;
         stream.set_nodelay(true)?;
-        Ok(ready(Ok((stream, Caller::Unauthenticated))))
+        Ok((ready(Ok((stream, Caller::Unauthenticated))), from.ip()))
     }
 }

@@ -16,3 +16,5 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
 pub const NODES_MAX: usize = 7;
 /// Maximum size of the cache of the newest log entries, which serves the state machine and followers that keep up.
 pub const LOG_RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Number of removed node ids at which a cluster stops adding nodes, because it must remember each of these ids.
+pub const REMOVED_NODES_MAX: usize = 10_000;

@@ -30,6 +30,7 @@
 //! | `membership/join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
 //! | `membership/members.rs` | | the current members |
 //! | `membership/change.rs` | | membership changes |
+//! | `membership/removed.rs` | | the ids of removed nodes |
 //! | `membership/addresses.rs` | | where nodes listen, also after they have moved |
 //! | `membership/peers.rs` | | the status of each peer |
 //! | `recovery/reconcile.rs` | | log, state and snapshot after a power cut |
@@ -68,6 +69,8 @@ use std::io;
 use std::path::PathBuf;
 
 use openraft::{Config, SnapshotPolicy};
+
+use tallykeep_api_types::cluster::backup::Safeguards;
 
 pub use clock::{BatchTime, SteadyTime};
 pub use consensus::apply::{Progress, StateMachine};
@@ -115,6 +118,8 @@ pub struct RaftSettings {
     pub disk_reserve_bytes: u64,
     /// The newest command version that this node supports.
     pub version_max: u8,
+    /// The settings that this node's backups record.
+    pub safeguards: Safeguards,
 }
 
 fn openraft_config(settings: &RaftSettings) -> io::Result<Config> {

@@ -107,6 +107,7 @@ pub(crate) struct Inner {
     pub(super) snapshots: Snapshots,
     pub(super) progress: watch::Receiver<Progress>,
     token_changes: watch::Receiver<u64>,
+    pub(super) removed: watch::Receiver<BTreeSet<u64>>,
     listener: EventListener,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) timekeeper: Mutex<Timekeeper>,
@@ -149,7 +150,7 @@ impl Node {
             let (mut machine, progress) =
                 StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
             let (token_changes, listener) = (machine.token_changes(), machine.listener.clone());
-            let history = machine.history.clone();
+            let (history, removed) = (machine.history.clone(), machine.removed.subscribe());
             let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead.clone());
             reconcile_stores(&mut raft_log, &mut machine).await?;
             let found = startup_watermark(&metadata, &*log, &*state).await?;
@@ -203,6 +204,7 @@ impl Node {
                 snapshots,
                 progress,
                 token_changes,
+                removed,
                 listener,
                 clock,
                 timekeeper: Mutex::default(),
@@ -213,6 +215,7 @@ impl Node {
                 transfers,
                 server,
             });
+            inner.reject_removed_nodes();
             let reads = Reads::new(inner.clone());
             Ok(Self { inner, reads })
         })

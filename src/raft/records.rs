@@ -1,6 +1,6 @@
 //! The formats of the values that this crate stores.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tallykeep_primitives::codec::Format;
 
@@ -18,5 +18,6 @@ pub(super) const MEMBERSHIP: Format<StoredMembership> = Format::new("the members
 pub(super) const METADATA: Format<Metadata> = Format::new("the node's metadata");
 pub(super) const PEERS: Format<BTreeMap<u64, DurableWatermark>> =
     Format::new("the peers' watermarks");
+pub(super) const REMOVED: Format<BTreeSet<u64>> = Format::new("the removed nodes");
 pub(super) const SNAPSHOT: Format<SnapshotMeta> = Format::new("the metadata of a snapshot");
 pub(super) const VOTE: Format<Vote> = Format::new("the vote");

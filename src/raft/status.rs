@@ -37,8 +37,10 @@ impl Node {
 impl Inner {
     /// Whether this node has been removed from its cluster.
     pub(super) fn is_removed(&self) -> bool {
-        let term = self.raft.metrics().borrow_watched().current_term;
-        !self.members().nodes.contains_key(&self.settings.id) || self.peers.is_self_removed(term)
+        let id = self.settings.id;
+        // Until a node has joined, its log may end before the entry that adds it.
+        self.identity.is_removed(id)
+            || self.gate.has_joined() && !self.members().nodes.contains_key(&id)
     }
 
     fn role(&self, state: ServerState) -> Role {
@@ -87,10 +89,12 @@ impl Inner {
         if self.draining.load(Ordering::Acquire) {
             return Err("this node is stopping".to_owned());
         }
-        self.gate.check_joined()?;
         if self.is_removed() {
-            return Err("this node is no longer a member of its cluster".to_owned());
+            return Err(
+                "this node was removed, and is no longer a member of its cluster".to_owned()
+            );
         }
+        self.gate.check_joined()?;
         self.check_quorum().map_err(|error| error.message)?;
         self.check_leader_not_stalled()?;
         self.check_last_read()
@@ -129,7 +133,7 @@ impl Inner {
             leader: own.leader,
             term: own.term,
             version: progress.version,
-            removed: self.gate.has_joined() && self.is_removed(),
+            removed: self.is_removed(),
             membership: self.membership_status(),
             nodes: nodes.collect(),
             state_hash: StateHash { applied, hash: hex::encode(progress.hash) },

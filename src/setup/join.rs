@@ -120,8 +120,8 @@ async fn download_ca(address: &str, token: &JoinToken) -> Result<(String, Socket
     match timeout(CLIENT_TIMEOUT, fetch).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok((Some(ca), towards)) => Ok((ca, towards)),
         Ok((None, _)) => Err(Error::Rejected(format!(
-            "{address} does not have the CA that the token names: the token is for another cluster, or the connection is \
-             being intercepted. Nothing was sent or changed"
+            "{address} does not have the CA that the token names: the token is for another cluster or an earlier CA, or \
+             the connection is being intercepted. Nothing was sent or changed"
         ))),
         Err(error) => Err(Error::Cluster(format!(
             "cannot connect to {address}: {error}. Nothing was changed"

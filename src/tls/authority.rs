@@ -13,6 +13,7 @@ use tallykeep_primitives::duration::DAY_MS;
 use super::certificate::Certificate;
 use super::files::{Error, FileContents, Files, parse_certificates};
 use super::name::node_dns_name;
+use super::pin::{Fingerprint, fingerprint};
 use crate::bounds::CA_DAYS;
 
 /// The prefix of a CA's common name. A random number follows the prefix, so that the name is unique. A client that
@@ -103,6 +104,11 @@ impl Authority {
     /// The name of the cluster for which the CA was created.
     pub fn cluster(&self) -> &str {
         &self.cluster
+    }
+
+    /// Returns the fingerprint of the CA's certificate.
+    pub fn fingerprint(&self) -> Fingerprint {
+        fingerprint(&self.certificate)
     }
 
     /// Issues a new key and certificate to node `id` of `cluster`, for both server and client authentication. `hosts`

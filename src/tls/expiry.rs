@@ -4,7 +4,6 @@ use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
 use super::files::{Error, Files, ParsedFiles};
-use super::pin::Fingerprint;
 
 /// A warning is logged when fewer than this many days of validity are left.
 const WARN_DAYS: u64 = 30;
@@ -29,8 +28,6 @@ pub struct Expiry {
 pub struct Issued {
     /// When the node renews it, in ms since the Unix epoch.
     pub renew_ms: u64,
-    /// The fingerprint of the CA that signed the certificate.
-    pub ca_sha256: Fingerprint,
 }
 
 /// How urgent a renewal is.

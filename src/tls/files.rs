@@ -13,7 +13,6 @@ use tallykeep_runtime::clock::{Clock, SystemClock};
 
 use super::authority::Authority;
 use super::expiry::Issued;
-use super::pin::fingerprint;
 use crate::bounds::PEM_BYTES_MAX;
 
 /// The PEM files of a listener.
@@ -106,8 +105,7 @@ impl Files {
         let (mut chain, key) =
             self.parse_key_pair(own.certificate.as_bytes(), own.key.as_bytes())?;
         // Renews early, which tolerates a clock that is behind by two thirds of the lifetime.
-        let renew_ms = now_ms + lifetime_ms / 3;
-        let issued = Issued { renew_ms, ca_sha256: fingerprint(&authority.certificate) };
+        let issued = Issued { renew_ms: now_ms + lifetime_ms / 3 };
         chain.push(authority.certificate);
         Ok(ParsedFiles { ca, chain, key, issued: Some(issued) })
     }

@@ -35,13 +35,9 @@ impl Client {
         Self(client)
     }
 
-    /// Returns the client for an IP address. An ISP usually assigns an IPv4 address, or the first 64 bits of an IPv6
-    /// address, to one customer, so all addresses of such a network are the same client.
+    /// Returns the client for an IP address. All addresses of one IPv6 network are the same client.
     pub(crate) fn from_address(address: IpAddr) -> Self {
-        Self(match address.to_canonical() {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-            IpAddr::V6(ip) => (u128::from(ip) & !u128::from(u64::MAX)).to_be_bytes(),
-        })
+        Self(tallykeep_peer::network_of(address))
     }
 
     /// Returns the client's id, which is identical on every node.

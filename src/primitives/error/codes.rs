@@ -59,7 +59,7 @@ codes! {
     UnknownPlan = 400, "unknown_plan", "the policy has no plan with this name";
     Unauthenticated = 401, "unauthenticated", "the token is missing or invalid";
     BindingNotAllowed = 403, "binding_not_allowed", "the token does not allow this binding";
-    CrossOrigin = 403, "cross_origin", "another site's web page sent the request to a node without `[auth]`";
+    CrossOrigin = 403, "cross_origin", "another site's web page sent the request";
     HostNotAllowed = 403, "host_not_allowed", "the request names an unknown host, and the node runs without `[auth]`";
     NameNotAllowed = 403, "name_not_allowed", "the token does not allow objects with this name";
     OperatorRequired = 403, "operator_required", "only the operator's token may do this";
@@ -88,6 +88,7 @@ codes! {
     LegalHoldsFull = 409, "legal_holds_full", "the maximum number of legal holds has been reached";
     NodeDiskLow = 409, "node_disk_low", "the node cannot become the leader, because it is low on disk space";
     NodeNotEmpty = 409, "node_not_empty", "the new node already contains data";
+    NodeRemoved = 409, "node_removed", "the node's id was removed from the cluster, and cannot be used again";
     NodeTooOld = 409, "node_too_old", "the node does not support the cluster's version";
     NodeUnreachable = 409, "node_unreachable", "the node is unreachable";
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
@@ -103,8 +104,9 @@ codes! {
     TermsFull = 409, "terms_full", "the maximum number of identifiers with terms has been reached";
     TokenExists = 409, "token_exists", "an active token has this name",
         "an active token has this name: revoke it first, or choose another name";
-    TokenUsed = 409, "token_used", "another machine has used this join token, or it predates a restore",
-        "this join token has already been used, or predates a restore: get a new one from `tallykeep members join-token`";
+    TokenUsed = 409, "token_used", "another machine has used this join token, or it predates a restore or a new CA",
+        "this join token has already been used, or predates a restore or a new CA: get a new one from `tallykeep members \
+         join-token`";
     TokensFull = 409, "tokens_full", "the maximum number of tokens has been reached";
     TooManyNodes = 409, "too_many_nodes", "the cluster already has the maximum number of nodes";
     UnderLegalHold = 409, "under_legal_hold", "a legal hold protects the entry";

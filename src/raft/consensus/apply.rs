@@ -1,5 +1,6 @@
 //! Adapts tallykeep's state machine to openraft: entry → [`Machine::apply`] → one commit → responder.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -18,9 +19,12 @@ use tallykeep_storage::{Snapshots, StateStorage};
 use super::read_ahead::ReadAhead;
 use super::snapshot::{Builder, Handle};
 use crate::consensus::snapshot;
+use crate::membership::removed::{load_removed, store_removed};
 use crate::records::{LOG_ID, MEMBERSHIP};
 use crate::recovery::history::History;
-use crate::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{
+    Applied, LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+};
 
 /// A node with this many entries ready to apply is considered to be catching up.
 const ENTRIES_BEHIND: usize = 64;
@@ -75,6 +79,8 @@ pub struct StateMachine {
     /// Publishes the number of API token changes ([`Machine::token_changes`]). It is separate from the progress
     /// channel, which would wake its receivers for every entry.
     tokens: watch::Sender<u64>,
+    /// Publishes the ids of the removed nodes.
+    pub(crate) removed: watch::Sender<BTreeSet<u64>>,
     pub(crate) listener: EventListener,
     version_max: u8,
 }
@@ -97,6 +103,7 @@ impl StateMachine {
         let read_ahead = Arc::new(ReadAhead::new(store.clone(), version_max));
         let state = Self {
             machine,
+            removed: watch::Sender::new(load_removed(&*store)?),
             store,
             read_ahead,
             history: Arc::default(),
@@ -154,9 +161,10 @@ impl StateMachine {
                 Vec::new()
             }
             EntryPayload::Membership(membership) => {
+                let effects = self.update_removed(log_id, &membership)?;
                 let membership = StoredMembership::new(Some(log_id), membership);
                 let membership = MEMBERSHIP.encode(&membership.into());
-                self.commit(log_id, None, Some(membership))?;
+                self.commit(log_id, Some(effects), Some(membership))?;
                 Vec::new()
             }
             EntryPayload::Normal(batch) => {
@@ -179,15 +187,31 @@ impl StateMachine {
         Ok(log_id)
     }
 
-    /// Writes the result of applying entry `id` to the state store. `effects` contains the changes, if the entry is a
-    /// batch.
+    /// Adds the nodes that the membership in entry `id` omits to the removed nodes, and returns the change to store.
+    fn update_removed(&self, id: LogId, membership: &Membership) -> io::Result<Effects> {
+        let before = read_membership(&*self.store)?;
+        let left =
+            before.nodes().map(|(node, _)| *node).filter(|it| membership.get_node(it).is_none());
+        // A leader begins its term with a blank entry. Only `recover` begins a term with a membership, which starts a
+        // new incarnation.
+        let is_same_incarnation = id.leader_id.term == self.progress.borrow().term;
+        self.removed.send_modify(|removed| match is_same_incarnation {
+            true => removed.extend(left),
+            false => removed.clear(),
+        });
+        Ok(store_removed(&self.removed.borrow()))
+    }
+
+    /// Writes the result of applying entry `id` to the state store. `effects` contains the changes, unless the entry is
+    /// blank.
     fn commit(
         &self,
         id: LogId,
         effects: Option<Effects>,
         membership: Option<Vec<u8>>,
     ) -> io::Result<()> {
-        let epoch = self.history.record_entry(id, effects.is_some(), self.machine.hash());
+        let is_batch = effects.is_some() && membership.is_none();
+        let epoch = self.history.record_entry(id, is_batch, self.machine.hash());
         let mut effects = effects.unwrap_or_default();
         effects.writes.extend(epoch);
         self.store.commit(effects, id.index, LOG_ID.encode(&id.into()), membership)
@@ -204,14 +228,17 @@ pub(crate) fn read_last_applied(store: &dyn StateStorage) -> io::Result<Option<L
     store.position().applied.map(|bytes| LOG_ID.decode(&bytes).map(Into::into)).transpose()
 }
 
+fn read_membership(store: &dyn StateStorage) -> io::Result<StoredMembership> {
+    let membership = store.position().membership.map(|bytes| MEMBERSHIP.decode(&bytes));
+    Ok(membership.transpose()?.map(Into::into).unwrap_or_default())
+}
+
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Handle;
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let membership = self.store.position().membership;
-        let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
-        Ok((read_last_applied(&*self.store)?, membership.map(Into::into).unwrap_or_default()))
+        Ok((read_last_applied(&*self.store)?, read_membership(&*self.store)?))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
@@ -247,6 +274,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         self.history.load(&*self.store, applied, self.machine.hash())?;
+        self.removed.send_replace(load_removed(&*self.store)?);
         metrics().snapshots.with_label_values(&["installed"]).inc();
         self.publish_progress(applied);
         // A snapshot that this node received is already its newest one.

@@ -22,7 +22,7 @@ use tallykeep_runtime::deadline;
 
 use super::join::Event;
 use super::members::Members;
-use crate::bounds::NODES_MAX;
+use crate::bounds::{NODES_MAX, REMOVED_NODES_MAX};
 use crate::calls::CHANGE;
 use crate::node::{Inner, Leadership, Node};
 use crate::types::NodeAddress;
@@ -144,6 +144,8 @@ impl Inner {
         if self.members().is_joint() {
             self.leave_joint_config().await?;
         }
+        // The supervisor would do this only after the response.
+        self.reject_removed_nodes();
         let members = self.members();
         if members.nodes.len() == 1 {
             self.gate.step(Event::LeftAlone).await.map_err(|_| ChangeError::Unknown)?;
@@ -163,6 +165,7 @@ impl Inner {
             // An earlier attempt made this step, but its reply was lost.
             return Ok(());
         }
+        self.require_unused_id(id)?;
         let shares_address = |at: &NodeAddress| at.http == node.http || at.peer == node.peer;
         let taken = members.nodes.iter().find(|(other, at)| **other == id || shares_address(at));
         if let Some((other, at)) = taken {
@@ -291,6 +294,26 @@ impl Inner {
         }
         self.transfer_leadership(STEP_TIMEOUT).await;
         Err(retry_error("leadership must be transferred to another node first"))
+    }
+
+    /// Fails if `id` was removed, or if the cluster could not remember its removal.
+    fn require_unused_id(&self, id: u64) -> StepResult {
+        let newest = self.membership_status().index;
+        if self.progress.borrow().applied < Some(newest) {
+            return Err(retry_error("another membership change is in progress"));
+        }
+        let removed = self.removed.borrow();
+        if removed.contains(&id) {
+            let message =
+                format!("node {id} was removed, and its id cannot be used again: choose a new id");
+            return Err(conflict_error(Code::NodeRemoved, message));
+        }
+        if removed.len() >= REMOVED_NODES_MAX {
+            let message =
+                format!("{REMOVED_NODES_MAX} nodes were removed: restore a backup to add more");
+            return Err(conflict_error(Code::TooManyNodes, message));
+        }
+        Ok(())
     }
 
     fn require_member(&self, id: u64) -> StepResult {

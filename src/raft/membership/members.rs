@@ -114,7 +114,7 @@ impl Inner {
         api::Membership { term, index, committed }
     }
 
-    fn members_in_log(&self) -> Option<Members> {
+    pub(super) fn members_in_log(&self) -> Option<Members> {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let nodes = BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.clone())));
         let voters = membership.get_joint_config().clone();

@@ -6,3 +6,4 @@ pub(crate) mod join;
 pub(crate) mod members;
 pub(crate) mod metadata;
 pub(crate) mod peers;
+pub(crate) mod removed;

@@ -398,16 +398,6 @@ impl Peers {
         self.peers.lock().get(&id).is_some_and(|peer| peer.is_lost)
     }
 
-    /// Whether a leader of `term` or a later term does not list this node as a member. A removed node often does not
-    /// receive the entry that removes it.
-    pub(crate) fn is_self_removed(&self, term: u64) -> bool {
-        self.reachable_statuses().values().any(|status| {
-            status.role == Role::Leader
-                && status.term >= term
-                && !status.members.contains_key(&self.identity.id())
-        })
-    }
-
     /// Returns the clocks of the peers that have replied recently. The readings are advanced by the monotonic time
     /// since the reply, so that a jump of this node's wall clock does not affect them.
     pub(crate) fn clocks(&self) -> Vec<PeerClock> {

@@ -27,6 +27,7 @@ impl Inner {
         let _ = timeout(TICK, self.disk.subscribe().changed()).await;
         let mut running = FuturesUnordered::new();
         loop {
+            self.reject_removed_nodes();
             let (verdict, actions) = supervisor.step(&self.gather_observation());
             self.raft.runtime_config().elect(verdict.may_campaign);
             self.verdict.send_replace(verdict);
@@ -50,7 +51,7 @@ impl Inner {
             },
             is_new,
             has_joined,
-            is_removed: has_joined && self.is_removed(),
+            is_removed: self.is_removed(),
             is_trusted: self.check_data_intact().is_ok(),
             disk: self.disk_status(),
             has_lease: self.has_lease(),

@@ -84,6 +84,9 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
     // The leader is asked to remove itself.
     let table = change(&cluster, &[1], &["remove", "1"]).await;
     assert_eq!(votes(&table), [(2, true), (3, true), (4, true), (5, true)]);
+    let recorded = cluster.api().admin_log(2, &json!({"action": "members.post"})).await;
+    let names_it = |entry: &Value| entry["details"]["what"]["remove"]["id"] == 1;
+    assert!(recorded.iter().any(names_it), "{recorded:?}");
     load.progress(SOME).await;
     let table = change(&cluster, &[2, 3], &["remove", "4"]).await;
     assert_eq!(votes(&table), [(2, true), (3, true), (5, true)]);
@@ -98,6 +101,9 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
             if text.contains("no longer a member") { Ok(()) } else { Err(text) }
         })
         .await;
+        let (write, read) =
+            tokio::join!(api.check(gone, "u", 1, 1000), api.post(gone, "/query", "{}"));
+        assert_eq!((write.status, read.status), (503, 503));
         cluster.terminate(gone).await;
     }
     load.progress(SOME).await;
@@ -312,10 +318,13 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
 
 /// A node that was removed while it was down may not know it yet. Its list is not trusted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_list_is_that_of_the_node_which_knows_best() {
+async fn a_removed_node_that_comes_back_is_rejected_reported_and_never_added() {
     let mut cluster = TestCluster::start().await;
     cluster.kill(3);
     change(&cluster, &[1, 2], &["remove", "3"]).await;
+    // Node 2 must remember the removal.
+    cluster.terminate(2).await;
+    cluster.start_node(2).await;
     cluster.restart(3);
     wait_until("node 3 answers", async || cluster.report(3).await.map(drop)).await;
     for asked in [&[3, 1][..], &[3, 2, 1]] {
@@ -330,6 +339,20 @@ async fn the_list_is_that_of_the_node_which_knows_best() {
     let (code, told, complaint) = members(&cluster, &[3], &["list"]).await;
     assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
     assert!(complaint.contains("node 3 was removed"), "{complaint}");
+    wait_until("both members warn", async || {
+        let (code, told, _) = cluster.command("status").await;
+        let warning = "warning: nodes 1, 2: recent contact from node 3, which was removed";
+        if code == Some(0) && told.contains(warning) { Ok(()) } else { Err(told) }
+    })
+    .await;
+
+    cluster.kill(3);
+    cluster.wipe(3);
+    cluster.restart(3);
+    let new = cluster.new_node(3);
+    let add: Vec<&str> = ["add"].into_iter().chain(new.iter().map(String::as_str)).collect();
+    assert_rejected(&cluster, &[1, 2], &add, "node_removed").await;
+    cluster.wait_logged(3, "this node has been removed from its cluster").await;
 }
 
 /// A step that leaves no majority is written to the log, and takes effect when enough nodes are back.

@@ -19,7 +19,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Link, Tcp};
+use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Incarnation, Link, Tcp};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
 use tallykeep_runtime::task_monitor::TaskMonitor;
@@ -239,12 +239,16 @@ fn issue(
 }
 
 /// Sends the requests of a peer to node 2, as node 1, and returns the responses.
-async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<Result<String, CallError>> {
+async fn ask_all(
+    dial: Arc<dyn Dial>,
+    address: &str,
+    incarnation: Option<Incarnation>,
+) -> Vec<Result<String, CallError>> {
     let mut responses = Vec::new();
     for kind in
         [STATUS.kind(), VOTE.kind(), APPEND.kind(), READ_INDEX.kind(), SNAPSHOT_BEGIN.kind()]
     {
-        let (identity, address) = (Identity::new(CLUSTER, 1, None), address.to_owned());
+        let (identity, address) = (Identity::new(CLUSTER, 1, incarnation), address.to_owned());
         let there = Arc::new(move || vec![address.clone()]);
         let (silence, essential) = (Duration::from_secs(2), TaskMonitor::default());
         let link = Link::new(dial.clone(), identity, 2, there, silence, &essential);
@@ -266,7 +270,7 @@ async fn only_nodes_are_accepted_as_peers() {
 
     // The requests are correct: a node gets a response.
     let good = issue(&certs, &own, as_it_is);
-    let responses = ask_all(Stranger::with(Some(good)), &address).await;
+    let responses = ask_all(Stranger::with(Some(good)), &address, None).await;
     assert!(responses[0].is_ok(), "{responses:?}");
 
     let before = cluster.report(2).await.expect("a report");
@@ -295,13 +299,19 @@ async fn only_nodes_are_accepted_as_peers() {
         ("a node that is not valid yet", Stranger::with(Some(early))),
         ("a certificate for servers alone", Stranger::with(Some(servers_only))),
     ] {
-        for response in ask_all(dial, &address).await {
+        let outdated = ask_all(dial.clone(), &address, Some(Incarnation::random())).await;
+        for response in ask_all(dial, &address, None).await.into_iter().chain(outdated) {
             let error = response.expect_err(whom);
             // This error shows that the request was not accepted.
             assert!(matches!(error, CallError::Unreachable(_)), "{whom}: {error}");
         }
     }
     assert!(cluster.log(2).contains("rejected a peer"));
+    // Only a node can raise the warning about another incarnation.
+    assert!(!cluster.api().has_finding(2, "outdated_node").await);
+    let node = Stranger::with(Some(issue(&certs, &own, as_it_is)));
+    assert!(ask_all(node, &address, Some(Incarnation::random())).await.iter().all(Result::is_err));
+    assert!(cluster.api().has_finding(2, "outdated_node").await);
     let after = cluster.report(2).await.expect("a report");
     for unchanged in ["/term", "/leader", "/stateHash/hash"] {
         assert_eq!(before.pointer(unchanged), after.pointer(unchanged), "{unchanged}: {after}");

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Ready, ready};
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -384,10 +384,11 @@ impl Accept for Listener {
     type Connection = Socket;
     type Handshake = Ready<io::Result<(Socket, Caller)>>;
 
-    async fn accept(&mut self) -> io::Result<Self::Handshake> {
+    async fn accept(&mut self) -> io::Result<(Self::Handshake, IpAddr)> {
         match self.taken.recv().await {
             Some(end) => {
-                Ok(ready(Ok((end.with_owner(self.lifecycle.clone()), Caller::Unauthenticated))))
+                let accepted = (end.with_owner(self.lifecycle.clone()), Caller::Unauthenticated);
+                Ok((ready(Ok(accepted)), IpAddr::from([0; 4])))
             }
             // The process was killed, and another may listen in its place.
             None => std::future::pending().await,

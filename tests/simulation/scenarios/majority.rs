@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::Change;
+use tallykeep_primitives::error::Code;
 
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::{NameServers, Network, Rule};
@@ -220,6 +221,9 @@ fn a_node_returns_after_all_others_were_replaced() {
                 sleep(5 * SECOND).await;
                 let promote = Change::Promote { id, instead_of, force: false };
                 node.change_membership(promote).await.expect("it votes");
+                let again = Change::Add { id: old.id, http: Host::http(old.id), peer: old.peer() };
+                let rejected = host.process().expect("it runs").node.change_membership(again).await;
+                assert_eq!(rejected.err().map(|error| error.code), Some(Code::NodeRemoved));
                 old.retire();
             }
             away.start().await;

@@ -94,12 +94,13 @@ impl<'a> MemberState<'a> {
         }
     }
 
-    /// Returns true if the member can be part of a majority that stores clients' writes.
-    fn is_healthy(&self) -> bool {
+    /// Returns true if the member can be part of a majority that serves requests. If `needs_reserve` is set, it must
+    /// also have the disk space for all kinds of writes.
+    fn is_healthy(&self, needs_reserve: bool) -> bool {
         let has_reserve =
             self.status.and_then(|status| status.disk).is_some_and(Disk::has_enough_space);
         let disk_hangs = self.status.is_some_and(|status| status.disk_hangs == Some(true));
-        self.is_ready() && has_reserve && !disk_hangs
+        self.is_ready() && (has_reserve || !needs_reserve) && !disk_hangs
     }
 
     /// Returns true if this member reports, directly or through a peer, that it cannot reach `other`.
@@ -214,8 +215,9 @@ fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option
         return (None, "It is not known whether the cluster can lose a node.".to_owned());
     }
     // Some node must be able to lead: it is connected to a healthy majority, in both directions.
-    let serves_without = |lost: Option<u64>| {
-        let left = || voters.iter().filter(|it| it.is_healthy() && Some(it.member.id) != lost);
+    let serves_without = |lost: Option<u64>, needs_reserve| {
+        let healthy = || voters.iter().filter(|it| it.is_healthy(needs_reserve));
+        let left = || healthy().filter(|it| Some(it.member.id) != lost);
         left().any(|leader| {
             let followers =
                 left().filter(|it| !it.cannot_reach(leader) && !leader.cannot_reach(it));
@@ -223,12 +225,17 @@ fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option
         })
     };
     let ids = voters.iter().map(|known| known.member.id);
-    let needed: Vec<_> = ids.filter(|id| !serves_without(Some(*id))).collect();
+    let needed: Vec<_> = ids.filter(|id| !serves_without(Some(*id), true)).collect();
     let summary = if needed.is_empty() {
         "The cluster can lose a node.".to_owned()
-    } else if !serves_without(None) {
-        let message = "no majority of the voters is ready, connected and has disk space, so requests \
-            fail: repair the nodes, and do not empty any data directory (docs/operations/alerts.md#tallykeepquorumlost)";
+    } else if !serves_without(None, true) {
+        let message = if serves_without(None, false) {
+            "no majority of the voters has enough disk space, so audit entries and redactions are rejected, and \
+             checks too if the disks are full: make room (docs/operations/alerts.md#disk_reserve_reached)"
+        } else {
+            "no majority of the voters is ready and connected, so requests fail: repair the nodes, and do not \
+             empty any data directory (docs/operations/alerts.md#tallykeepquorumlost)"
+        };
         findings.add(Critical, "quorum", Subject::Cluster, message);
         "The cluster cannot lose a node: it has no healthy majority.".to_owned()
     } else if voters.len() < 3 {
@@ -288,8 +295,9 @@ fn check_non_member(findings: &mut Findings, probe: &Probe, all_responded: bool,
     let endpoint = Subject::Endpoint(&probe.endpoint);
     match &probe.cluster {
         Ok(_) => {
-            let message = "this node is not a member: add it, or remove it from the endpoints \
-                (docs/operations/members.md)";
+            // It may have been removed or belong to another incarnation, even if it does not know that itself.
+            let message = "this node is not a member: unless it is joining, stop it and remove it \
+                from the endpoints (docs/operations/members.md)";
             findings.add(Warning, "membership", endpoint, message);
         }
         Err(Failure::NoResponse(why)) if all_responded => {

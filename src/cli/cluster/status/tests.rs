@@ -222,7 +222,7 @@ fn the_newest_list_of_members_counts() {
     }
     fail(&mut probes[4], refused());
     let lines = [
-        "warning: https://n4:7001: this node is not a member",
+        "warning: https://n4:7001: this node is not a member: unless it is joining, stop it",
         "warning: https://n5:7001: no response (refused), but all members respond",
         CAN,
     ];
@@ -249,6 +249,9 @@ fn a_disk_without_its_reserve_is_no_redundancy() {
     assert_says(&probes, 0, &[CAN]);
     seen(&mut probes, 2, 2).disk = Some(Disk::Low);
     assert_says(&probes, 0, &["The cluster cannot lose a node now: it needs nodes 1, 3."]);
+    seen(&mut probes, 3, 3).disk = Some(Disk::Low);
+    let low = "critical: no majority of the voters has enough disk space, so audit entries";
+    assert_says(&probes, 1, &[low, "The cluster cannot lose a node: it has no healthy majority."]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! The machine first receives its id and its files. It then starts its node, and requests promotion until the node has
 //! caught up. Both requests can be repeated, but only by the machine that first used the token.
 
+use std::io;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -22,6 +23,8 @@ use tallykeep_machine::{Operation, Outcome, Token};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_raft::bounds::NODES_MAX;
+use tallykeep_runtime::background::blocking;
+use tallykeep_tls::{Authority, Files, Fingerprint};
 
 use super::tokens;
 use crate::base::body::Payload;
@@ -42,7 +45,7 @@ pub(crate) async fn create_token(
     let mut what = json!({});
     let created = async {
         let NewJoinToken { replaces, ttl_ms } = body.parse_strict()?;
-        let (_, ca_sha256) = shared_files(&api)?;
+        let ca_sha256 = read_ca_fingerprint(&api).await?;
         // A joining machine receives the CA's key, which grants more than the scope `admin`.
         if !api.guard.is_operator(&headers) {
             let message = "only the operator's token can create a join token";
@@ -63,6 +66,7 @@ pub(crate) async fn create_token(
             expires_ms: Some(expires_time),
             purpose: TokenPurpose::Join(Box::new(JoinScope {
                 incarnation: incarnation(&api),
+                ca_sha256,
                 replaces,
                 holder: None,
             })),
@@ -85,6 +89,7 @@ pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payloa
         let request: JoinRequest = body.parse_strict()?;
         what = json!({"http": request.http, "peer": request.peer});
         let (shared, _) = shared_files(&api)?;
+        // Read before the token is checked against the CA, so that a token of the old CA never obtains the new key.
         let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
         let JoinGrant { id, replaces, mut members } =
             redeem_token(&api, &headers, &request).await?;
@@ -119,7 +124,8 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
         let promote = Change::Promote { id, instead_of: replaces, force: false };
         let mut changed = api.cluster.change_membership(promote).await?;
         // The replaced node is still a member if it had no vote.
-        if let Some(remove) = remove {
+        let is_left = changed.members.iter().any(|member| Some(member.id) == replaces);
+        if let Some(remove) = remove.filter(|_| is_left) {
             changed = api.cluster.change_membership(remove).await?;
         }
         Ok(json_response(&changed))
@@ -163,14 +169,15 @@ struct JoinGrant {
 
 /// Validates that the joining machine can be admitted, and binds the request's join token to that machine.
 async fn redeem_token(api: &Api, headers: &HeaderMap, request: &JoinRequest) -> Result<JoinGrant> {
-    let (token, JoinScope { incarnation: made_in, replaces, holder }) = api
+    let (token, JoinScope { incarnation: made_in, ca_sha256, replaces, holder }) = api
         .guard
         .join_token(headers)
         .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
     validate_request(request).map_err(Error::invalid_field)?;
     let sha256 = secret::sha256(&request.secret);
     let is_of_another = holder.is_some_and(|holder| !secret::hashes_equal(&holder.sha256, &sha256));
-    if is_of_another || made_in != incarnation(api) {
+    if is_of_another || made_in != incarnation(api) || ca_sha256 != read_ca_fingerprint(api).await?
+    {
         return Err(Code::TokenUsed.into());
     }
     let asked = request.assignment.as_ref().map(|node| node.id);
@@ -184,6 +191,14 @@ async fn redeem_token(api: &Api, headers: &HeaderMap, request: &JoinRequest) -> 
         return Err(Error::new(Code::NodeNotEmpty, message));
     }
     let members = current_members(api).await?;
+    let removed = api.cluster.removed_ids();
+    if let Some(id) = own.filter(|id| removed.contains(id)) {
+        let message = format!(
+            "this machine was node {id}, which was removed: stop its node, move its configuration's directory and its \
+             data away, and join with a new token"
+        );
+        return Err(Error::new(Code::NodeRemoved, message));
+    }
     // On a repeated request, the token's holder may already have removed the replaced node.
     if own.is_none() {
         require_member(&members, replaces)?;
@@ -200,8 +215,8 @@ async fn redeem_token(api: &Api, headers: &HeaderMap, request: &JoinRequest) -> 
         let message = format!("a cluster has at most {NODES_MAX} nodes");
         return Err(Error::new(Code::TooManyNodes, message));
     }
-    // Nodes that were added by hand and removed again have left their keys.
-    let enrolled = api.cluster.read(load_signers).await?.nodes.into_keys();
+    // The nodes of earlier incarnations have left their keys.
+    let enrolled = api.cluster.read(load_signers).await?.nodes.into_keys().chain(removed);
     let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
     let claim = TokenClaim { token, sha256, node: asked, known_max };
     match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
@@ -238,16 +253,23 @@ fn validate_request(
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
-/// Returns the files that this node sends to joining nodes, and the CA fingerprint with which joining nodes
-/// authenticate this node.
-fn shared_files(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
+/// Returns the files that this node sends to joining nodes, and the files of its CA.
+fn shared_files(api: &Api) -> Result<(&SharedFiles, &Files)> {
     let clients = api.monitored.certificates.iter().find(|one| one.listener_name() == "clients");
-    let pin = clients.and_then(|clients| clients.expiry().issued).map(|issued| issued.ca_sha256);
-    api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
+    let ca = clients.map(|clients| clients.files()).filter(|files| files.issuance.is_some());
+    api.guard.shared.as_ref().zip(ca).ok_or_else(|| {
         let message = "machines can join only through a node with [auth] and [tls.ca], and without [tls.clients]: \
             use `tallykeep members add` instead";
         Error::new(Code::CannotJoin, message)
     })
+}
+
+/// Returns the fingerprint of the CA whose key is on disk now. Joining nodes receive that key, even in the seconds
+/// before the listeners load it.
+async fn read_ca_fingerprint(api: &Api) -> Result<Fingerprint> {
+    let (files, now_ms) = (shared_files(api)?.1.clone(), api.cluster.now_ms());
+    let ca = blocking(move || Authority::load(&files, now_ms).map_err(io::Error::other)).await;
+    ca.map(|ca| ca.fingerprint()).map_err(|error| Error::new(Code::CannotJoin, error.to_string()))
 }
 
 /// Returns the cluster's members, reflecting all acknowledged changes.

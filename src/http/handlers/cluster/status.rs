@@ -38,6 +38,14 @@ pub(crate) async fn change_members(State(api): ApiState, body: Payload) -> HttpR
     let change: Change = body.parse_strict()?;
     tallykeep_raft::check_change(&change).map_err(Error::invalid_field)?;
     let what = json!(change);
+    // Once this node is removed, it cannot write the entry that ends the request and says what was changed.
+    if let Change::Remove { id, .. } | Change::Promote { instead_of: Some(id), .. } = change
+        && id == api.cluster.id()
+    {
+        let details = json!({"phase": "leaving", "what": what});
+        let entry = json!({"type": "admin", "action": "members.post", "details": details});
+        api.guard.record.write(&entry).await?;
+    }
     let changed = api.cluster.change_membership(change).await;
     Ok(with_audit_details(changed.map(|changed| json_response(&changed)), what))
 }
