@@ -109,16 +109,20 @@ enum Command {
     /// directory must be empty, or must not exist. See docs/operations/backup.md.
     Restore {
         /// A backup file, or the directory or URL of scheduled backups to restore the newest intact one.
+        ///
+        /// If there are backups of several incarnations, the command lists the newest of each, and you name one.
         backup: PathBuf,
         /// The new node's configuration file, which lists all nodes of the new cluster.
-        #[arg(long, value_name = "FILE", required_unless_present = "check")]
+        #[arg(long, value_name = "FILE", required_unless_present = "check", requires = "purpose")]
         config: Option<PathBuf>,
+        #[command(flatten)]
+        purpose: restore::Purpose,
         #[command(flatten)]
         overrides: Overrides,
         /// Accept a backup of a cluster with another name.
         #[arg(long, requires = "config")]
         any_cluster: bool,
-        /// Only verify the backup, and show what it contains.
+        /// Only verify the backup, or the newest one of each incarnation, and show what it contains.
         #[arg(long, conflicts_with_all = ["config", "id", "data"])]
         check: bool,
     },
@@ -188,6 +192,10 @@ fn main() -> ExitCode {
 }
 
 async fn run(command: Command) -> ExitCode {
+    use Command::{Dev, Recover, Restore, Salvage, Serve};
+    if matches!(command, Serve { .. } | Dev { .. } | Restore { .. } | Recover { .. } | Salvage(_)) {
+        os::make_new_files_private();
+    }
     match command {
         Command::Init(args) => {
             telemetry::init(LogFormat::Text);
@@ -218,13 +226,15 @@ async fn run(command: Command) -> ExitCode {
         }
         Command::Cluster(command) => cli::run(*command).await,
         Command::Bench(args) => cli::report_result(tallykeep_bench::run(*args).await),
-        Command::Restore { backup, config, overrides, any_cluster, check: _ } => {
+        Command::Restore { backup, config, purpose, overrides, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {
-                return exit_code(restore::verify_backup(&backup).await);
+                return exit_code(restore::verify_backups(&backup).await);
             };
             match Settings::load(&config, overrides) {
-                Ok(settings) => exit_code(restore::run(settings, &backup, any_cluster).await),
+                Ok(settings) => {
+                    exit_code(restore::run(settings, &backup, purpose, any_cluster).await)
+                }
                 Err(error) => report_failure(&error),
             }
         }
@@ -327,6 +337,25 @@ mod tests {
                     matches = matches.subcommand_matches(name).expect(example);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_restore_is_either_a_drill_or_a_successor() {
+        let parses = |line: String| build_parser().try_get_matches_from(line.split(' ')).is_ok();
+        for command in ["tallykeep restore b --config c", "tallykeep init --restore b"] {
+            let options = ["", " --drill", " --successor", " --drill --successor"];
+            let accepted = options.map(|option| parses(format!("{command}{option}")));
+            assert_eq!(accepted, [false, true, true, false], "{command}");
+        }
+        for options in [
+            "--drill",
+            "--successor",
+            "--any-recovery-key",
+            "--restore b --drill --backups s3://b",
+            "--restore b --drill --new-keys --any-recovery-key",
+        ] {
+            assert!(!parses(format!("tallykeep init {options}")), "{options}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Finds the backup to restore.
+//! Finds the backups that a path or a URL refers to.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -6,105 +6,74 @@ use std::path::Path;
 
 use url::Url;
 
-use tallykeep_api_types::cluster::backup;
-use tallykeep_runtime::background::blocking;
-
 use crate::file::BackupFile;
-use crate::name::{Name, sanitize_cluster};
 use crate::store::{Store, with_context};
 
-/// Resolves `source`, a path or a URL as in `[backups]`, to a backup file. If `source` names a file, returns that file
-/// without reading it. If it names a directory or a bucket, returns the newest intact scheduled backup there,
-/// restricted to `cluster` if given. Corrupt backups are skipped with a warning.
+/// The backups of one incarnation, the newest first. It is never empty. Each has its creation time, in ms since the Unix
+/// epoch, or 0 if the file was named directly.
+type Series = Vec<(BackupFile, u64)>;
+
+/// Resolves `source`, a path or a URL as in `[backups]`, without reading any backup. If `source` names a file, returns
+/// only that file. If it names a directory or a bucket, returns the scheduled backups of each incarnation there, sorted
+/// by the time of the newest.
 ///
 /// # Errors
-/// `NotFound` if there is no such backup. `InvalidInput` if the URL is invalid, or if the location contains backups of
-/// several clusters and the operator must choose. Also fails if a backup cannot be read or has another format, because
-/// an older backup is no substitute in that case.
-pub async fn find(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
-    locate_backup(source, cluster).await.map_err(|error| with_context(source.display(), &error))
+/// `NotFound` if there is no backup. `InvalidInput` if the URL is invalid. Also fails if the location cannot be listed.
+pub async fn find(source: &Path) -> io::Result<Vec<Series>> {
+    list_series(source).await.map_err(|error| with_context(source.display(), &error))
 }
 
-async fn locate_backup(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
+async fn list_series(source: &Path) -> io::Result<Vec<Series>> {
     let url = match source.to_str().filter(|text| text.contains("://")) {
         Some(url) => url.to_owned(),
         None if source.is_dir() => Url::from_file_path(source.canonicalize()?)
             .map_err(|()| ErrorKind::InvalidInput)?
             .into(),
-        None => return Ok(BackupFile::Path(source.to_owned())),
+        None => return Ok(vec![vec![(BackupFile::Path(source.to_owned()), 0)]]),
     };
     let store =
         Store::from_url(&url).map_err(|why| io::Error::new(ErrorKind::InvalidInput, why))?;
     if store.dir().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
-        return Ok(store.into_file());
+        return Ok(vec![vec![(store.into_file(), 0)]]);
     }
-    let target = cluster.map(sanitize_cluster);
-    let is_match = |name: &Name| target.as_ref().is_none_or(|target| *target == name.cluster);
-    let mut names = store.list(is_match).await?.verified;
-    while let Some(name) =
-        newest_or_candidates(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned()
-    {
-        let file = store.file(&name);
-        let read = file.clone();
-        let verify = move || read.read_all(backup::Reader::open(read.open()?)?, |_, _, _| Ok(()));
-        match blocking(verify).await {
-            Ok(_) => return Ok(file),
-            Err(error) if backup::CorruptBackup::is_cause_of(&error) => {
-                tracing::warn!(%file, %error, "skipping a corrupt backup");
-            }
-            Err(error) => return Err(with_context(name, &error)),
-        }
-        names.retain(|other| *other != name);
+    let mut all = BTreeMap::<_, Series>::new();
+    for name in store.list(|_| true).await?.verified.into_iter().rev() {
+        let backup = (store.file(&name), name.time_ms);
+        all.entry((name.cluster, name.incarnation)).or_default().push(backup);
     }
-    let of = cluster.map(|cluster| format!(" of cluster {cluster:?}")).unwrap_or_default();
-    Err(io::Error::new(ErrorKind::NotFound, format!("no intact scheduled backup{of} was found")))
-}
-
-/// Returns the newest of `names`, which must be sorted by [`Name::sort_key`].
-///
-/// A restored cluster continues the log, so its backups are later both by time and by log index. The backups of a
-/// cluster that was started empty by mistake are later only by time. In that ambiguous case, the error lists the newest
-/// backup of each incarnation.
-fn newest_or_candidates(names: &[Name]) -> Result<Option<&Name>, Vec<&Name>> {
-    let last: BTreeMap<_, _> = names.iter().map(|name| (name.incarnation, name)).collect();
-    let Some(newest) = names.last() else { return Ok(None) };
-    let is_earlier =
-        |name: &&Name| name.cluster == newest.cluster && name.time_ms <= newest.time_ms;
-    match last.values().all(is_earlier) {
-        true => Ok(Some(newest)),
-        false => Err(last.into_values().collect()),
+    if all.is_empty() {
+        return Err(io::Error::new(ErrorKind::NotFound, "no scheduled backup was found"));
     }
-}
-
-fn ambiguity_error(store: &Store, names: &[&Name]) -> io::Error {
-    let mut message = "these backups belong to different clusters, or to one that was \
-                       recreated. Name the one to restore:"
-        .to_owned();
-    for name in names {
-        message += &format!("\n  {} (entry {})", store.url_of(name), name.applied);
-    }
-    io::Error::new(ErrorKind::InvalidInput, message)
+    let mut all = Vec::from_iter(all.into_values());
+    all.sort_by_key(|series| series[0].1);
+    Ok(all)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::name::Name;
 
-    fn name(cluster: &str, incarnation: u128, applied: u64, time_ms: u64) -> Name {
-        Name { cluster: cluster.into(), time_ms, incarnation, applied, node: 1 }
-    }
-
-    #[test]
-    fn the_newest_is_not_guessed_among_unrelated_clusters() {
-        let (wrong_clock, old) = (name("a", 1, 400, 9000), name("a", 1, 500, 20));
-        let restored = name("a", 2, 510, 30);
+    #[tokio::test]
+    async fn each_incarnation_is_a_series_in_the_order_of_its_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        assert_eq!(find(&root).await.err().unwrap().kind(), ErrorKind::NotFound);
+        let create = |cluster: &str, incarnation, applied, time_ms| {
+            let name = Name { cluster: cluster.into(), time_ms, incarnation, applied, node: 1 };
+            let path = root.join(name.to_string());
+            std::fs::write(&path, "").unwrap();
+            (path.display().to_string(), time_ms)
+        };
+        let (first, wrong_clock) = (create("a", 2, 300, 10), create("a", 2, 400, 9000));
+        let (newest, later) = (create("a", 2, 500, 20), create("a", 1, 510, 30));
+        let other = create("b", 3, 7, 5);
+        let describe = |series: Series| {
+            Vec::from_iter(series.into_iter().map(|(file, time_ms)| (file.to_string(), time_ms)))
+        };
         assert_eq!(
-            newest_or_candidates(&[wrong_clock, old.clone(), restored.clone()]),
-            Ok(Some(&restored))
+            Vec::from_iter(find(&root).await.unwrap().into_iter().map(describe)),
+            [vec![other], vec![newest, wrong_clock, first], vec![later]]
         );
-        let empty = name("a", 3, 7, 30);
-        assert_eq!(newest_or_candidates(&[empty.clone(), old.clone()]), Err(vec![&old, &empty]));
-        let other = name("b", 4, 510, 30);
-        assert_eq!(newest_or_candidates(&[old.clone(), other.clone()]), Err(vec![&old, &other]));
     }
 }

@@ -1,15 +1,20 @@
 //! `[backups]`: where and how often the cluster is backed up.
 
+use std::collections::BTreeMap;
 use std::path::{Path, absolute};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
+use serde_json::json;
 
 use tallykeep_backup_scheduler::{Backups, Schedule};
 use tallykeep_primitives::duration::HOUR_MS;
 
 use super::{Millis, Settings, ensure};
+
+/// The name of the public recovery key among [`Settings::list_safeguards`].
+pub const RECOVERY_KEY: &str = "ledger.recovery_key";
 
 /// The `[backups]` table of the configuration file.
 #[serde_inline_default]
@@ -46,6 +51,26 @@ impl Settings {
                 .into()
         })?;
         Ok(Some(backups))
+    }
+
+    /// Returns the settings that protect data and that a restore takes from the configuration, by name. A backup
+    /// records them, so that a restore can report each change. They contain no secret.
+    pub fn list_safeguards(&self) -> BTreeMap<String, serde_json::Value> {
+        let (auth, ledger) = (self.auth.as_ref(), &self.ledger);
+        let operators = auth.map(|it| Vec::from_iter(it.operator_sha256.iter().map(hex::encode)));
+        let all = [
+            ("auth.operator_sha256", json!(operators)),
+            ("auth.record_reads", json!(auth.is_some_and(|auth| auth.record_reads))),
+            ("backups", json!(self.backups)),
+            ("bindings", json!(self.load_bindings().ok().map(|all| all.unique_keys()))),
+            ("ledger.interval", json!(ledger.interval)),
+            (RECOVERY_KEY, json!(ledger.recovery_key)),
+            ("ledger.witnesses", json!(ledger.witnesses)),
+            ("storage.disk_reserve_bytes", json!(self.storage.disk_reserve_bytes)),
+            ("TLS for clients", json!(self.client_files().is_some())),
+            ("TLS for peers", json!(self.peer_files().is_some())),
+        ];
+        all.map(|(name, value)| (name.to_owned(), value)).into()
     }
 }
 

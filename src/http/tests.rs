@@ -56,6 +56,7 @@ pub(super) async fn isolated_node(dir: &Path) -> Node {
         snapshot_log_bytes: u64::MAX,
         disk_reserve_bytes: 0,
         version_max: VERSION_MAX,
+        safeguards: Default::default(),
     };
     let options = StateOptions {
         block_cache_bytes: 1 << 20,

@@ -1,91 +1,147 @@
 //! `tallykeep restore`: initializes new nodes with the state in a backup file.
 
+use std::fmt::Display;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use indicatif::HumanBytes;
 
-use tallykeep_api_types::cluster::backup::{BackupManifest, File, Reader};
+use tallykeep_api_types::cluster::backup::{BackupManifest, CorruptBackup, File, Reader};
 use tallykeep_backup_scheduler::{BackupFile, find, with_context};
-use tallykeep_cli::{outln, transfer_progress_bar};
-use tallykeep_machine::check_version;
+use tallykeep_cli::{errln, outln, transfer_progress_bar};
+use tallykeep_machine::{SettingsRecord, check_version};
+use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::time;
-use tallykeep_raft::{self, Stores};
+use tallykeep_raft::{Stores, initialize_restored};
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{
     Crc32c, FileEntry, LogStorage, Manifest, RestoreGuard, StateStorage, disk_space,
 };
 
-use crate::config::Settings;
+use crate::config::{RECOVERY_KEY, Settings};
 use crate::os;
 use crate::server::{configured_members, open_stores_unchecked};
 
-/// The notice that is printed for the operator after a restore.
-pub(crate) const RESTORE_NOTICE: &str = "Texts that were redacted after this backup are back, tokens that were revoked \
-    after it are valid again, and later legal holds are gone. Before clients return, revoke those tokens, and run \
-    `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See docs/operations/backup.md.";
+const SUCCESSOR_NOTICE: &str = "Texts that were redacted after this backup are back, tokens that were revoked after it \
+    are valid again, and later changes to legal holds and settings are gone. Before clients return, revoke those \
+    tokens, and run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
+    docs/operations/backup.md.";
+const DRILL_NOTICE: &str = "This is a drill. Give it no archive, scheduled backups or witnesses, even if `tallykeep \
+    status` asks for them. Check its data, and then erase it. See docs/operations/backup.md#drill.";
 
-/// Verifies a whole backup and prints a summary of its contents. `source` is a file, a directory or a URL: see
-/// [`find`].
+/// What a restored cluster is for. A restore requires exactly one of the two options.
+#[derive(Clone, Copy, Debug, clap::Args)]
+#[group(id = "purpose", multiple = false)]
+pub struct Purpose {
+    /// Only test the backup: the new cluster has no archive, scheduled backups or witnesses.
+    #[arg(long)]
+    pub drill: bool,
+    /// Replace the old cluster, which must never run again: the new one takes over its archive.
+    #[arg(long)]
+    pub successor: bool,
+}
+
+impl Purpose {
+    /// Returns what the operator must do after the restore.
+    pub(crate) fn notice(self) -> &'static str {
+        if self.drill { DRILL_NOTICE } else { SUCCESSOR_NOTICE }
+    }
+
+    /// Checks that a drill's settings name nothing that it could share with the original cluster.
+    pub(crate) fn check(self, settings: &Settings) -> io::Result<()> {
+        let Settings { archive, backups, ledger, .. } = settings;
+        if self.drill && (archive.is_some() || backups.is_some() || !ledger.witnesses.is_empty()) {
+            let message = "for a drill, remove [archive], [backups] and [[ledger.witnesses]] from the configuration \
+                and the environment";
+            return Err(io::Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(())
+    }
+}
+
+/// Verifies the newest backup of each incarnation at `source`, and prints a summary of each. `source` is a file, a
+/// directory or a URL: see [`find`].
 ///
 /// # Errors
-/// If the backup cannot be read; `InvalidData`, with the location, if it is incomplete or corrupt.
-pub async fn verify_backup(source: &Path) -> io::Result<()> {
-    let file = find(source, None).await?;
-    let reader = open_backup(&file).await?;
-    let (contents, from) = (reader.manifest().clone(), file.clone());
-    let id = blocking(move || read_backup(&from, reader, |_, _, _| Ok(()))).await;
-    let id = id.map_err(|error| with_context(&file, &error))?;
-    outln!("file        {file}");
-    outln!("cluster     {}", contents.cluster);
-    outln!("entry       {} of term {}", contents.applied, contents.term);
-    outln!("clock       {}", time::format_millis(contents.clock_ms));
-    outln!("state hash  {}", contents.state_hash);
-    outln!("state       {}", HumanBytes(contents.state_size()));
-    outln!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
-    outln!("id          {id}");
-    outln!("The backup is intact.");
-    Ok(())
+/// If one of these backups is incomplete or corrupt, or cannot be read. The others are still verified.
+pub async fn verify_backups(source: &Path) -> io::Result<()> {
+    let mut failures = Vec::new();
+    for (file, _) in find(source).await?.iter().map(|series| &series[0]) {
+        match verify_backup(file).await {
+            Err(error) => failures.push(format!("{file}: {error}")),
+            Ok((contents, id)) => {
+                print_backup(file, &contents, &id);
+                outln!("The backup is intact.\n");
+            }
+        }
+    }
+    if failures.is_empty() { Ok(()) } else { Err(io::Error::other(failures.join("\n"))) }
+}
+
+/// Returns the backup to restore from `source`: the newest one that is not corrupt. The oldest is not read, because the
+/// restore itself verifies it.
+///
+/// # Errors
+/// `InvalidInput` if there are several incarnations, because only the operator knows which one is meant. Also fails if a
+/// backup cannot be read or has another format, because an older backup is no substitute in that case.
+pub(crate) async fn choose_backup(source: &Path) -> io::Result<BackupFile> {
+    let all = find(source).await?;
+    let [series] = &all[..] else {
+        let mut message = "there are backups of several incarnations, which `tallykeep restore --check` describes. \
+            Repeat the command with one of these, the newest of each:"
+            .to_owned();
+        for (file, time_ms) in all.iter().map(|series| &series[0]) {
+            message += &format!("\n  {}  {file}", time::format_millis(*time_ms));
+        }
+        return Err(io::Error::new(ErrorKind::InvalidInput, message));
+    };
+    let ((oldest, _), newer) = series.split_last().expect("a series is not empty");
+    for (file, _) in newer {
+        match verify_backup(file).await {
+            Ok(_) => return Ok(file.clone()),
+            Err(error) if CorruptBackup::is_cause_of(&error) => {
+                errln!("Warning: skipping the corrupt backup {file} for an older one: {error}");
+            }
+            Err(error) => return Err(with_context(file, &error)),
+        }
+    }
+    Ok(oldest.clone())
 }
 
 /// Restores a backup into the data directory of a new node. The new cluster consists of all nodes that the settings
 /// list. `source` is a file, a directory or a URL: see [`find`].
 ///
 /// # Errors
-/// If the data directory is not empty, the backup is incomplete or corrupt, the backup is from another cluster (unless
-/// `any_cluster` is set), or a write fails. The data directory is then left unchanged.
-pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Result<()> {
-    let file = find(source, (!any_cluster).then_some(&settings.cluster)).await?;
+/// If the settings do not fit the purpose, the data directory is not empty, the backup is ambiguous, incomplete or
+/// corrupt, the backup is from another cluster (unless `any_cluster` is set), or a write fails. The data directory is
+/// then left unchanged.
+pub async fn run(
+    settings: Settings,
+    source: &Path,
+    purpose: Purpose,
+    any_cluster: bool,
+) -> io::Result<()> {
+    purpose.check(&settings)?;
+    let file = choose_backup(source).await?;
     os::check_owner(&settings.data)?;
-    let (contents, id, hash) = restore(&settings, &file, any_cluster).await?;
+    restore(&settings, &file, purpose, any_cluster).await?;
     let ids: Vec<String> = configured_members(&settings).keys().map(u64::to_string).collect();
-    let node = settings.id;
-    outln!(
-        "node {node} has the state of cluster {:?} at entry {} of term {}, {}",
-        contents.cluster,
-        contents.applied,
-        contents.term,
-        time::format_millis(contents.clock_ms)
-    );
-    outln!("file        {file}");
-    outln!("backup      {id}");
-    outln!("state hash  {}", contents.state_hash);
-    outln!("hash        {}", hex::encode(hash));
     outln!(
         "The nodes of the new cluster are {}. None of them takes part before all have been restored from \
          this backup and started.",
         ids.join(", ")
     );
-    outln!("{RESTORE_NOTICE}");
+    outln!("{}", purpose.notice());
     Ok(())
 }
 
-/// Restores `file` into the data directory. Returns the backup's contents, its id, and the hash of the restored state.
+/// Restores `file` into the data directory, and prints what was restored and which settings have changed.
 pub(crate) async fn restore(
     settings: &Settings,
     file: &BackupFile,
+    purpose: Purpose,
     any_cluster: bool,
-) -> io::Result<(BackupManifest, String, [u8; 32])> {
+) -> io::Result<()> {
     let reader = open_backup(file).await?;
     let contents = reader.manifest().clone();
     check_compatible(settings, &contents, any_cluster)?;
@@ -110,7 +166,8 @@ pub(crate) async fn restore(
     let (id, stores) = unpacked.map_err(|error| with_context(file, &error))?;
     let (node, nodes) = (settings.id, configured_members(settings));
     let whose = (settings.cluster.as_str(), node);
-    tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
+    let stored = SettingsRecord::load(&stores.1)?;
+    initialize_restored(&stores, id.clone(), &contents, whose, nodes, purpose.drill).await?;
     let closed = tokio::task::spawn_blocking(move || {
         let (log, state, _) = stores;
         // Hashing reads every row, and so detects corruption.
@@ -120,12 +177,60 @@ pub(crate) async fn restore(
     });
     let hash = closed.await.map_err(io::Error::other)??;
     restoring.finish()?;
-    Ok((contents, id, hash))
+    outln!("Restored this backup as node {node}:");
+    print_backup(file, &contents, &id);
+    outln!("hash        {}", hex::encode(hash));
+    print_settings(&stored, purpose);
+    for (name, new) in settings.list_safeguards() {
+        if let Some(old) = contents.safeguards.get(&name).filter(|old| **old != new) {
+            let [old, new] =
+                [old, &new].map(|it| if it.is_null() { &"none" as &dyn Display } else { it });
+            outln!("changed     {name}: from {old} to {new}");
+        }
+    }
+    Ok(())
 }
 
-/// Returns the name of the cluster that created a backup file.
-pub(crate) async fn read_cluster_name(file: &BackupFile) -> io::Result<String> {
-    Ok(open_backup(file).await?.manifest().cluster.clone())
+fn print_backup(file: &BackupFile, contents: &BackupManifest, id: &str) {
+    outln!("file        {file}");
+    outln!("cluster     {}", contents.cluster);
+    outln!("recovery    {}", recovery_key(contents));
+    outln!("entry       {} of term {}", contents.applied, contents.term);
+    outln!("clock       {}", time::format_millis(contents.clock_ms));
+    outln!("state hash  {}", contents.state_hash);
+    outln!("state       {}", HumanBytes(contents.state_size()));
+    outln!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
+    outln!("id          {id}");
+}
+
+/// Prints the cluster settings in a backup. The old cluster may have changed them since, which only the operator knows.
+fn print_settings(stored: &SettingsRecord, purpose: Purpose) {
+    let all = &stored.settings;
+    if stored.revision == 0 {
+        return outln!("settings    from the configuration, because the backup has none");
+    }
+    let (logs, usage) = (format_ms(all.retention_ms), format_ms(all.usage_retention_ms));
+    let lock = if all.retention_locked { "locked" } else { "not locked" };
+    outln!("retention   {logs}, and {usage} for usage; {lock}");
+    match &all.archive {
+        Some(url) if purpose.drill => outln!("changed     archive: from {url:?} to none"),
+        url => outln!("archive     {}", url.as_deref().unwrap_or("none")),
+    }
+}
+
+/// Returns the public recovery key that a backup records, or `none`.
+pub(crate) fn recovery_key(contents: &BackupManifest) -> &str {
+    contents.safeguards.get(RECOVERY_KEY).and_then(|key| key.as_str()).unwrap_or("none")
+}
+
+/// Reads a whole backup, and returns its manifest and its id.
+async fn verify_backup(file: &BackupFile) -> io::Result<(BackupManifest, String)> {
+    let file = file.clone();
+    blocking(move || {
+        let reader = Reader::open(file.open()?)?;
+        Ok((reader.manifest().clone(), read_backup(&file, reader, |_, _, _| Ok(()))?))
+    })
+    .await
 }
 
 /// Checks that a backup's cluster name and version are compatible with the settings.
@@ -172,7 +277,7 @@ fn unpack(
 }
 
 /// Opens a backup file, and reads its manifest.
-async fn open_backup(file: &BackupFile) -> io::Result<Reader<Box<dyn Read + Send>>> {
+pub(crate) async fn open_backup(file: &BackupFile) -> io::Result<Reader<Box<dyn Read + Send>>> {
     let opened = file.clone();
     let read = blocking(move || Reader::open(opened.open()?));
     read.await.map_err(|error| with_context(file, &error))

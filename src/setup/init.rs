@@ -9,8 +9,8 @@ use toml::toml;
 use url::Url;
 
 use tallykeep_api_types::NewJoinToken;
+use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_archive::Location;
-use tallykeep_backup_scheduler::find;
 use tallykeep_cli::cluster::recovery_file::RecoveryFile;
 use tallykeep_cli::{Error, errln, out, outln, read_file};
 use tallykeep_raft::bounds::NODES_MAX;
@@ -20,16 +20,22 @@ use tallykeep_tls::check_cluster_name;
 use super::machine::Machine;
 use super::recovery_file::{self, storage_notice};
 use super::{Options, parse_host, service, setting_error, write_error};
-use crate::config::{CA_KEY, OPERATOR_TOKEN, Settings, wrangler_file_name};
-use crate::recovery::restore;
+use crate::config::{CA_KEY, OPERATOR_TOKEN, RECOVERY_FILE, Settings, wrangler_file_name};
+use crate::recovery::restore::{self, Purpose};
 use crate::server::open_stores;
 
 /// An address that is reserved for documentation (RFC 5737). It is used to find the local address of this machine's
 /// default route.
 const DEFAULT_ROUTE_PROBE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
 
+/// The settings that a drill omits, because they refer to the original cluster's surroundings. Connection strings
+/// contain `allowed_hosts`. `ledger` has the witnesses and the recovery key, whose endorsement would make auditors trust
+/// the drill.
+const NOT_IN_DRILL: [&str; 5] = ["allowed_hosts", "archive", "backups", "ledger", "telemetry"];
+
 /// Arguments of `tallykeep init`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_group("purpose", |group| group.requires("restore")))]
 pub struct Init {
     /// The cluster's name, which is part of the names of its audit logs. The default is `tallykeep`, or the name in the
     /// restored backup.
@@ -50,10 +56,15 @@ pub struct Init {
     ///
     /// By default, it is the directory `backups` beside this node's data, and the same path on each other machine.
     #[arg(long, value_name = "URL", value_parser = |url: &str| Location::parse(url).map(|_| url.to_owned()))]
+    #[arg(conflicts_with = "drill")]
     backups: Option<String>,
     /// Start with the state of a backup: a file, or the newest backup in a directory or at a URL.
-    #[arg(long, value_name = "BACKUP")]
+    ///
+    /// If there are backups of several incarnations, the command lists the newest of each, and you name one.
+    #[arg(long, value_name = "BACKUP", requires = "purpose")]
     restore: Option<PathBuf>,
+    #[command(flatten)]
+    purpose: Purpose,
     /// The recovery file, with the CA, the operator's token, the recovery key and the settings; by default
     /// `recovery.toml` beside the configuration.
     ///
@@ -61,7 +72,10 @@ pub struct Init {
     /// settings in it.
     #[arg(long, value_name = "FILE")]
     recovery_file: Option<PathBuf>,
-    /// Restore without the old recovery file, and write a new one.
+    /// Accept a recovery file whose key is not the one that the backup records, such as a key that was replaced since.
+    #[arg(long, requires = "restore", conflicts_with = "new_keys")]
+    any_recovery_key: bool,
+    /// Restore without the old recovery file. A successor writes a new one.
     ///
     /// Applications then need the new CA, and auditors a new trust policy.
     #[arg(long, requires = "restore")]
@@ -79,9 +93,9 @@ pub struct Init {
 impl Init {
     /// Describes the source of the cluster's initial state in one line.
     fn describe_initial_state(&self) -> String {
-        self.restore
-            .as_ref()
-            .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
+        let purpose = if self.purpose.drill { "--drill" } else { "--successor" };
+        let describe = |source| format!("the backup {source:?} and {purpose}");
+        self.restore.as_ref().map_or("no backup".to_owned(), describe)
     }
 
     /// Returns true if the new cluster takes over the secrets of an earlier one.
@@ -89,17 +103,21 @@ impl Init {
         self.restore.is_some() && !self.new_keys
     }
 
-    /// Adds the settings that the options specify to those of the recovery file.
+    /// Adds the settings that the options specify to those of the recovery file, and omits those that a drill must not
+    /// have.
     fn apply_to(&self, recovery: &mut RecoveryFile, machine: &Machine) -> Result<(), Error> {
         let RecoveryFile { settings, files, .. } = recovery;
-        if !self.dns_names.is_empty() {
-            settings.insert("allowed_hosts".to_owned(), self.dns_names.clone().into());
-        }
         let local = Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
         let local = local.unwrap_or_default();
         let backups = settings.entry("backups").or_insert(toml! { url = local }.into());
         if let Some((backups, url)) = backups.as_table_mut().zip(self.backups.clone()) {
             backups.insert("url".to_owned(), url.into());
+        }
+        if self.purpose.drill {
+            settings.retain(|name, _| !NOT_IN_DRILL.contains(&name));
+        }
+        if !self.dns_names.is_empty() {
+            settings.insert("allowed_hosts".to_owned(), self.dns_names.clone().into());
         }
         if let Some(path) = &self.wrangler {
             files.insert(wrangler_file_name(path), read_file(path)?);
@@ -108,6 +126,23 @@ impl Init {
         settings
             .extend(self.environment.clone().map(|name| ("environment".to_owned(), name.into())));
         Ok(())
+    }
+
+    /// Checks that a recovery file has the key that a backup of its cluster records, unless the operator insists.
+    fn check_recovery_key(
+        &self,
+        file: &RecoveryFile,
+        backup: &BackupManifest,
+    ) -> Result<(), Error> {
+        let own = RecoveryFile::derive_public_key(&file.recovery_key, &backup.cluster).to_text();
+        let recorded = restore::recovery_key(backup);
+        if !self.restores_keys() || self.any_recovery_key || own == recorded {
+            return Ok(());
+        }
+        Err(Error::Setting(format!(
+            "the recovery file has the key {own}, but the backup records {recorded}. They may belong to different \
+             clusters, or the file may be outdated. If the cluster got this key after the backup, give --any-recovery-key"
+        )))
     }
 }
 
@@ -118,7 +153,10 @@ impl Init {
 pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let mut machine = Machine::inspect(&args.options, "init")?;
     machine.check_no_ca()?;
-    let recovery_path = args.recovery_file.clone().unwrap_or(machine.file_path("recovery.toml"));
+    if args.purpose.drill {
+        service::check_drill_environment(&machine)?;
+    }
+    let recovery_path = args.recovery_file.clone().unwrap_or(machine.file_path(RECOVERY_FILE));
     if let Some(origin) =
         machine.read_resume_note()?.filter(|noted| *noted != args.describe_initial_state())
     {
@@ -136,6 +174,8 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
         }
         None => prepare_node(&mut machine, &args, &recovery_path).await?,
     };
+    // The file of a drill passes this check, but the node also inherits the environment.
+    args.purpose.check(&settings).map_err(setting_error)?;
     let token = machine.read_file(OPERATOR_TOKEN)?;
     let cluster = service::start(&machine, &settings, "readyz", token.trim()).await?;
     let mut commands = String::new();
@@ -152,6 +192,10 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
+    if args.purpose.drill {
+        outln!("{}", args.purpose.notice());
+        return Ok(ExitCode::SUCCESS);
+    }
     if args.restores_keys() {
         outln!(
             "When all machines have joined, run `tallykeep members endorse --recovery-file {}`, so that auditors can \
@@ -162,8 +206,8 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
         outln!("{}\n", storage_notice(&recovery_path));
     }
     outln!("To connect an application, see `tallykeep tokens create --help`.");
-    if args.restore.is_some() {
-        outln!("{}", restore::RESTORE_NOTICE);
+    if args.purpose.successor {
+        outln!("{}", args.purpose.notice());
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -181,9 +225,10 @@ async fn prepare_node(
     let (backup, cluster) = match &args.restore {
         None => (None, name.unwrap_or("tallykeep").to_owned()),
         Some(source) => {
-            let file = find(source, name).await.map_err(setting_error)?;
-            let cluster = restore::read_cluster_name(&file).await.map_err(setting_error)?;
-            (Some(file), args.cluster.clone().unwrap_or(cluster))
+            let file = restore::choose_backup(source).await.map_err(setting_error)?;
+            let reader = restore::open_backup(&file).await.map_err(setting_error)?;
+            kept.iter().try_for_each(|kept| args.check_recovery_key(kept, reader.manifest()))?;
+            (Some(file), args.cluster.clone().unwrap_or(reader.manifest().cluster.clone()))
         }
     };
     let mut recovery = kept.map_or_else(|| recovery_file::generate(&cluster), Ok)?;
@@ -193,18 +238,19 @@ async fn prepare_node(
     }
     args.apply_to(&mut recovery, machine)?;
     machine.create_marker()?;
+    // Not earlier: the node's user must be able to enter the configuration's directory.
+    crate::os::make_new_files_private();
     machine.write_files(&recovery.files)?;
     let (text, settings) =
         machine.build_config(node.id, listen, &[node], &recovery.settings.to_string())?;
-    if !args.restores_keys() {
+    if !args.restores_keys() && !args.purpose.drill {
         recovery_file::write(&recovery, recovery_path)?;
     }
     match backup {
         _ if machine.read_resume_note()?.is_some() => {}
         None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
         Some(file) => {
-            restore::restore(&settings, &file, false).await.map_err(setting_error)?;
-            errln!("Restored {file}.");
+            restore::restore(&settings, &file, args.purpose, false).await.map_err(setting_error)?;
         }
     }
     machine.set_resume_note(&args.describe_initial_state())?;

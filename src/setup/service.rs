@@ -13,6 +13,9 @@ use super::machine::{Machine, check_ports_free};
 use super::{CONFIG, local_address, write_error};
 use crate::config::{CA_CERTIFICATE, Settings};
 
+/// The file from which the package's unit takes the node's environment.
+const ENVIRONMENT_FILE: &str = "/etc/default/tallykeep";
+
 /// Starts the node unless it is already running, and waits until `GET /{probe}` succeeds. Returns a client for the node
 /// that authenticates with `token`.
 pub(super) async fn start(
@@ -44,6 +47,25 @@ pub(super) fn has_systemd_unit(config: &Path) -> bool {
     config == Path::new(CONFIG)
         && Path::new("/run/systemd/system").exists()
         && run_systemctl(&["cat"], Stdio::null()).is_ok()
+}
+
+/// Checks that the systemd unit would not give a drill an archive, scheduled backups or witnesses. Operators copy the
+/// unit's environment file from production, because it contains the credentials for reading the backups.
+pub(super) fn check_drill_environment(machine: &Machine) -> Result<(), Error> {
+    let text = std::fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default();
+    match find_shared_variable(&text).filter(|_| has_systemd_unit(&machine.config)) {
+        Some(name) => {
+            Err(Error::Setting(format!("for a drill, remove {name} from {ENVIRONMENT_FILE}")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the first variable in an environment file that sets the archive, the backups or the witnesses.
+fn find_shared_variable(text: &str) -> Option<&str> {
+    let shared = ["TALLYKEEP__ARCHIVE__", "TALLYKEEP__BACKUPS__", "TALLYKEEP__LEDGER__WITNESSES"];
+    let mut names = text.lines().filter_map(|line| Some(line.split_once('=')?.0.trim()));
+    names.find(|name| shared.iter().any(|prefix| name.starts_with(prefix)))
 }
 
 fn run_systemctl(arguments: &[&str], stderr: Stdio) -> Result<(), Error> {
@@ -81,4 +103,20 @@ fn spawn_node(machine: &Machine, log: &Path) -> Result<(), Error> {
         machine.config.display()
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drill_keeps_its_credentials_but_no_location() {
+        let harmless =
+            "AWS_REGION=eu\n# TALLYKEEP__BACKUPS__URL=s3://b\nTALLYKEEP__RAFT__HEARTBEAT_MS=9\n";
+        assert_eq!(find_shared_variable(harmless), None);
+        for setting in ["ARCHIVE__URL", "BACKUPS__URL", "LEDGER__WITNESSES"] {
+            let name = format!("TALLYKEEP__{setting}");
+            assert_eq!(find_shared_variable(&format!("{harmless} {name}=x")), Some(&*name));
+        }
+    }
 }

@@ -410,6 +410,7 @@ fn archives() -> Vec<Seed> {
         clock_ms: 1_795_442_144_083,
         state_hash: "00".repeat(32),
         version: 3,
+        safeguards: backup::Safeguards::new(),
         files: files.collect(),
     };
     let archive = |contents: &backup::BackupManifest| {
@@ -630,7 +631,13 @@ fn subscription() -> Vec<Operation> {
     let new = NewGrant { limit: "tokens".to_owned(), amount: 20, expires_ms: Some(2_500) };
     let name = "pro".to_owned();
     vec![
-        Operation::SetPolicy(SetPolicy { namespace, type_: type_.clone(), limits, revision: None }),
+        Operation::SetPolicy(SetPolicy {
+            namespace,
+            type_: type_.clone(),
+            limits,
+            revision: None,
+            confirm: false,
+        }),
         Operation::SetPlan(SetPlan { namespace, type_: type_.clone(), name, limits: plan }),
         Operation::SetTerms(SetTerms { namespace, change, author: author.clone() }.into()),
         grant(GrantAction::Create(new)),

@@ -39,8 +39,9 @@ def test_backups_are_rotated_and_the_newest_is_restored(bucket, tmp_path: Path) 
     newest = finished()[max(finished())]
     assert bucket.Object(newest).content_length < 1 << 20
     assert sum(one.size for one in bucket.objects.filter(Prefix="backups/files/")) > 5_000_000
-    (tmp_path / "node.toml").write_text(NEW_NODE)
-    restore = [BINARY, "restore", "s3://audit/backups", "--config", tmp_path / "node.toml"]
+    config = tmp_path / "node.toml"
+    config.write_text(NEW_NODE)
+    restore = [BINARY, "restore", "s3://audit/backups", "--drill", "--config", config]
     restored = subprocess.run(restore, capture_output=True, text=True, timeout=120)
     assert restored.returncode == 0, restored
     assert f"s3://audit/{newest}" in restored.stdout

@@ -187,7 +187,8 @@ def test_a_scheduled_backup_restores_into_another_namespace(release: Release) ->
     for pod in (Pod(new, pod) for pod in new.pods()):
         assert pod.command == ["sleep", "infinity"]
         run("cp", "-a", str(copied), str(pod.volumes["data"] / "restore"))
-        pod.exec("tallykeep restore /var/lib/tallykeep/restore --config /etc/tallykeep/node.toml")
+        restore = "tallykeep restore /var/lib/tallykeep/restore --successor"
+        pod.exec(f"{restore} --config /etc/tallykeep/node.toml")
     new.helm("upgrade", REQUIRED)
     new.kubectl("delete", "pods", "--all")
     with running(new):

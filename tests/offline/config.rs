@@ -177,7 +177,7 @@ fn all_commands_with_a_configuration_see_the_same_settings() {
     // Without the variable this is an error too, so that no node starts if a command ignores it.
     fs::write(&path, FILE.replace("cluster = \"test\"", "")).unwrap();
     for command in
-        ["serve --config", "recover --config", "restore none.tar --config", "config check"]
+        ["serve --config", "recover --config", "restore none.tar --drill --config", "config check"]
     {
         let arguments = command.split(' ').chain([path.to_str().unwrap(), "--id", "9"]);
         let variables = [("TALLYKEEP__CLUSTER", "test")];

@@ -152,7 +152,7 @@ a_backup_is_restored_to_another_folder() {
   install -d -o tallykeep -g tallykeep -m 0700 /srv/tallykeep
   sed -i 's|^data = .*|data = "/srv/tallykeep"|' $configuration
   chown tallykeep /var/backups/tallykeep.tar
-  runuser -u tallykeep -- tallykeep restore /var/backups/tallykeep.tar --config $configuration >/dev/null 2>&1
+  runuser -u tallykeep -- tallykeep restore /var/backups/tallykeep.tar --successor --config $configuration >/dev/null 2>&1
   systemctl start tallykeep
   eventually has_the_entry
 }

@@ -158,20 +158,15 @@ class Scenario:
 
     def hash_restored_export(self):
         with create_cluster(self.cluster.binary) as restored:
-            # The restored cluster must not write to the archive of the original.
             self.cluster.kill()
-            hidden = self.archive.rename(self.archive.with_name("hidden"))
-            self.archive.touch()
             head, first, *_ = restored.texts[1].split("\n[[nodes]]")
             restored.texts[1] = f"{head}\n[[nodes]]{first}"
             restored.configure(data=restored.data(1))
-            restore = [restored.binary, "restore", self.backups, "--config", "node1.toml"]
+            restore = [restored.binary, "restore", self.backups, "--drill", "--config=node1.toml"]
             run_program(restore, TIMEOUT_S, restored.overrides, restored.directory)
             restored.launch(1, self.cluster.overrides)
             restored.wait_until(lambda: restored.is_ready(1), TIMEOUT_S, "the node is ready")
             digest = hash_export(restored, 1)
-        self.archive.unlink()
-        hidden.rename(self.archive)
         self.cluster.start()
         return digest
 

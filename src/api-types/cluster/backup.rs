@@ -12,6 +12,7 @@
 //!
 //! The tar file of a scheduled backup omits the state's files: its manifest refers to [shared copies](SharedCopy).
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,10 @@ const NAME_BYTES_MAX: usize = 90;
 /// Length of a SHA-256 hash in hexadecimal.
 const SUM_CHARS: u64 = 64;
 
+/// The settings of a node that protect its data, by name. An unset one is `null`. They are not part of the state, so a
+/// backup records them for comparison with the restored node's.
+pub type Safeguards = BTreeMap<String, serde_json::Value>;
+
 /// The manifest of a backup, stored as `backup.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -62,6 +67,8 @@ pub struct BackupManifest {
     pub state_hash: String,
     /// The newest command version that the Raft log may use.
     pub version: u8,
+    /// The protective settings of the node that created the backup, including the public recovery key.
+    pub safeguards: Safeguards,
     /// The database files in the backup.
     pub files: Vec<File>,
 }
@@ -441,6 +448,7 @@ mod tests {
             clock_ms: 1_700_000_000_123,
             state_hash: "00".repeat(32),
             version: 3,
+            safeguards: Safeguards::new(),
             files: files.collect(),
         }
     }

@@ -53,6 +53,7 @@ impl Node {
                 clock_ms: machine.now_ms(),
                 state_hash: hex::encode(machine.hash()),
                 version: machine.version(),
+                safeguards: inner.settings.safeguards.clone(),
                 files: listed
                     .map(|FileEntry { name, bytes, .. }| backup::File { name, bytes, shared: None })
                     .collect(),

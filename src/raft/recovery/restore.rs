@@ -7,11 +7,11 @@
 //!   membership at the same log position.
 //! - They start in a new term, [`TERM_GAP`] after the backup's. So they do not elect nodes of the old cluster, whose
 //!   last terms are smaller. Each node starts with a vote for itself, so that term has no leader.
-//! - The restored cluster gets a new incarnation, so that nodes of the old cluster are rejected.
-//! - No node votes or follows before all nodes are known to be restored from the same backup: see
-//!   [`crate::membership::join`].
+//! - The restored cluster gets a new incarnation, so that nodes of the old cluster are rejected. It has removed no ids.
+//! - No node votes or follows before all nodes are known to be restored from the same backup, and that all or
+//!   none of them are a drill: see [`crate::membership::join`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -19,14 +19,15 @@ use openraft::Membership;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 
 use tallykeep_api_types::cluster::backup::BackupManifest;
-use tallykeep_machine::{Effects, Machine};
-use tallykeep_primitives::codec::invalid_data;
+use tallykeep_machine::{Effects, Machine, SettingsRecord, Table, Write, keys};
+use tallykeep_primitives::codec::{self, invalid_data};
 use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
 
 use crate::consensus::apply::read_last_applied;
 use crate::consensus::log::Log;
 use crate::consensus::snapshot::Builder;
 use crate::membership::metadata::Metadata;
+use crate::membership::removed::store_removed;
 use crate::records::{LOG_ID, MEMBERSHIP};
 use crate::types::{LogId, NodeAddress, StoredMembership, Vote};
 
@@ -38,7 +39,7 @@ const TERM_GAP: u64 = 1_000_000_000;
 pub type Stores = (LogStore, StateStore, Snapshots);
 
 /// Initializes `stores` for node `node` of the new cluster `cluster` with these `members`. The stores must contain the
-/// state of the backup `id`, which `contents` describes.
+/// state of the backup `id`, which `contents` describes. For a drill, clears the setting of the archive.
 ///
 /// # Errors
 /// `InvalidData` if the state does not match `contents`. Also fails if a store cannot be written.
@@ -48,6 +49,7 @@ pub async fn initialize_restored(
     contents: &BackupManifest,
     (cluster, node): (&str, u64),
     members: BTreeMap<u64, NodeAddress>,
+    is_drill: bool,
 ) -> io::Result<()> {
     let (log, state, snapshots) = stores;
     check_matches_manifest(state, contents)?;
@@ -58,7 +60,13 @@ pub async fn initialize_restored(
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;
     let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership).into());
     let mark = LOG_ID.encode(&start.into());
-    state.commit(Effects::default(), start.index, mark, Some(membership))?;
+    // A drill has another state than a successor, so it counts as another backup.
+    let (id, mut effects) = match is_drill {
+        true => (format!("{id} for a drill"), clear_archive(state)?),
+        false => (id, Effects::default()),
+    };
+    effects.writes.extend(store_removed(&BTreeSet::new()).writes);
+    state.commit(effects, start.index, mark, Some(membership))?;
     state.flush()?;
     let mut raft_log = Log::new(Arc::new(log.clone()));
     raft_log.save_vote(&Vote::new(term, node)).await?;
@@ -67,6 +75,18 @@ pub async fn initialize_restored(
     // Replaces the snapshot of the backup, which has the old membership.
     Builder::new(Arc::new(state.clone()), snapshots.clone()).build_snapshot().await?;
     Ok(())
+}
+
+/// Returns the write that clears the setting of the archive. The hash chain stays unchanged, because the write is not
+/// the effect of a log entry.
+fn clear_archive(state: &StateStore) -> io::Result<Effects> {
+    let mut record = SettingsRecord::load(state)?;
+    record.settings.archive = None;
+    // A cluster that is still initializing its settings derives them from these files again.
+    record.files.values_mut().for_each(|file| file.archive = None);
+    let (key, value) = (keys::SETTINGS.to_vec(), codec::encode(&record));
+    let writes = vec![Write::Put { table: Table::Register, key, value }];
+    Ok(Effects { writes, events: Vec::new() })
 }
 
 /// Checks that `state` matches the backup's description.

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::audit::evidence::contains;
+use crate::operations::backup::restore;
 use crate::resilience::crash_points::{Traces, borrowed};
 use crate::resilience::directories::copy;
 use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until};
@@ -291,9 +292,23 @@ async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restor
     archive.verify(old.api()).await;
     old.terminate(1).await;
 
+    // A drill has the same state on all nodes, and neither writes to the archive nor erases there.
+    let (before, mut drill) = (files(&folder), TestCluster::prepare(Setup::default()));
+    for node in drill.ids() {
+        let (code, told, said) = restore(&mut drill, node, backup.as_ref(), &["--drill"]).await;
+        assert!(code == Some(0) && told.contains("changed     archive: from"), "{told}{said}");
+        assert!(!told.contains("redact") && !told.contains("endorse"), "{told}");
+    }
+    drill.start_all().await;
+    assert_eq!(drill.api().get(1, "/admin/settings").await.json()["archiveUrl"], json!(null));
+    redact(drill.api(), "b", at_ms).await;
+    drill.assert_equal_state().await;
+    drop(drill);
+    assert_eq!(files(&folder), before);
+
     let mut restored = TestCluster::prepare(archive.setup(1, ""));
-    let config = restored.config(1).display().to_string();
-    assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
+    let (code, told, said) = restore(&mut restored, 1, backup.as_ref(), &[]).await;
+    assert!(code == Some(0) && told.contains("archive     file://"), "{told}{said}");
     restored.start_node(1).await;
     let api = restored.api();
     // It has the index of `late`.

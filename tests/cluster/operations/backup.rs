@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{Load, Setup, TestCluster, run, wait_until};
+use crate::support::{Load, Setup, TestCluster, run, run_with, wait_until};
 
 /// Workers of a load.
 const WORKERS: usize = 8;
@@ -29,8 +29,9 @@ pub async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
     serde_json::from_str(&told).expect("a summary")
 }
 
-/// Runs `tallykeep restore` for a node. Returns the exit code, standard output and standard error.
-async fn restore(
+/// Runs `tallykeep restore` for a node: a successor, unless `more` has `--drill`. Returns the exit code, standard output
+/// and standard error.
+pub async fn restore(
     cluster: &mut TestCluster,
     node: u64,
     file: &Path,
@@ -39,6 +40,7 @@ async fn restore(
     let config = cluster.config(node).to_owned();
     let mut arguments = vec!["restore".as_ref(), file, "--config".as_ref(), &config];
     arguments.extend(more.iter().map(Path::new));
+    arguments.extend((!more.contains(&"--drill")).then_some(Path::new("--successor")));
     run(&arguments).output().await
 }
 
@@ -54,7 +56,7 @@ pub async fn restored(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> 
 }
 
 /// Runs [`restore`], which must fail with the error `why`.
-async fn assert_restore_rejected(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
+pub async fn assert_restore_rejected(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
     let before = names(&cluster.data(node));
     let (code, told, complaint) = restore(cluster, node, file, &[]).await;
     assert_eq!((code, told.as_str()), (Some(1), ""), "{complaint}");
@@ -213,6 +215,18 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
     assert!(told.contains("at entry "), "{told}");
     assert_eq!(names(files.path()), Some(vec![bad.clone(), good.clone()]));
 
+    // A drill must share nothing with the original cluster.
+    let config = new.config(1).display().to_string();
+    let drill = ["restore", good.to_str().expect("a path"), "--drill", "--config", &config];
+    for (variable, value, table) in [
+        ("TALLYKEEP__ARCHIVE__URL", "s3://a", "[archive]"),
+        ("TALLYKEEP__BACKUPS__URL", "s3://b", "[backups]"),
+        ("TALLYKEEP__LEDGER__WITNESSES", "[{ url = 'u', key = 'k' }]", "[[ledger.witnesses]]"),
+    ] {
+        run_with(&drill, &[(variable, value.as_ref())]).fails(1, table).await;
+        assert_eq!(names(&new.data(1)), None);
+    }
+
     // A backup of another cluster.
     new.reconfigure(1, &format!("\"{}\"", crate::support::CLUSTER), "\"another\"");
     assert_restore_rejected(&mut new, 1, &good, "--any-cluster").await;
@@ -269,10 +283,17 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
     new.wait_logged(2, "was restored from a different backup").await;
     new.wait_logged(3, "was restored from a different backup").await;
+    // A drill does not mix with a successor from the same backup either.
+    new.kill(1);
+    new.wipe(1);
+    new.kill(3);
+    assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
+    new.restart(1);
+    new.wait_logged(1, "only one of the two is a drill").await;
     let response = new.api().get(2, "/readyz").await;
     assert!(response.problem(503, "no_leader").contains("waits for all others"));
+    new.kill(1);
     for node in [1, 3] {
-        new.kill(node);
         new.wipe(node);
         restored(&mut new, &[node], &two).await;
         new.restart(node);
@@ -281,8 +302,13 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     new.assert_equal_state().await;
     new.api().check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
 
-    // A node that is restored again has forgotten what it did since, so it catches up before it votes.
+    // A drill whose configuration lists the nodes of this cluster does not join it.
     new.kill(1);
+    new.wipe(1);
+    assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
+    new.assert_start_fails(1, "A drill must list only its own nodes").await;
+
+    // A node that is restored again has forgotten what it did since, so it catches up before it votes.
     new.wipe(1);
     restored(&mut new, &[1], &two).await;
     new.start_node(1).await;

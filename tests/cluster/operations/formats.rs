@@ -117,6 +117,7 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
     let ports = Ports::reserve(2);
     let init = [
         "init".to_owned(),
+        "--successor".to_owned(),
         "--address=127.0.0.1".to_owned(),
         format!("--http-port={}", ports.numbers()[0]),
         format!("--peer-port={}", ports.numbers()[1]),
@@ -126,7 +127,7 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
     let init = init.each_ref().map(String::as_str);
     for backup in [file.as_str(), &folder, &path("backups"), &complete] {
         assert_rejected(&dir, &["restore", backup, "--check"]).await;
-        assert_rejected(&dir, &["restore", backup, "--config", &config]).await;
+        assert_rejected(&dir, &["restore", backup, "--successor", "--config", &config]).await;
         assert_rejected(&dir, &[&init[..], &["--restore", backup, "--new-keys"]].concat()).await;
     }
     let restore = ["--restore", &complete, "--recovery-file", &recovery_file];

@@ -189,6 +189,8 @@ async fn an_operator_can_act_while_the_disk_is_too_low_for_checks() {
     cluster.command_ok("tokens revoke reader").await;
     cluster.command_ok("settings set --retention 1d --yes").await;
     api.check(1, "u", 1000, 1000).await.problem(507, "insufficient_storage");
+    let (code, _, said) = cluster.command("log --type t --action a").await;
+    assert!(code == Some(4) && said.contains("[insufficient_storage]"), "{code:?}: {said}");
 }
 
 /// The node's file specifies a different directory than the cluster, whose directory is missing at first.
@@ -245,7 +247,8 @@ async fn a_restored_cluster_has_the_settings_of_its_backup() {
     let restored = async |settings| {
         let mut cluster = TestCluster::prepare(Setup::single(settings));
         let config = cluster.config(1).display().to_string();
-        assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
+        let told = run(&["restore", &backup, "--successor", "--config", &config]).succeeds().await;
+        assert!(told.contains("retention   100days") && told.contains("not locked"), "{told}");
         cluster.start_node(1).await;
         wait_tick(cluster.api()).await;
         cluster

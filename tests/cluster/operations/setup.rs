@@ -1,6 +1,7 @@
 //! `tallykeep init` and `join`, with a directory and two ports for each machine. `tests/install` has real hosts, and
 //! load.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +19,9 @@ use tallykeep_tlog::{KeyKind, SecretKey};
 use tallykeep_tls::Trust;
 
 use super::formats::{current_release, find_releases, pack, unpack};
-use crate::support::{Api, Ports, Process, Response, check_body, is_free, run, wait_until};
+use crate::support::{
+    Api, Ports, Process, Response, check_body, is_free, run, run_with, wait_until,
+};
 
 /// A machine. Dropping it kills its node.
 struct Host {
@@ -53,16 +56,16 @@ impl Host {
 
     /// Starts `init …` or `join …`.
     fn start(&self, command: &str) -> Process {
-        self.start_at("127.0.0.1", command)
+        self.start_with("127.0.0.1", command, &[])
     }
 
-    fn start_at(&self, address: &str, command: &str) -> Process {
+    fn start_with(&self, address: &str, command: &str, environment: &[(&str, &OsStr)]) -> Process {
         let (root, ports) = (self.root.path().display(), self.ports.numbers());
         let line = format!(
             "{command} --address {address} --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
             ports[0], ports[1]
         );
-        run(&line.split(' ').collect::<Vec<_>>())
+        run_with(&line.split(' ').collect::<Vec<_>>(), environment)
     }
 
     /// Starts a command as the operator on this machine.
@@ -169,6 +172,14 @@ impl Drop for Host {
     }
 }
 
+/// Asserts that only the owner has access to `path`, and to everything below it.
+fn assert_private(path: &Path) {
+    // A running node deletes files.
+    let mode = path.metadata().map_or(0, |it| it.permissions().mode());
+    assert_eq!(mode & 0o077, 0, "{}", path.display());
+    fs::read_dir(path).into_iter().flatten().flatten().for_each(|it| assert_private(&it.path()));
+}
+
 async fn fails(mut command: Process, why: &str) {
     let (code, _, errors) = command.output().await;
     assert!(code != Some(0) && errors.contains(why), "expected {why:?}, got {code:?}: {errors}");
@@ -262,7 +273,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
 async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
     let host = Host::new();
     // This address is reserved for documentation, so nothing forwards it.
-    let (code, printed, errors) = host.start_at("203.0.113.7", "init").output().await;
+    let (code, printed, errors) = host.start_with("203.0.113.7", "init", &[]).output().await;
     assert!(code == Some(0) && errors.contains("not an address of this machine"), "{errors}");
     let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
     assert!(printed.contains(&format!("tallykeep join 203.0.113.7:{} ", ports[0])), "{printed}");
@@ -355,6 +366,31 @@ async fn joining_requires_a_valid_token() {
         response.problem(409, "token_used");
     }
     first.has_voters(&[1, 2]).await;
+
+    // A removed machine does not get its id again, and neither does another.
+    first.operate("members remove 2").succeeds().await;
+    let admit = async |command: &str, body: &Value| {
+        let token = token(command);
+        let api = first.api().with_token(token.split('.').next());
+        api.post(1, "/admin/join", body.to_string()).await
+    };
+    let mut assignment = admit(&commands[1], &impostor).await.json()["assignment"].take();
+    assert_eq!(std::mem::replace(&mut assignment["id"], 2.into()), 3);
+    let (mut returning, unused) = (impostor.clone(), first.join_command("").await);
+    returning["assignment"] = assignment;
+    admit(&unused, &returning).await.problem(409, "node_removed");
+
+    // A new CA ends used and unused tokens, even before the node has loaded it.
+    let new = first.path("new").display().to_string();
+    run(&["certs", "init", &new, "--cluster", "tallykeep"]).succeeds().await;
+    let both = ["etc/ca.crt", "new/ca.crt"].map(|it| fs::read_to_string(first.path(it)).unwrap());
+    fs::write(first.path("etc/ca.crt"), both.concat()).unwrap();
+    assert_eq!(admit(&commands[1], &impostor).await.status, 200);
+    fs::copy(first.path("new/ca.key"), first.path("etc/ca.key")).unwrap();
+    for command in [&commands[1], &unused] {
+        admit(command, &impostor).await.problem(409, "token_used");
+    }
+    assert_eq!(admit(&first.join_command("").await, &impostor).await.status, 200);
 }
 
 #[tokio::test]
@@ -405,6 +441,12 @@ async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_clu
     let command = format!("init --recovery-file {}", path.display());
     Host::new().is_refused(&command, "already exists").await;
 
+    assert!(host.operate("status").succeeds().await.contains("recovery_file_on_node"));
+    fs::rename(&path, host.path("away.toml")).unwrap();
+    assert!(!host.api().has_finding(1, "recovery_file_on_node").await);
+    fs::rename(host.path("away.toml"), &path).unwrap();
+    assert_private(&host.path("lib/data"));
+
     let refresh = |name: &str, options: &[&str]| {
         let [file, config] = [name, "etc/node.toml"].map(|it| host.path(it).display().to_string());
         run(&[&["config", "recovery-file", &file, "--config", &config], options].concat())
@@ -415,6 +457,8 @@ async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_clu
     expected["files"]["operator.token"] = "changed".into();
     assert_eq!(host.read_toml("etc/recovery.toml"), expected);
 
+    // A stolen key must not seem replaced.
+    fails(refresh("etc/recovery.toml", &["--new-key"]), "already exists").await;
     fails(refresh("new.toml", &[]), "--new-key").await;
     let printed: toml::Table =
         refresh("new.toml", &["--new-key"]).succeeds().await.parse().unwrap();
@@ -432,12 +476,14 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     let url = old.operate("tokens create shop --scope check --connection-string").succeeds().await;
     let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
     let recovery_file = old.path("etc/recovery.toml");
-    let restore = format!("init --restore {backup} --recovery-file {}", recovery_file.display());
+    let init = format!("init --restore {backup} --successor");
+    let restore = format!("{init} --recovery-file {}", recovery_file.display());
+    let drill = restore.replace("--successor", "--drill");
     new.is_refused(&restore, "backup.tar").await;
     old.operate(&format!("backup {backup}")).succeeds().await;
     let policy = old.keep_policy().await;
     old.kill().await;
-    new.is_refused(&format!("init --restore {backup}"), "--new-keys").await;
+    new.is_refused(&init, "--new-keys").await;
     new.is_refused(&format!("{restore} --cluster other"), "does not belong").await;
 
     let obstacle = new.path("lib/tallykeep.log");
@@ -445,6 +491,7 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     fails(new.start(&restore), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
     fails(new.start("init"), "was started with the backup").await;
+    fails(new.start(&drill), "and --successor").await;
     assert!(new.start(&restore).succeeds().await.contains("members endorse"));
     has_the_entry(&new).await;
     let url = url.trim().replace(&old.http(), &new.http());
@@ -457,9 +504,37 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     Host::new().is_refused(&join.replace(&old.http(), &new.http()), "predates a restore").await;
 
     let other = Host::new();
-    other.start(&format!("init --restore {backup} --new-keys")).succeeds().await;
+    let told = other.start(&format!("{init} --new-keys")).succeeds().await;
+    let changed = told.lines().filter_map(|line| line.strip_prefix("changed")?.split(':').next());
+    let changed = Vec::from_iter(changed.map(str::trim));
+    assert_eq!(changed, ["auth.operator_sha256", "backups", "ledger.recovery_key"], "{told}");
     has_the_entry(&other).await;
     assert_ne!(other.read_toml("etc/recovery.toml"), old.read_toml("etc/recovery.toml"));
+
+    // The recovery file of another cluster with the same name is accepted only on request.
+    let (spare, mut file) = (Host::new(), other.read_toml("etc/recovery.toml"));
+    let shared: toml::Table = "archive.url = 's3://a'\nallowed_hosts = ['tally.invalid']\n\
+        ledger.witnesses = [{ url = 'u', key = 'k' }]"
+        .parse()
+        .unwrap();
+    file["settings"].as_table_mut().unwrap().extend(shared);
+    fs::write(other.path("foreign.toml"), file.to_string()).unwrap();
+    let foreign = drill
+        .replace(recovery_file.to_str().unwrap(), other.path("foreign.toml").to_str().unwrap());
+    spare.is_refused(&foreign, "--any-recovery-key").await;
+    let foreign = format!("{foreign} --any-recovery-key");
+
+    // A drill takes no location from the recovery file or the environment, and cannot be endorsed.
+    let variable = [("TALLYKEEP__BACKUPS__URL", "s3://b".as_ref())];
+    fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
+    assert!(!spare.path("lib/tallykeep.pid").exists(), "no node may have started");
+    let told = spare.start(&foreign).succeeds().await;
+    assert!(told.contains("This is a drill") && !told.contains("endorse"), "{told}");
+    has_the_entry(&spare).await;
+    let settings = spare.read_toml("etc/node.toml");
+    for name in ["allowed_hosts", "archive", "backups", "ledger"] {
+        assert!(!settings.contains_key(name), "{settings}");
+    }
 
     // The auditor's file accepts the restored cluster once its own recovery key has endorsed it.
     let endorse = |owner: &Host, option: &str| {
@@ -490,7 +565,7 @@ async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
         unpack(&release.join("recovery.tar.gz"), host.root.path());
         let dir = host.path("recovery").display().to_string();
         let key = format!("--recovery-file {dir}/recovery.toml");
-        host.start(&format!("init --restore {dir}/backup.tar {key}")).succeeds().await;
+        host.start(&format!("init --restore {dir}/backup.tar --successor {key}")).succeeds().await;
         let token = fs::read_to_string(host.path("recovery/token")).unwrap();
         let application = host.api().with_token(Some(&token));
         application.check(1, "alice", 5, 60_000).await.assert_allowed(5, 4);

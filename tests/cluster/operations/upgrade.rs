@@ -202,6 +202,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
         snapshot_log_bytes: u64::MAX,
         disk_reserve_bytes: 0,
         version_max,
+        safeguards: Default::default(),
     };
     let bytes = 1 << 20;
     let options = StateOptions {

@@ -261,6 +261,7 @@ impl Host {
             snapshot_log_bytes: self.world.plan.snapshot_log_bytes,
             disk_reserve_bytes: 0,
             version_max: VERSION_MAX,
+            safeguards: Default::default(),
         }
     }
 

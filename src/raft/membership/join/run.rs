@@ -250,7 +250,9 @@ impl Runner<'_> {
                         "another node was restored from a backup, but this one was not"
                     }
                     Mismatch::NotRestored => "the peer has not been restored from the backup",
-                    Mismatch::OtherBackup => "the peer was restored from a different backup",
+                    Mismatch::OtherBackup => {
+                        "the peer was restored from a different backup, or only one of the two is a drill"
+                    }
                     Mismatch::OtherMembers => "the peer has a different list of nodes",
                 };
                 tracing::warn!(id, peer, "the cluster cannot start: {why}");
@@ -272,7 +274,8 @@ impl Runner<'_> {
 fn other_cluster_error(peer: u64) -> io::Error {
     io::Error::other(format!(
         "this node was restored from a backup, and node {peer} has data that is not from that backup. Restore all \
-         nodes of a cluster, or none. If only this node has lost its data, empty its data directory and start it"
+         nodes of a cluster, or none. A drill must list only its own nodes. If this is no drill, and only this node \
+         has lost its data, empty its data directory and start it"
     ))
 }
 

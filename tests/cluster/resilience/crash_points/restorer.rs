@@ -64,10 +64,10 @@ impl Restorer {
             .await
     }
 
-    fn arguments(&mut self) -> [String; 4] {
+    fn arguments(&mut self) -> [String; 5] {
         let config = self.cluster.config(NODE).to_string_lossy().into_owned();
         let backup = self.backup.to_string_lossy().into_owned();
-        ["restore".to_owned(), backup, "--config".to_owned(), config]
+        ["restore".to_owned(), backup, "--successor".to_owned(), "--config".to_owned(), config]
     }
 }
 
@@ -79,7 +79,7 @@ impl Subject for Restorer {
         let data = self.cluster.data(NODE);
         let is_marked = data.join("RESTORING").exists();
         if is_marked {
-            let [_, _, option, config] = self.arguments();
+            let [.., option, config] = self.arguments();
             let (code, _, complaint) = run(&["serve", &option, &config]).output().await;
             assert_eq!(code, Some(1), "{complaint}");
             assert!(complaint.contains("restore the backup again"), "{complaint}");
