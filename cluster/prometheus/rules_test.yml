@@ -211,6 +211,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires_soon", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="token_expires", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="outdated_node", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="recovery_file_on_node", severity="warning"}', values: '1x40' }
     promql_expr_test:
       - expr: *firing
@@ -248,6 +249,7 @@ tests:
           - { labels: '{alertname="TallykeepWarning", finding="quota_near"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="signing_keys_missing"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="token_expires"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="outdated_node"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="recovery_file_on_node"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="witness_rejects"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="witness_unavailable"}', value: 1 }
