@@ -12,6 +12,7 @@
 mod file;
 mod find;
 mod name;
+mod prune;
 mod schedule;
 mod store;
 
@@ -37,6 +38,7 @@ use tallykeep_storage::{DiskSpace, disk_space};
 pub use file::BackupFile;
 pub use find::find;
 use name::{Name, sanitize_cluster};
+use prune::Fault;
 use schedule::Listing;
 pub use schedule::Schedule;
 pub use store::with_context;
@@ -70,6 +72,8 @@ struct Status {
     newest_ms: Option<u64>,
     error: Option<String>,
     deleted_for_space: bool,
+    /// The kept backups that were found broken when garbage was last collected, by their file names.
+    broken: BTreeMap<String, Fault>,
     /// The size of the state when this node last began a backup.
     state_bytes: u64,
     /// The backups that existed when garbage was last collected, unless this node has begun one since.
@@ -107,7 +111,7 @@ impl Backups {
 
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
-        let Status { newest_ms, error, deleted_for_space, .. } = self.status.lock().clone();
+        let Status { newest_ms, error, deleted_for_space, broken, .. } = self.status.lock().clone();
         let (url, interval_ms) = (self.store.url.clone(), self.schedule.interval_ms);
         tallykeep_api_types::Backups {
             url,
@@ -115,6 +119,7 @@ impl Backups {
             interval_ms,
             error,
             deleted_for_space,
+            broken: broken.iter().map(|(name, it)| format!("{name}: {}", it.reason)).collect(),
         }
     }
 
@@ -127,7 +132,8 @@ impl Backups {
     }
 
     /// Returns the URL of each backup of the cluster, with the time at which its rotation is due, in ms since the Unix
-    /// epoch. Backups of other incarnations have no such time. If the listing fails, returns the location's URL.
+    /// epoch. Unreadable backups and those of other incarnations have no such time. If the listing fails, returns the
+    /// location's URL.
     pub async fn list_rotations(&self, node: &Node) -> BTreeMap<String, Option<u64>> {
         let cluster = sanitize_cluster(node.cluster());
         let listed = timeout(LIST_TIMEOUT, self.store.list(|name| name.cluster == cluster)).await;
@@ -139,8 +145,12 @@ impl Backups {
             [self.store.url_of(&name), format!("{url}/files/{:032x}_*", name.incarnation)]
         });
         let others: Vec<_> = others.map(|url| (url, None)).collect();
-        let rotations = own.verified.iter().rev().enumerate().map(|(newer, name)| {
-            (self.store.url_of(name), Some(self.schedule.rotation_ms(&own, newer, node.now_ms())))
+        let (broken, mut newer) = (self.status.lock().broken.clone(), 0);
+        let rotations = own.verified.iter().rev().map(|name| {
+            let fault = broken.get(&name.to_string());
+            let due_ms = self.schedule.rotation_ms(&own, newer, node.now_ms());
+            newer += usize::from(fault.is_none());
+            (self.store.url_of(name), fault.is_none_or(|it| it.is_understood).then_some(due_ms))
         });
         rotations.chain(others).collect()
     }
@@ -241,18 +251,17 @@ impl Backups {
 
     async fn remove_obsolete(&self, node: &Node, incarnation: u128) -> io::Result<()> {
         let listing = self.list(incarnation).await?;
-        self.status.lock().deleted_for_space &= listing.verified.len() < self.schedule.keep;
+        let wanted = self.schedule.keep + self.status.lock().broken.len();
+        self.status.lock().deleted_for_space &= listing.verified.len() < wanted;
         let mut result = Ok(());
-        for name in self.schedule.obsolete_files(&listing, node.id(), node.now_ms()) {
-            match self.store.remove(name).await {
-                Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
-                Err(error) => result = Err(with_context(format!("cannot remove {name}"), &error)),
+        for name in &listing.partial {
+            if self.schedule.is_abandoned(name, node.id(), node.now_ms()) {
+                result = result.and(self.store.remove(name).await);
             }
         }
         if self.status.lock().collected.as_ref() != Some(&listing) {
-            let collected = self.store.collect_garbage(incarnation, node.id(), &[]).await;
-            collected.map_err(|error| with_context("cannot remove unused files", &error))?;
-            self.status.lock().collected = Some(listing);
+            let left = self.prune((incarnation, node.id()), self.schedule.keep, None, &[]).await?;
+            self.status.lock().collected = left;
         }
         result
     }
@@ -270,28 +279,33 @@ impl Backups {
         blocking(move || Ok(dir.metadata()?.dev() == data.metadata()?.dev())).await
     }
 
-    /// Removes the oldest backups until the disk has room for `bytes` more. Never removes the newest one, or the copies
-    /// of the `pending` files.
+    /// Removes the oldest backups until the data disk has room for `bytes` more. Never removes the newest intact one, or
+    /// the copies of the `pending` files. Does nothing on another disk, where a lack of space cannot stop the node.
     async fn make_room(&self, node: &Node, bytes: u64, pending: &[File]) -> io::Result<()> {
         let Some(incarnation) = incarnation(node) else { return Ok(()) };
-        while let Some(DiskSpace { free, size }) = self.measure_space().await? {
+        while self.shares_disk_with_data().await?
+            && let Some(DiskSpace { free, size }) = self.measure_space().await?
+        {
             // Compactions can rewrite the state faster than backups are removed, while a snapshot and a backup's
             // checkpoint each keep older files.
-            let growth = (2 * self.status.lock().state_bytes).min(size / 3);
-            let headroom = if self.shares_disk_with_data().await? { growth } else { 0 };
+            let headroom = (2 * self.status.lock().state_bytes).min(size / 3);
             if free >= self.free_bytes_min.saturating_add(bytes + headroom) {
                 break;
             }
-            let Listing { verified, partial } = self.list(incarnation).await?;
+            let Listing { mut verified, partial } = self.list(incarnation).await?;
+            let broken = self.status.lock().broken.clone();
+            verified.retain(|name| broken.get(&name.to_string()).is_none_or(|it| it.is_understood));
             let [oldest, _, ..] = &verified[..] else { break };
             // The copies of a peer that is writing are not collected, so removing its backups would free nothing.
             if oldest.node != node.id() && partial.iter().any(|it| it.node == oldest.node) {
                 break;
             }
-            self.store.remove(oldest).await?;
+            self.prune((incarnation, node.id()), 1, Some(oldest), pending).await?;
+            if self.list(incarnation).await?.verified.contains(oldest) {
+                break;
+            }
             tracing::warn!(file = %oldest, free, "removed the oldest backup to free disk space");
             self.status.lock().deleted_for_space = true;
-            self.store.collect_garbage(incarnation, node.id(), pending).await?;
         }
         Ok(())
     }

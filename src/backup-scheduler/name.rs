@@ -51,6 +51,11 @@ impl Name {
         format!("{:032x}_node{}_", self.incarnation, self.node)
     }
 
+    /// Returns the name of a new shared copy of this backup. `sha256` is the file's hash, in hexadecimal.
+    pub fn copy_name(&self, sha256: &str) -> String {
+        format!("{}{}_{sha256}", self.copy_prefix(), self.time_ms)
+    }
+
     /// Returns the sort key among the backups of one incarnation. The log index comes first, because a clock can be
     /// wrong.
     pub fn sort_key(&self) -> (u64, u64) {
@@ -65,6 +70,15 @@ impl fmt::Display for Name {
         let time = time.unwrap_or_default().format(TIME_FORMAT);
         write!(to, "{cluster}_{time}_{incarnation:032x}_{applied}_node{node}.tar")
     }
+}
+
+/// Returns the time of the backup that wrote a shared copy, which may be unfinished. Returns `None` unless `copy` is a
+/// [`Name::copy_name`] of this incarnation.
+pub(crate) fn parse_copy_time_ms(copy: &str, incarnation: u128) -> Option<u64> {
+    let rest = copy.strip_prefix(&format!("{incarnation:032x}_node"))?;
+    let rest = rest.strip_suffix(tallykeep_runtime::partial::SUFFIX).unwrap_or(rest);
+    let [_, time_ms, sha256] = rest.split('_').collect::<Vec<_>>()[..] else { return None };
+    time_ms.parse().ok().filter(|_| hex::decode_to_slice(sha256, &mut [0; 32]).is_ok())
 }
 
 /// Converts a cluster name for use in a file name: replaces special characters with `-`, and truncates it.

@@ -53,21 +53,17 @@ impl Schedule {
         listing.partial.iter().any(|name| name.node != node && is_recent(name))
     }
 
-    /// Returns when the backup is due that displaces one with `newer` backups after it.
+    /// Returns when the backup is due that displaces one with `newer` intact backups after it.
     pub(crate) fn rotation_ms(self, listing: &Listing, newer: usize, now_ms: u64) -> u64 {
         let overdue = usize::from(!self.has_current_backup(listing, now_ms));
         let periods = self.keep.saturating_sub(newer + overdue) as u64;
         (now_ms / self.interval_ms + periods).saturating_mul(self.interval_ms).max(now_ms)
     }
 
-    /// Returns the files that `node` may remove while it is not writing: old backups, and abandoned partial ones.
-    pub(crate) fn obsolete_files(self, listing: &Listing, node: u64, now_ms: u64) -> Vec<&Name> {
-        let old = &listing.verified[..listing.verified.len().saturating_sub(self.keep)];
-        let abandoned = listing.partial.iter().filter(|name| {
-            let age = Duration::from_millis(name.time_ms.abs_diff(now_ms));
-            name.node == node || age > 2 * self.write_timeout()
-        });
-        old.iter().chain(abandoned).collect()
+    /// Returns true if `node` may remove the partial backup `name` while it is not writing.
+    pub(crate) fn is_abandoned(self, name: &Name, node: u64, now_ms: u64) -> bool {
+        let age = Duration::from_millis(name.time_ms.abs_diff(now_ms));
+        name.node == node || age > 2 * self.write_timeout()
     }
 }
 
@@ -95,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_backup_is_left_to_its_writer_for_a_while_and_replaces_no_other() {
+    fn a_partial_backup_is_left_to_its_writer_for_a_while() {
         let own = Listing {
             verified: vec![name(0, 1), name(6, 2), name(12, 3)],
             partial: vec![name(18, 2)],
@@ -103,9 +99,8 @@ mod tests {
         assert!(SCHEDULE.is_peer_writing(&own, 1, 20 * HOUR_MS));
         assert!(!SCHEDULE.is_peer_writing(&own, 1, 21 * HOUR_MS));
         assert!(!SCHEDULE.is_peer_writing(&own, 2, 20 * HOUR_MS));
-        let (oldest, partial) = (&own.verified[0], &own.partial[0]);
-        assert_eq!(SCHEDULE.obsolete_files(&own, 1, 30 * HOUR_MS), [oldest]);
-        assert_eq!(SCHEDULE.obsolete_files(&own, 1, 31 * HOUR_MS), [oldest, partial]);
-        assert_eq!(SCHEDULE.obsolete_files(&own, 2, 18 * HOUR_MS), [oldest, partial]);
+        assert!(!SCHEDULE.is_abandoned(&own.partial[0], 1, 30 * HOUR_MS));
+        assert!(SCHEDULE.is_abandoned(&own.partial[0], 1, 31 * HOUR_MS));
+        assert!(SCHEDULE.is_abandoned(&own.partial[0], 2, 18 * HOUR_MS));
     }
 }

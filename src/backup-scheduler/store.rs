@@ -8,8 +8,9 @@
 //! 2. Every other copy gets a new name. So a copy that was garbage once is never needed again, however late its removal
 //!    arrives.
 //! 3. The copies of a node are not garbage to the others while it has a marker.
+//! 4. A backup refers to no copy that is newer than itself. So even an unreadable backup cannot need the later ones.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::io::{self, BufReader, Cursor, ErrorKind, Read};
@@ -19,11 +20,11 @@ use std::sync::Weak;
 
 use object_store::buffered::BufWriter;
 use object_store::path::Path as Key;
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio_util::io::SyncIoBridge;
 
 use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
-use tallykeep_api_types::cluster::backup::{self, BackupManifest, CorruptBackup, SharedCopy};
+use tallykeep_api_types::cluster::backup::{self, BackupManifest, SharedCopy};
 use tallykeep_archive::Location;
 use tallykeep_raft::Backup;
 use tallykeep_runtime::background::{self, blocking};
@@ -90,64 +91,29 @@ impl Store {
     /// Removes a verified or partial backup, but not its shared copies. Succeeds if another node has already removed it.
     pub async fn remove(&self, name: &Name) -> io::Result<()> {
         self.delete(&self.object_key(name)).await?;
-        self.delete(&self.partial_key(name)).await
-    }
-
-    async fn delete(&self, key: &Key) -> io::Result<()> {
-        match self.location.store.delete(key).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Removes the shared copies of an incarnation that no backup needs. `node` is the caller, and `pending` are the
-    /// files of its unfinished backup. Does nothing if another node changes the backups meanwhile.
-    pub async fn collect_garbage(
-        &self,
-        incarnation: u128,
-        node: u64,
-        pending: &[backup::File],
-    ) -> io::Result<()> {
-        let Location { store, prefix, .. } = &self.location;
-        // The copies are listed first, so that the marker or the backup of each is in the second listing.
-        let copies = store.list_with_delimiter(Some(&prefix.clone().join(SHARED_DIR))).await?;
-        let is_own = |name: &Name| name.incarnation == incarnation;
-        let listing = self.list(is_own).await?;
-        let pending = pending.iter().filter_map(|file| file.shared.as_ref());
-        let mut needed: HashSet<_> = pending.map(|copy| copy.name.clone()).collect();
-        for name in &listing.verified {
-            needed.extend(self.read_copies(name).await?.into_iter().map(|copy| copy.name));
-        }
-        // A listing is not atomic, and a backup may have been replaced before it was read.
-        if self.list(is_own).await? != listing {
-            return Ok(());
-        }
-        let writers = listing.partial.iter().filter(|name| name.node != node);
-        let writers: Vec<_> = writers.map(Name::copy_prefix).collect();
-        for copy in copies.objects {
-            let name = copy.location.filename().unwrap_or_default();
-            let is_needed = needed.contains(name) || writers.iter().any(|it| name.starts_with(it));
-            if !is_needed && name.starts_with(&format!("{incarnation:032x}_")) {
-                self.delete(&copy.location).await?;
-            }
-        }
+        self.delete(&self.partial_key(name)).await?;
+        tracing::info!(file = %name, "removed an old or unfinished backup");
         Ok(())
     }
 
-    /// Returns the shared copies that a backup needs. A backup that is corrupt or was removed needs none.
-    async fn read_copies(&self, name: &Name) -> io::Result<Vec<SharedCopy>> {
-        let file = self.file(name);
-        match blocking(move || backup::verify(file.open()?)).await {
-            Ok((contents, _)) => {
-                Ok(contents.files.into_iter().filter_map(|it| it.shared).collect())
-            }
-            Err(error) if CorruptBackup::is_cause_of(&error) => Ok(Vec::new()),
-            // A flipped bit can also look like another format.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unsupported) => {
-                Ok(Vec::new())
-            }
-            Err(error) => Err(with_context(name, &error)),
+    /// Removes a file. Succeeds if another node has already removed it.
+    pub async fn delete(&self, key: &Key) -> io::Result<()> {
+        match self.location.store.delete(key).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(with_context(format!("cannot remove {key}"), &error.into())),
         }
+    }
+
+    /// Lists the files in the directory of the shared copies.
+    pub async fn list_copies(&self) -> io::Result<Vec<ObjectMeta>> {
+        let Location { store, prefix, .. } = &self.location;
+        Ok(store.list_with_delimiter(Some(&prefix.clone().join(SHARED_DIR))).await?.objects)
+    }
+
+    /// Verifies the tar file of a backup, and returns its manifest.
+    pub async fn read_manifest(&self, name: &Name) -> io::Result<BackupManifest> {
+        let file = self.file(name);
+        blocking(move || Ok(backup::verify(file.open()?)?.0)).await
     }
 
     /// Writes the marker of a new backup, and assigns a shared copy to each file of `contents`. Returns the size of the
@@ -166,10 +132,12 @@ impl Store {
         }
         let prefix = name.copy_prefix();
         let mut known = HashMap::new();
-        if let Some(last) = self.list(|it| it.copy_prefix() == prefix).await?.verified.last() {
-            // A backup that cannot be read must not prevent its own replacement.
-            let copies = self.read_copies(last).await.unwrap_or_default();
-            known.extend(copies.into_iter().map(|it| (it.sha256, it.name)));
+        let own = self.list(|it| it.copy_prefix() == prefix && it.time_ms <= name.time_ms).await?;
+        // A backup that cannot be read must not prevent its own replacement.
+        if let Some(last) = own.verified.last()
+            && let Ok(last) = self.read_manifest(last).await
+        {
+            known.extend(last.shared_files().map(|(_, it)| (it.sha256.clone(), it.name.clone())));
         }
         let mut new_bytes = 0;
         for file in &mut contents.files {
@@ -177,7 +145,7 @@ impl Store {
             let sha256 = background::run("backup", || hash(reader, |_, _| Ok(()))).await?;
             let name = known.get(&sha256).cloned().unwrap_or_else(|| {
                 new_bytes += file.bytes;
-                format!("{prefix}{}_{sha256}", name.time_ms)
+                name.copy_name(&sha256)
             });
             file.shared = Some(SharedCopy { name, sha256 });
         }

@@ -54,6 +54,10 @@ impl Error {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
+            // A lack of space applies to the whole cluster, and lasts until an operator acts.
+            ErrorKind::Server if error.status() == Some(507) && !error.may_be_applied() => {
+                Self::Rejected(format_error(error))
+            }
             ErrorKind::Protocol if error.node_errors().is_empty() => {
                 Self::Cluster(format_error(error))
             }

@@ -72,7 +72,7 @@ pub(super) fn resolve(
         let limits = Some(limits.clone());
         let set = |binding: &Binding| {
             let namespace = binding.namespace.id();
-            SetPolicy { namespace, type_: r#type.clone(), limits, revision: None }
+            SetPolicy { namespace, type_: r#type.clone(), limits, revision: None, confirm: false }
         };
         Ok(found.map(set))
     };

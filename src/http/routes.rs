@@ -292,7 +292,7 @@ fn build_route_table() -> Vec<Entry> {
                     .response_body::<api::StoreResponse>().error_statuses(&[409])),
         delete("/admin/policies/{type}", ADMIN, policies::delete)
             .openapi_doc("deletePolicy", "Delete the policy of a type",
-                |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>()),
+                |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>().error_statuses(&[409])),
         put("/admin/policies/{type}/plans/{plan}", ADMIN, policies::put_plan)
             .openapi_doc("putPlan", "Create or change a plan of a policy",
                 |it| operations::describe_plan_change(it).strict_request_body::<api::NewPlan>().response_body::<api::SuccessResponse>()),

@@ -135,6 +135,13 @@ pub enum Outcome {
     PolicySet {
         /// The limits of the previous policy, if any.
         before: Option<Limits>,
+        /// The use of the policy, if it was removed.
+        removed: Option<PolicyUse>,
+    },
+    /// The policies of some domains were replaced.
+    DomainsSet {
+        /// The total use of the removed policies.
+        removed: PolicyUse,
     },
     /// A plan was stored or removed.
     PlanSet {
@@ -405,6 +412,18 @@ pub enum Rejection {
     WouldEndPeriod,
     /// A commit's cost is a single number, but its metered limits were reserved with different costs.
     AmbiguousCost,
+    /// The removal of policies that are in use was not confirmed.
+    PolicyInUse(PolicyUse),
+}
+
+/// What depends on one or more policies. Their removal must be confirmed unless both counts are 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PolicyUse {
+    /// The number of identifiers with terms.
+    pub identifiers: u64,
+    /// The number of open periods of metered limits.
+    pub open_periods: u64,
 }
 
 /// The result of a group of commands.

@@ -59,6 +59,8 @@ tallykeep_primitives::records! {
 pub const OUTCOMES: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
 /// The format of the active legal holds.
 pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
+/// The format of a type's number of open periods.
+pub const OPEN_PERIODS: Format<u64> = Format::new("the number of a type's open periods");
 /// The format of a client's number of unsettled reservations.
 pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
 /// The format of the namespaces' object counts and sizes.

@@ -96,7 +96,7 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
     cells,
     Object.keys(limits).map((text) => text.replace(/ \(|\)/g, "")),
   );
-  await fetch(`${endpoint}/admin/policies/kinds`, { method: "DELETE" });
+  await fetch(`${endpoint}/admin/policies/kinds?confirm=true`, { method: "DELETE" });
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -142,8 +142,14 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await other.getByText(/Another user has changed/).waitFor();
   await shown(other, "api", "RATE_LIMITER", softText);
   await picture(other, "policy-changed");
+  // The node asks again, although the page has not seen these terms.
+  const body = JSON.stringify({ type: "api", identifier: "mallory", block: {} });
+  const headers = { "Content-Type": "application/json" };
+  assert.equal((await fetch(`${endpoint}/terms`, { method: "POST", headers, body })).status, 200);
   await press(other, "Delete…");
   await press(dialog(other), "Delete");
+  await other.getByText(/customers with terms: 1, open billing periods: 0/).waitFor();
+  await press(dialog(other), "Confirm");
   await other.getByText("There are no policies").waitFor();
   assert.equal((await check("user-1")).body.code, "no_policy");
   assert.deepEqual([page.faults, other.faults], [[], []]);

@@ -46,8 +46,8 @@ export function deletePolicy(policy, status, done) {
       " will need limits of their own. ",
       `Its plans are deleted too, and so are its customers' terms: ${formatCount(policy.identifiers)}.`,
     ],
-    async apply() {
-      await request(policyPath(policy), { method: "DELETE", revision: policy.revision });
+    async apply(confirm) {
+      await request(policyPath(policy, confirm), { method: "DELETE", revision: policy.revision });
       return "The policy was deleted.";
     },
   });

@@ -48,6 +48,9 @@ pub struct Backups {
     /// Whether there are fewer backups than configured, because the node has deleted the oldest to free disk space.
     #[serde(default)]
     pub deleted_for_space: bool,
+    /// The kept backups that this node has found broken or unreadable, oldest first, each as `NAME: REASON`.
+    #[serde(default)]
+    pub broken: Vec<String>,
 }
 
 /// The Raft state of the cluster, as seen by the responding node.

@@ -517,7 +517,7 @@ pub struct Policy {
     pub limits: Limits,
     /// The plans, ordered by name.
     pub plans: Vec<Plan>,
-    /// The number of identifiers with terms. Under a token bucket, one whose terms have ended counts for another day.
+    /// The number of identifiers with terms.
     pub identifiers: u64,
     /// The policy's revision, for `If-Match`. It changes whenever the policy's limits change.
     pub revision: u64,

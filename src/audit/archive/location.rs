@@ -35,6 +35,9 @@ impl Location {
                 "expected file:///directory or s3://bucket/prefix, without credentials".into()
             );
         }
+        if parsed.scheme() == "s3" {
+            check_endpoint(|name| std::env::var(name).ok())?;
+        }
         tallykeep_tls::install_provider();
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
         let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
@@ -49,5 +52,36 @@ impl Location {
         };
         let dir = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
         Ok(Self { store, prefix, dir })
+    }
+}
+
+/// Rejects an endpoint with plain HTTP unless that is allowed, because each request would fail with only "builder error".
+/// `var` reads an environment variable.
+fn check_endpoint(var: impl Fn(&str) -> Option<String>) -> Result<(), String> {
+    let endpoint =
+        ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().find_map(&var);
+    let allow = var("AWS_ALLOW_HTTP").unwrap_or_default().to_ascii_lowercase();
+    let is_allowed = ["true", "1", "on", "yes", "y"].contains(&&*allow);
+    if endpoint.is_some_and(|url| url.starts_with("http://")) && !is_allowed {
+        return Err("the S3 endpoint uses plain HTTP: use HTTPS, or set AWS_ALLOW_HTTP=true".into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_http_needs_the_variable_that_the_error_names() {
+        let check = |environment: &[(&str, &str)]| {
+            check_endpoint(|name| Some(environment.iter().find(|it| it.0 == name)?.1.to_owned()))
+        };
+        let plain = ("AWS_ENDPOINT", "http://minio:9000");
+        assert!(check(&[plain]).unwrap_err().contains("AWS_ALLOW_HTTP=true"));
+        assert!(check(&[plain, ("AWS_ALLOW_HTTP", "false")]).is_err());
+        assert_eq!(check(&[plain, ("AWS_ALLOW_HTTP", "True")]), Ok(()));
+        assert_eq!(check(&[plain, ("AWS_ENDPOINT_URL_S3", "https://minio:9000")]), Ok(()));
+        assert_eq!(check(&[]), Ok(()));
     }
 }

@@ -92,12 +92,18 @@ enum Command {
         /// Import even if the files use features that policies cannot express.
         #[arg(long = "allow-unsupported")]
         force: bool,
+        /// Confirm the removal of policies that have customers' terms or open billing periods.
+        #[arg(long)]
+        yes: bool,
     },
     /// Delete the policy of a type, with its plans and terms.
     Delete {
         /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
+        /// Confirm the deletion of a policy that has customers' terms or open billing periods.
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -137,11 +143,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 print_policy(&get(r#type).await?, context.as_json);
             }
         }
-        Command::Import { files, dry_run, force } => {
-            return context.import(files, *dry_run, *force).await;
+        Command::Import { files, dry_run, force, yes } => {
+            return context.import(files, *dry_run, *force, *yes).await;
         }
-        Command::Delete { r#type } => {
-            let deleted: DeleteResponse = context.call(Request::delete(path(r#type))).await?;
+        Command::Delete { r#type, yes } => {
+            let delete = Request::delete(path(r#type)).parameter("confirm", yes);
+            let deleted: DeleteResponse = context.call(delete).await?;
             match (context.as_json, deleted.existed) {
                 (true, _) => outln!("{}", to_json(&deleted)),
                 (false, true) => outln!("the policy of {type:?} is removed"),
@@ -194,6 +201,7 @@ impl Context {
         files: &[PathBuf],
         dry_run: bool,
         force: bool,
+        yes: bool,
     ) -> Result<ExitCode, Error> {
         let mut imported = EnvoyImport::default();
         for file in files {
@@ -203,9 +211,8 @@ impl Context {
         let EnvoyImport { mut domains, unsupported, .. } = imported;
         let may_change = unsupported.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
-        let body = to_json(&domains);
-        let response: PolicyChanges =
-            self.call(Request::post(["admin", "policies"], body).repeatable()).await?;
+        let post = Request::post(["admin", "policies"], to_json(&domains)).repeatable();
+        let response: PolicyChanges = self.call(post.parameter("confirm", yes)).await?;
         match (self.as_json, &response.changes[..]) {
             (true, _) => outln!("{}", to_json(&response)),
             (false, []) => outln!("no difference"),

@@ -253,11 +253,11 @@ parameters! {
         confirm: bool,
     }
 
-    /// The parameters of a change of a plan.
-    struct PlanParameters {
+    /// The parameters of a change of a plan, and of the routes that delete policies.
+    struct ConfirmParameters {
         /// The binding. By default the one that `/check` uses.
         binding: Option<String>,
-        /// Proceed even if identifiers have the plan, and it no longer changes one of their limits.
+        /// Proceed even if a plan in use drops a limit, or a deleted policy has terms or open billing periods.
         #[serde(default)]
         confirm: bool,
     }

@@ -12,7 +12,7 @@ use crate::Transaction;
 use crate::command::SetPolicy;
 use crate::limits::policy;
 use crate::object::NamespaceId;
-use crate::outcome::Outcome;
+use crate::outcome::{Outcome, PolicyUse, Rejection};
 
 /// The complete new set of policies for one or more Envoy domains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,8 @@ pub struct SetDomains {
     pub prefixes: Vec<String>,
     /// The policies.
     pub policies: Vec<DomainPolicy>,
+    /// Confirms the removal of policies that are [in use](PolicyUse).
+    pub confirm: bool,
 }
 
 /// A policy of a domain.
@@ -57,18 +59,23 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome>
     stored.retain(|old| set.replaces(old));
     // Removals come first, because they free capacity.
     let removed = stored.iter().map(|old| &old.type_).filter(|type_| !kept.contains(type_));
+    let used = policy::count_use(&tx.rows, namespace, removed.clone())?;
+    // A confirmation applies to all policies, so the rejection counts them all.
+    if used != PolicyUse::default() && !set.confirm {
+        return Ok(Outcome::Rejected(Rejection::PolicyInUse(used)));
+    }
     let removed = removed.map(|type_| (type_, None));
     let changes: Vec<_> =
         removed.chain(set.policies.iter().map(|new| (&new.type_, Some(new)))).collect();
     tx.run_atomically(changes.len(), |tx| {
         for (type_, new) in changes {
-            let limits = new.map(|new| new.limits.clone());
-            let change = SetPolicy { namespace, type_: type_.clone(), limits, revision: None };
+            let (type_, limits) = (type_.clone(), new.map(|new| new.limits.clone()));
+            let change = SetPolicy { namespace, type_, limits, revision: None, confirm: true };
             let outcome = policy::set_with_match_order(tx, &change, new.map(|new| new.position))?;
             if matches!(outcome, Outcome::Rejected(_)) {
                 return Ok((outcome, false));
             }
         }
-        Ok((Outcome::Done, true))
+        Ok((Outcome::DomainsSet { removed: used }, true))
     })
 }

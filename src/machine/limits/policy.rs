@@ -4,7 +4,7 @@
 //! when the check is applied. Its [plans](super::plan) and an identifier's [terms](super::terms) change its limits.
 //!
 //! Invariants:
-//! - [`PolicyTotals`] stores the total numbers of rows, and [`PolicyRecord::identifiers`] the number of one policy's rows
+//! - [`PolicyTotals`] stores the total numbers of rows, and [`PolicyRecord::rows`] the number of one policy's rows
 //!   of terms. Only the total includes the terms of deleted policies.
 //! - Each change of a policy has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
@@ -21,8 +21,9 @@ use super::schedule::Task;
 use crate::command::SetPolicy;
 use crate::format::POLICIES_MAX;
 use crate::object::NamespaceId;
-use crate::outcome::{Outcome, Rejection};
-use crate::table::{Table, View, corrupt, read};
+use crate::outcome::{Outcome, PolicyUse, Rejection};
+use crate::records::OPEN_PERIODS;
+use crate::table::{Table, View, corrupt, read, read_as};
 use crate::{Transaction, keys};
 
 /// The stored record of a policy.
@@ -34,8 +35,10 @@ pub struct PolicyRecord {
     pub updated_ms: u64,
     /// The value of [`PolicyTotals::changes`] when the policy was stored.
     pub revision: u64,
-    /// The number of identifiers with a row of terms.
+    /// The number of identifiers with terms.
     pub identifiers: u64,
+    /// The number of rows of terms. Under a token bucket, a row outlives its terms.
+    pub rows: u64,
     /// The rank of a policy imported from Envoy in the matching order: among types with patterns, the smallest value is
     /// tried first. `None` for other policies.
     pub position: Option<u32>,
@@ -77,11 +80,14 @@ pub(crate) fn set_with_match_order(
     set: &SetPolicy,
     position: Option<u32>,
 ) -> io::Result<Outcome> {
-    let SetPolicy { namespace, type_, limits, revision } = set;
+    let SetPolicy { namespace, type_, limits, revision, confirm } = set;
     let key = keys::policy_key(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
-    let done = Outcome::PolicySet { before: before.as_ref().map(|old| old.limits.clone()) };
+    let removed = (existed && limits.is_none()).then(|| count_use(&tx.rows, *namespace, [type_]));
+    let removed = removed.transpose()?;
+    let done =
+        Outcome::PolicySet { before: before.as_ref().map(|old| old.limits.clone()), removed };
     let position = position.or(before.as_ref().and_then(|before| before.position));
     let stored = before.as_ref().map(|before| (&before.limits, before.position));
     if stored == limits.as_ref().map(|limits| (limits, position)) {
@@ -91,10 +97,13 @@ pub(crate) fn set_with_match_order(
     if revision.is_some_and(|expected| before.as_ref().map_or(0, |old| old.revision) != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
+    if let Some(used) = removed.filter(|used| *used != PolicyUse::default() && !confirm) {
+        return Ok(Outcome::Rejected(Rejection::PolicyInUse(used)));
+    }
     let mut all = load_totals(&tx.rows)?;
     all.changes += 1;
-    let (identifiers, number) =
-        before.map_or((0, all.changes), |old| (old.identifiers, old.number));
+    let (identifiers, rows, number) =
+        before.map_or((0, 0, all.changes), |old| (old.identifiers, old.rows, old.number));
     match limits {
         Some(limits) => {
             if !existed && all.policies >= POLICIES_MAX {
@@ -106,6 +115,7 @@ pub(crate) fn set_with_match_order(
                 updated_ms: tx.now_ms(),
                 revision: all.changes,
                 identifiers,
+                rows,
                 position,
                 number,
             };
@@ -116,7 +126,7 @@ pub(crate) fn set_with_match_order(
             for (name, _) in plan::list(&tx.rows, number)? {
                 tx.rows.delete(Table::Register, keys::plan_key(number, &name));
             }
-            if identifiers > 0 {
+            if rows > 0 {
                 let first = keys::terms_key(number, "");
                 Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), &first, &[])?;
             }
@@ -125,6 +135,21 @@ pub(crate) fn set_with_match_order(
     }
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
     Ok(done)
+}
+
+/// Returns the total use of the policies of `types`. It reads two rows for each, however many customers there are.
+pub(super) fn count_use<'a>(
+    view: &dyn View,
+    namespace: NamespaceId,
+    types: impl IntoIterator<Item = &'a String>,
+) -> io::Result<PolicyUse> {
+    let mut used = PolicyUse::default();
+    for type_ in types {
+        used.identifiers += find(view, namespace, type_)?.map_or(0, |policy| policy.identifiers);
+        let key = keys::period_count_key(namespace, type_);
+        used.open_periods += read_as(&OPEN_PERIODS, view, Table::Register, &key)?.unwrap_or(0);
+    }
+    Ok(used)
 }
 
 /// Reads the policy of a type, if there is one.

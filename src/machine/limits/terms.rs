@@ -137,8 +137,11 @@ fn replace_row(
         Task::UpdateTerms.schedule(tx, due_ms, &key, &policy_key)?;
     }
     let delta = i64::from(is_stored) - i64::from(old.is_some());
-    if delta != 0 {
-        policy.identifiers = policy.identifiers.saturating_add_signed(delta);
+    let had_terms = old.is_some_and(|old| !old.terms.is_empty());
+    let gained = i64::from(!new.terms.is_empty()) - i64::from(had_terms);
+    if (delta, gained) != (0, 0) {
+        policy.rows = policy.rows.saturating_add_signed(delta);
+        policy.identifiers = policy.identifiers.saturating_add_signed(gained);
         tx.rows.write(Table::Register, policy_key, &policy);
         add_to_total(tx, delta)?;
     }
@@ -200,7 +203,7 @@ pub fn find(
     identifier: &str,
     now_ms: u64,
 ) -> io::Result<TermsRecord> {
-    let row: Option<TermsRecord> = match policy.identifiers {
+    let row: Option<TermsRecord> = match policy.rows {
         0 => None,
         _ => read(view, Table::Register, &keys::terms_key(policy.number, identifier))?,
     };

@@ -97,7 +97,8 @@ impl Server {
 
     pub(super) fn set_policy(&mut self, limits: Option<Limits>) -> Outcome {
         let (namespace, type_) = (namespace().id(), TYPE.into());
-        self.send(Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision: None }))
+        let set = SetPolicy { namespace, type_, limits, revision: None, confirm: true };
+        self.send(Operation::SetPolicy(set))
     }
 
     pub(super) fn set_plan(&mut self, name: &str, limits: Option<LimitChanges>) -> Outcome {

@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::billing::{DAY_MS, check, now_ms, policy, post, usage_log, with_token};
-use crate::support::{Setup, TestCluster};
+use crate::support::{Setup, TestCluster, wait_until};
 
 const POLICY: &str = "/admin/policies/api";
 const ACME: &str = "/terms?type=api&identifier=acme";
@@ -248,7 +248,7 @@ async fn commands_set_and_remove_each_term_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_keeps_plans_and_terms() {
+async fn an_import_keeps_plans_and_terms_and_a_deletion_asks_first() {
     let cluster = TestCluster::start_single().await;
     let file = cluster.dir().join("limits.yaml");
     let import = async |fields: &str| {
@@ -264,4 +264,28 @@ async fn an_import_keeps_plans_and_terms() {
     assert_eq!(printed, "~ web/user  5/1h -> 5/1h,soft  (terms kept: 1)\n");
     let printed = cluster.command_ok("terms show web/user acme").await;
     assert_eq!(printed, "plan    pro\nlimits  50/1h,soft\n");
+
+    cluster.command_ok("policy put api calls=5/year,metered").await;
+    cluster.command_ok("check acme --type api").await;
+    std::fs::write(&file, "domain: web\ndescriptors: []").unwrap();
+    let import = format!("policy import {}", file.display());
+    cluster.command_ok(&format!("{import} --dry-run")).await;
+    for (command, type_, terms, periods) in
+        [(&*import, "web/user", 1, 0), ("policy delete api", "api", 0, 1)]
+    {
+        let (code, _, said) = cluster.command(command).await;
+        let counts = format!("customers with terms: {terms}, open billing periods: {periods}");
+        assert!(code == Some(4) && said.contains(&counts) && !said.contains("acme"), "{said}");
+        cluster.command_ok(&format!("policy get {type_}")).await;
+        cluster.command_ok(&format!("{command} --yes")).await;
+        assert_eq!(cluster.command(&format!("policy get {type_}")).await.0, Some(4));
+        let removed = json!({"identifiers": terms, "openPeriods": periods});
+        let entry = wait_until("the counts are recorded", async || {
+            let found = cluster.api().admin_log(1, &json!({})).await;
+            let entry = found.iter().find(|entry| entry["details"]["what"]["removed"] == removed);
+            entry.map(Value::to_string).ok_or(format!("{found:?}"))
+        })
+        .await;
+        assert!(!entry.contains("acme"), "{entry}");
+    }
 }

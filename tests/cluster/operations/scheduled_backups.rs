@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::operations::backup::restored;
+use crate::operations::backup::{assert_restore_rejected, restore};
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const KEEP: usize = 3;
@@ -129,8 +129,12 @@ async fn the_newest_backup_in_a_shared_directory_outlives_all_three_machines() {
 
     let mut new = TestCluster::prepare(setup(3, &folder, 0));
     let url = PathBuf::from(format!("file://{}", folder.display()));
-    let told = restored(&mut new, &[1, 2, 3], &url).await;
-    assert!(told.contains(intact.path.to_str().unwrap()), "{told}");
+    for node in new.ids() {
+        let (code, told, said) = restore(&mut new, node, &url, &[]).await;
+        assert!(code == Some(0) && told.contains(intact.path.to_str().unwrap()), "{told}{said}");
+        let skipped = format!("skipping the corrupt backup {}", damaged.path.display());
+        assert!(said.contains(&skipped), "{said}");
+    }
     new.start_all().await;
     assert_eq!(new.api().query(2, &json!({"type": "kept"})).await["entries"][0]["id"], id);
 }
@@ -194,9 +198,16 @@ async fn an_empty_cluster_neither_removes_nor_hides_the_backups_of_the_lost_one(
     assert!(lost.iter().all(|one| one.path.exists()), "{:#?}", backups(folder));
     assert!(lost.iter().flat_map(copies).all(|copy| copy.exists()));
 
-    let (code, _, said) = run(&["restore".as_ref(), folder, "--check".as_ref()]).output().await;
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains(lost.last().unwrap().path.to_str().unwrap()), "{said}");
+    // A restore lists the newest backup of each incarnation, and a check reads both.
+    let newest = lost.last().unwrap().path.to_str().unwrap();
+    cluster.wipe(1);
+    assert_restore_rejected(&mut cluster, 1, folder, &format!("Z  {newest}")).await;
+    let check = || run(&["restore".as_ref(), folder, "--check".as_ref()]);
+    assert_eq!(check().succeeds().await.matches("is intact").count(), 2);
+    fs::write(newest, "corrupt").unwrap();
+    let (code, told, said) = check().output().await;
+    assert!(code == Some(1) && said.contains(newest), "{said}");
+    assert_eq!(told.matches("is intact").count(), 1, "{told}");
 }
 
 #[tokio::test]
@@ -225,14 +236,47 @@ async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_the_newest
     fs::write(current, "corrupt").unwrap();
     wait_for(&folder, "the file is repaired", |_| is_current(&current)).await;
 
-    // The disk has the reserve, but not twice.
+    // The disk has the reserve, but not twice. The newest backup has lost a file.
     cluster.kill(1);
     let before = backups(&folder);
+    let is_finished = |one: &&Backup| !one.path.with_extension("tar.partial").exists();
+    let before: Vec<_> = before.iter().filter(is_finished).cloned().collect();
+    let [.., intact, broken] = &before[..] else { panic!("{before:?}") };
+    fs::remove_file((&copies(broken) - &copies(intact)).first().unwrap()).unwrap();
     let reserve = tallykeep_storage::disk_space(&folder).unwrap().free / 4 * 3;
     cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));
     cluster.restart(1);
     let status = wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
     assert_eq!(status["deletedForSpace"], true);
-    assert_eq!(backups(&folder), before[before.len() - 1..]);
+    assert_eq!(backups(&folder), before[before.len() - 2..]);
+    assert!(copies(intact).iter().all(|copy| copy.exists()));
+    let findings = cluster.report(1).await.unwrap()["findings"].to_string();
+    let name = broken.path.file_name().unwrap().to_str().unwrap();
+    assert!(findings.contains("backup_broken") && findings.contains(name), "{findings}");
+    fs::remove_file(&broken.path).unwrap();
     wait_collected(&folder).await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn no_backup_is_deleted_for_space_outside_the_data_disk() {
+    // The data is in the default temporary directory, which is on at most one of these file systems.
+    let device = |dir: &Path| dir.metadata().unwrap().dev();
+    let mut dirs = ["/dev/shm", env!("CARGO_TARGET_TMPDIR")].map(Path::new).into_iter();
+    let other = dirs.find(|dir| device(dir) != device(&std::env::temp_dir())).unwrap();
+    let files = TempDir::new_in(other).unwrap();
+    let folder = files.path();
+    let mut cluster = TestCluster::start_as(setup(1, folder, 0)).await;
+    wait_for(folder, "all backups are there", |all| all.len() == KEEP).await;
+
+    cluster.kill(1);
+    // The reserve may exceed the data disk too.
+    cluster.expect("the disk is full");
+    let reserve = tallykeep_storage::disk_space(folder).unwrap().size;
+    cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));
+    cluster.restart(1);
+    let status = wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
+    assert_eq!(status["deletedForSpace"], false);
+    // The crash may have interrupted the last one.
+    assert!(backups(folder).len() >= KEEP - 1, "{:#?}", backups(folder));
 }

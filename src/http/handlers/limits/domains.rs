@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
@@ -17,36 +17,40 @@ use tallykeep_primitives::limit::Limit;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
-use crate::base::parameters::BindingParameters;
+use crate::base::parameters::ConfirmParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
 use crate::context::trees::match_order;
 use crate::middleware::auth::with_audit_details;
 
-/// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes.
+/// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. The
+/// removal of policies with terms or open billing periods needs a confirmation.
 pub(crate) async fn import_policies(
     State(api): ApiState,
-    query: BindingParameters,
+    query: ConfirmParameters,
     body: Payload,
 ) -> HttpResult {
     let domains: Domains = body.parse_strict()?;
     let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
-    let changes = replace_policies(&api, query.binding.as_deref(), domains).await;
+    let changes = replace_policies(&api, query, domains, &mut what).await;
     if let Ok(changes) = &changes {
         what["changes"] = json!(changes);
     }
     Ok(with_audit_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
 }
 
+/// Replaces the policies, unless this is a dry run. Adds the counts of the removed policies' use to `details`, for the
+/// admin audit log.
 async fn replace_policies(
     api: &Api,
-    binding: Option<&str>,
+    ConfirmParameters { binding, confirm }: ConfirmParameters,
     domains: Domains,
+    details: &mut Value,
 ) -> Result<Vec<PolicyChange>> {
     let dry_run = domains.dry_run;
-    let set =
-        build_command(api.bindings.resolve(Class::RateLimiter, binding)?.namespace.id(), domains)?;
+    let namespace = api.bindings.resolve(Class::RateLimiter, binding.as_deref())?.namespace.id();
+    let set = build_command(namespace, domains, confirm)?;
     let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;
     let all = stored.len();
     stored.retain(|one| set.replaces(one));
@@ -59,19 +63,21 @@ async fn replace_policies(
         return Ok(changes);
     }
     match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
-        Outcome::Done => Ok(changes),
-        other => Err(error::from_outcome(&other)),
+        Outcome::DomainsSet { removed } => details["removed"] = json!(removed),
+        other => return Err(error::from_outcome(&other)),
     }
+    Ok(changes)
 }
 
-fn build_command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
+fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Result<SetDomains> {
     let invalid = |why| Err(Error::invalid_field(why));
     if domains.domains.len() as u64 > POLICIES_MAX {
         return invalid(format!("domains: expected at most {POLICIES_MAX}"));
     }
     let names = domains.domains.into_iter().map(String::from);
     let prefixes = names.map(|name| DescriptorType::from_domain(name.as_bytes()).prefix());
-    let mut set = SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new() };
+    let mut set =
+        SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new(), confirm };
     let (mut seen, mut patterns) = (BTreeSet::new(), 0);
     for tallykeep_api_types::DomainPolicy { r#type, limits } in domains.policies {
         let type_ = String::from(r#type);

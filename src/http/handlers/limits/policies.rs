@@ -25,7 +25,7 @@ use tallykeep_primitives::terms::LimitChanges;
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::{
-    BindingParameters, ListTermsParameters, PlanParameters, StoreParameters, check_name,
+    BindingParameters, ConfirmParameters, ListTermsParameters, StoreParameters, check_name,
 };
 use crate::base::percent::percent_decode;
 use crate::base::response::json_response;
@@ -121,41 +121,47 @@ pub(crate) async fn put(
             Some(old) => restarts::check_limits_change(&old.limits, &policy.limits, is_confirmed)?,
         };
         if !query.dry_run {
-            set_policy(&api, target, revision, Some(policy.limits), &mut what).await?;
+            set_policy(&api, target, revision, Some(policy.limits), false, &mut what).await?;
         }
         Ok(json_response(&stored))
     };
     Ok(with_audit_details(store.await, what))
 }
 
-/// `DELETE /admin/policies/{type}`: deletes the policy of a type, with its plans and terms.
+/// `DELETE /admin/policies/{type}`: deletes the policy of a type, with its plans and terms. That needs a
+/// confirmation if the policy has terms or open billing periods.
 pub(crate) async fn delete(
     State(api): ApiState,
     uri: Uri,
-    query: BindingParameters,
+    query: ConfirmParameters,
     headers: HeaderMap,
 ) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
-    let mut what = json!({});
-    let existed = set_policy(&api, target, expected_revision(&headers)?, None, &mut what).await?;
+    let (revision, mut what) = (expected_revision(&headers)?, json!({}));
+    let existed = set_policy(&api, target, revision, None, query.confirm, &mut what).await?;
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
 /// Stores or removes a policy. Returns true if one existed before. Adds the policy's name and previous value to
-/// `details`, for the admin audit log.
+/// `details`, for the admin audit log, and the counts of its use if it was removed.
 async fn set_policy(
     api: &Api,
     PolicyTarget { binding, type_ }: PolicyTarget<'_>,
     revision: Option<u64>,
     limits: Option<Limits>,
+    confirm: bool,
     details: &mut Value,
 ) -> Result<bool> {
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
-    let set = SetPolicy { namespace: binding.namespace.id(), type_, limits, revision };
-    let before = match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
-        Outcome::PolicySet { before } => before.map(|limits| NewPolicy { limits }),
-        other => return Err(error::from_outcome(&other)),
+    let set = SetPolicy { namespace: binding.namespace.id(), type_, limits, revision, confirm };
+    let outcome = api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome;
+    let Outcome::PolicySet { before, removed } = outcome else {
+        return Err(error::from_outcome(&outcome));
     };
+    let before = before.map(|limits| NewPolicy { limits });
+    if let Some(removed) = removed {
+        details["removed"] = json!(removed);
+    }
     details["before"] = json!(before);
     details["changed"] = changed;
     Ok(before.is_some())
@@ -165,7 +171,7 @@ async fn set_policy(
 pub(crate) async fn put_plan(
     State(api): ApiState,
     uri: Uri,
-    query: PlanParameters,
+    query: ConfirmParameters,
     body: Payload,
 ) -> HttpResult {
     let plan: NewPlan = body.parse_strict()?;
@@ -181,7 +187,7 @@ pub(crate) async fn delete_plan(
     query: BindingParameters,
 ) -> HttpResult {
     let mut what = json!({});
-    let query = PlanParameters { binding: query.binding, confirm: false };
+    let query = ConfirmParameters { binding: query.binding, confirm: false };
     let existed = set_plan(&api, &uri, query, None, &mut what).await?;
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
@@ -190,7 +196,7 @@ pub(crate) async fn delete_plan(
 async fn set_plan(
     api: &Api,
     uri: &Uri,
-    query: PlanParameters,
+    query: ConfirmParameters,
     limits: Option<LimitChanges>,
     details: &mut Value,
 ) -> Result<bool> {

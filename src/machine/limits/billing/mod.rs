@@ -8,6 +8,7 @@
 //! - The write that closes a period logs its sums: as a statement the first time, and as a correction afterwards.
 //! - Periods close and grants expire by the confirmed date, whether a tick or a request comes first.
 //! - An account has a row exactly while it has an open period, credits or a hold, and one task at [`Account::due_ms`].
+//! - The open periods of each type are counted in a row of their own, because accounts outlive their policy.
 //! - [`Meter::assert_invariants`] lists the invariants of a meter. Debug builds check them at every write.
 
 mod grant;
@@ -34,7 +35,8 @@ use crate::format::{
 };
 use crate::object::NamespaceId;
 use crate::outcome::{LimitDecision, Outcome, Rejection};
-use crate::table::{Table, View, corrupt, read};
+use crate::records::OPEN_PERIODS;
+use crate::table::{Table, View, corrupt, read, read_as};
 use crate::{SettingsRecord, Transaction, keys};
 
 pub use grant::FinishedGrant;
@@ -106,6 +108,10 @@ impl Account {
         period.map_or_else(|| calendar::window_range_ms(limit, now_ms).1, |one| one.end_ms)
     }
 
+    fn count_periods(&self) -> u64 {
+        self.meters.iter().map(|meter| meter.periods.len() as u64).sum()
+    }
+
     fn find_meter(&self, limit: &Limit) -> Option<&Meter> {
         self.meters.iter().find(|meter| meter.limit.name == limit.name)
     }
@@ -161,6 +167,8 @@ pub(super) struct LoadedAccount<'a> {
     was_stored: bool,
     /// The time of the stored account's task.
     due_ms: Option<u64>,
+    /// The number of the stored account's open periods.
+    periods: u64,
     /// The entries to append to the usage log.
     pub(super) actions: Vec<Action>,
 }
@@ -177,9 +185,18 @@ impl<'a> LoadedAccount<'a> {
         let stored: Option<Account> = read(&tx.rows, Table::Cell, &key)?;
         let (was_stored, now_ms, actions) = (stored.is_some(), tx.now_ms(), Vec::new());
         let account = stored.unwrap_or_else(|| Account { type_: type_.into(), meters: Vec::new() });
-        let due_ms = account.due_ms();
-        let mut billed =
-            Self { account, namespace, identifier, key, now_ms, was_stored, due_ms, actions };
+        let (due_ms, periods) = (account.due_ms(), account.count_periods());
+        let mut billed = Self {
+            account,
+            namespace,
+            identifier,
+            key,
+            now_ms,
+            was_stored,
+            due_ms,
+            periods,
+            actions,
+        };
         for index in 0..billed.account.meters.len() {
             let mut loaded = billed.meter_at(&tx.rows, index);
             loaded.correct_times()?;
@@ -301,6 +318,14 @@ impl<'a> LoadedAccount<'a> {
             Task::UpdateAccount.cancel(tx, due_ms, &key);
             if let Some(due_ms) = account.due_ms() {
                 Task::UpdateAccount.schedule(tx, due_ms, &key, &[])?;
+            }
+        }
+        if account.count_periods() != self.periods {
+            let key = keys::period_count_key(namespace, &account.type_);
+            let stored = read_as(&OPEN_PERIODS, &tx.rows, Table::Register, &key)?.unwrap_or(0);
+            match (stored + account.count_periods()).saturating_sub(self.periods) {
+                0 => tx.rows.delete(Table::Register, key),
+                count => tx.rows.put(Table::Register, key, OPEN_PERIODS.encode(&count)),
             }
         }
         let is_stored = !account.meters.is_empty();
