@@ -284,7 +284,7 @@ impl TrustPolicy {
         let origin = &signed.checkpoint.origin;
         let cosigned = self.check_signatures(signed)?;
         cosigned.ok_or_else(|| {
-            format!("no log of the trust policy has signed this checkpoint of {origin}")
+            format!("no log of the trust policy has signed this checkpoint of {origin}, which may belong to another cluster")
         })
     }
 

@@ -6,16 +6,18 @@
 use tallykeep_primitives::time::format_millis;
 use tallykeep_tlog::{Endorser, Event, MemoryTree, Origin, SignedCheckpoint, Signers, TrustPolicy};
 
-/// Returns `kept` with the newest keys that are endorsed in `events`, the notes about the nodes' own changes of keys,
-/// and those about the recovery key's. Retired keys of nodes are not part of the result. `tree` is the tree of the
-/// events.
+/// A thief of the recovery key writes the whole ledger, so the absence of a restore in it proves nothing.
+const RECOVERY_CAVEAT: &str = " The cluster was restored or lost its keys. Only a ledger kept from before proves the \
+    earlier history.";
+
+/// Returns `kept` with the newest keys that are endorsed in `events`, and a note about each change. Retired keys of
+/// nodes are not part of the result. `tree` is the tree of the events.
 pub(super) fn follow_endorsements(
     kept: &TrustPolicy,
     cluster: &str,
     tree: &MemoryTree,
     events: &[(u64, Event)],
-) -> (TrustPolicy, Vec<String>, Vec<String>) {
-    let mut recoveries = Vec::new();
+) -> (TrustPolicy, Vec<String>) {
     let (mut policy, mut notes, mut announced) = (kept.clone(), Vec::new(), Vec::new());
     // The index of the event that announced the keys in `policy`. Earlier keys are retired, although the nodes that
     // endorsed them may still be trusted.
@@ -41,21 +43,22 @@ pub(super) fn follow_endorsements(
             && tree.root_at(size) == Some(signed.checkpoint.root);
         let endorsed = announced.iter().rfind(|(event, _)| is_prefix && *event < size);
         let Some(&(event, signers)) = endorsed else { continue };
-        let (time, ids) = (format_millis(*at_ms), format_ids(signers));
-        match policy.find_endorser(&signed) {
-            // A thief of that key writes the whole ledger, so the absence of a restore in it proves nothing.
-            Some(Endorser::RecoveryKey) if current <= Some(event) => recoveries.push(format!(
-                "Note: at {time}, the recovery key endorsed the keys of the nodes {ids}. The cluster was restored or lost \
-                 its keys. Only a ledger kept from before proves the earlier history."
-            )),
+        let (endorser, caveat) = match policy.find_endorser(&signed) {
+            Some(Endorser::RecoveryKey) if current <= Some(event) => {
+                ("the recovery key", RECOVERY_CAVEAT)
+            }
             Some(Endorser::Nodes) if current.is_some_and(|it| it < event) => {
-                notes.push(format!("Note: at {time}, the previous nodes endorsed the keys of the nodes {ids}."));
+                ("the previous nodes", "")
             }
             _ => continue,
-        }
+        };
         (policy, current) = (policy.with_keys_of(signers.to_policy(cluster, origin)), Some(event));
+        let (time, ids) = (format_millis(*at_ms), format_ids(signers));
+        notes.push(format!(
+            "Note: at {time}, {endorser} endorsed the keys of the nodes {ids}.{caveat}"
+        ));
     }
-    (policy, notes, recoveries)
+    (policy, notes)
 }
 
 fn format_ids(signers: &Signers) -> String {

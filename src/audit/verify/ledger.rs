@@ -34,10 +34,8 @@ pub(super) struct Ledger {
     origin: String,
     /// The auditor's trust policy, with the newest keys that this ledger endorses.
     policy: TrustPolicy,
-    /// A line of the report for each endorsement by the previous nodes.
+    /// A line of the report for each endorsement.
     pub key_changes: Vec<String>,
-    /// A line of the report for each endorsement by the recovery key.
-    pub recoveries: Vec<String>,
     /// The tree of all events in the files. Only the first `size` are trusted.
     tree: MemoryTree,
     pub size: u64,
@@ -181,8 +179,7 @@ impl Ledger {
         period: Period,
     ) -> Option<Self> {
         let origin = Origin::parse(name)?;
-        let (policy, key_changes, recoveries) =
-            follow_endorsements(kept, origin.cluster, &tree, &events);
+        let (policy, key_changes) = follow_endorsements(kept, origin.cluster, &tree, &events);
         let mut cosigned = Vec::new();
         for (path, signed) in signed {
             match valid_cosignatures(&policy, signed) {
@@ -223,7 +220,6 @@ impl Ledger {
             origin: name.to_owned(),
             policy,
             key_changes,
-            recoveries,
             tree,
             size,
             signers,

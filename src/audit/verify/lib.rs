@@ -129,7 +129,7 @@ fn now_ms() -> u64 {
 /// The lines and the errors may contain any character, so escape them before they reach a terminal.
 ///
 /// # Errors
-/// A line for each restore and each use of the recovery key, and one for each reason why the files are not proven.
+/// A line for each restore and each change of keys, and one for each reason why the files are not proven.
 pub fn verify(
     policy: &TrustPolicy,
     paths: &[PathBuf],
@@ -158,7 +158,7 @@ pub fn verify(
     };
     let mut restores: Vec<_> = times.into_iter().map(note).collect();
     // Any of the ledgers can vouch for a file, and a forger can date one so that it is not the newest.
-    restores.extend(BTreeSet::from_iter(ledgers.all.iter().flat_map(|it| it.recoveries.clone())));
+    restores.extend(BTreeSet::from_iter(ledgers.all.iter().flat_map(|it| it.key_changes.clone())));
     let unarchived = coverage::report_gaps(
         &checked.logs,
         &ledgers.all,

@@ -17,7 +17,7 @@ pub(super) struct Report<'a> {
     pub inputs: &'a Inputs,
     pub checked: VerifiedFiles<'a>,
     pub ledger: Option<&'a Ledger>,
-    /// A line for each restore, and for each endorsement by the recovery key.
+    /// A line for each restore, and for each change of keys.
     pub restores: Vec<String>,
     pub period: Period,
     /// The number of entries that are too new for the archive.
@@ -137,7 +137,6 @@ impl Report<'_> {
             format_millis(ledger.as_of_ms)
         )];
         lines.extend(format_signers(origin, &ledger.signers));
-        lines.extend(ledger.key_changes.iter().cloned());
         for (_, from_ms, to_ms) in &records.clock_rollbacks {
             lines.push(format!(
                 "Note: the cluster's clock was set back from {} to {}.",
