@@ -191,14 +191,11 @@ async fn run_node(
     let archiving =
         tallykeep_archive::run(cosign.clone(), proposer.clone(), open, archive_error.clone());
     background.spawn("archive", archiving);
-    let reloadable: Vec<Arc<dyn Reloadable>> =
-        certificates.watched.iter().map(|(one, _)| one.clone()).collect();
-    let recovery_file = settings.recovery_file.clone();
     let monitored = Monitored {
-        certificates: reloadable,
+        certificates: certificates.watched.iter().map(|(one, _)| one.clone()).collect(),
         backups: backups.clone(),
         archive_error,
-        recovery_file,
+        recovery_file: settings.recovery_file.clone(),
     };
     let mut router = Router::default();
     let signer = cosign.clone();

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use tallykeep_backup_scheduler::{Backups, Schedule};
 use tallykeep_primitives::duration::HOUR_MS;
+use tallykeep_tls::Authority;
 
 use super::{Millis, Settings, ensure};
 
@@ -58,6 +59,7 @@ impl Settings {
     pub fn list_safeguards(&self) -> BTreeMap<String, serde_json::Value> {
         let (auth, ledger) = (self.auth.as_ref(), &self.ledger);
         let operators = auth.map(|it| Vec::from_iter(it.operator_sha256.iter().map(hex::encode)));
+        let ca = self.ca_files().and_then(|files| Authority::load(&files, 0).ok());
         let all = [
             ("auth.operator_sha256", json!(operators)),
             ("auth.record_reads", json!(auth.is_some_and(|auth| auth.record_reads))),
@@ -67,6 +69,7 @@ impl Settings {
             (RECOVERY_KEY, json!(ledger.recovery_key)),
             ("ledger.witnesses", json!(ledger.witnesses)),
             ("storage.disk_reserve_bytes", json!(self.storage.disk_reserve_bytes)),
+            ("tls.ca", json!(ca.map(|ca| hex::encode(ca.fingerprint())))),
             ("TLS for clients", json!(self.client_files().is_some())),
             ("TLS for peers", json!(self.peer_files().is_some())),
         ];

@@ -113,7 +113,7 @@ impl Settings {
         Some(Files { ca: None, certificate, key, issuance: None })
     }
 
-    fn ca_files(&self) -> Option<Files> {
+    pub(super) fn ca_files(&self) -> Option<Files> {
         let CaFiles { certificate, key, lifetime: Millis(lifetime_ms) } = self.tls.ca.clone()?;
         let (advertised, bound) = (&self.own_node().http, self.http_address());
         let own = [host_part(advertised), host_part(bound), "localhost", "127.0.0.1"];

@@ -1,10 +1,10 @@
 //! `tallykeep restore`: initializes new nodes with the state in a backup file.
 
-use std::fmt::Display;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use indicatif::HumanBytes;
+use tokio::task::spawn_blocking;
 
 use tallykeep_api_types::cluster::backup::{BackupManifest, CorruptBackup, File, Reader};
 use tallykeep_backup_scheduler::{BackupFile, find, with_context};
@@ -22,12 +22,16 @@ use crate::config::{RECOVERY_KEY, Settings};
 use crate::os;
 use crate::server::{configured_members, open_stores_unchecked};
 
-const SUCCESSOR_NOTICE: &str = "Texts that were redacted after this backup are back, tokens that were revoked after it \
-    are valid again, and later changes to legal holds and settings are gone. Before clients return, revoke those \
-    tokens, and run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
-    docs/operations/backup.md.";
+const SUCCESSOR_NOTICE: &str = "Every change after this backup is undone. Before clients return, repeat the later \
+    revocations of tokens, the grants, revocations and refunds of credits, and the changes to legal holds and settings. \
+    Run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger, because redacted texts \
+    are back. See docs/operations/backup.md.";
 const DRILL_NOTICE: &str = "This is a drill. Give it no archive, scheduled backups or witnesses, even if `tallykeep \
     status` asks for them. Check its data, and then erase it. See docs/operations/backup.md#drill.";
+const OUTDATED_NOTICE: &str = "If it comes from an outdated recovery file or configuration, a secret that you had \
+    replaced is valid again: replace it before clients return.";
+/// The safeguards that identify a secret, each with the secret's name.
+const SECRETS: [(&str, &str); 2] = [("auth.operator_sha256", "operator's token"), ("tls.ca", "CA")];
 
 /// What a restored cluster is for. A restore requires exactly one of the two options.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -158,24 +162,20 @@ pub(crate) async fn restore(
     }
     let stores = open_stores_unchecked(settings).await?;
     let from = file.clone();
-    let unpacked = tokio::task::spawn_blocking(move || {
-        let id = unpack(&from, reader, &stores)?;
-        Ok::<_, io::Error>((id, stores))
-    });
-    let unpacked = unpacked.await.map_err(io::Error::other)?;
+    let unpacked = spawn_blocking(move || unpack(&from, reader, &stores).map(|id| (id, stores)));
+    let unpacked = unpacked.await?;
     let (id, stores) = unpacked.map_err(|error| with_context(file, &error))?;
     let (node, nodes) = (settings.id, configured_members(settings));
     let whose = (settings.cluster.as_str(), node);
     let stored = SettingsRecord::load(&stores.1)?;
     initialize_restored(&stores, id.clone(), &contents, whose, nodes, purpose.drill).await?;
-    let closed = tokio::task::spawn_blocking(move || {
+    let closed = spawn_blocking(move || {
         let (log, state, _) = stores;
         // Hashing reads every row, and so detects corruption.
         let (_, hash) = state.content_hash(&|| true)?;
-        log.close()?;
-        Ok::<_, io::Error>(hash)
+        log.close().map(|()| hash)
     });
-    let hash = closed.await.map_err(io::Error::other)??;
+    let hash = closed.await??;
     restoring.finish()?;
     outln!("Restored this backup as node {node}:");
     print_backup(file, &contents, &id);
@@ -184,8 +184,13 @@ pub(crate) async fn restore(
     for (name, new) in settings.list_safeguards() {
         if let Some(old) = contents.safeguards.get(&name).filter(|old| **old != new) {
             let [old, new] =
-                [old, &new].map(|it| if it.is_null() { &"none" as &dyn Display } else { it });
+                [old, &new].map(|it| if it.is_null() { "none".into() } else { it.to_string() });
             outln!("changed     {name}: from {old} to {new}");
+            if let Some((_, secret)) = SECRETS.iter().find(|it| it.0 == name) {
+                outln!(
+                    "Warning: this is not the {secret} that the backup records. {OUTDATED_NOTICE}"
+                );
+            }
         }
     }
     Ok(())

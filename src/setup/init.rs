@@ -192,8 +192,10 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
+    if args.restore.is_some() {
+        outln!("{}\n", args.purpose.notice());
+    }
     if args.purpose.drill {
-        outln!("{}", args.purpose.notice());
         return Ok(ExitCode::SUCCESS);
     }
     if args.restores_keys() {
@@ -206,9 +208,6 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
         outln!("{}\n", storage_notice(&recovery_path));
     }
     outln!("To connect an application, see `tallykeep tokens create --help`.");
-    if args.purpose.successor {
-        outln!("{}", args.purpose.notice());
-    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -290,6 +289,5 @@ fn read_recovery_file(
 async fn bootstrap(settings: &Settings) -> io::Result<()> {
     let stores = open_stores(settings).await?;
     tallykeep_raft::initialize_founder(&stores, &settings.cluster, settings.id).await?;
-    let closed = tokio::task::spawn_blocking(move || stores.0.close()).await;
-    closed.map_err(io::Error::other)?
+    tokio::task::spawn_blocking(move || stores.0.close()).await?
 }

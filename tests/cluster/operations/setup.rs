@@ -338,6 +338,10 @@ async fn joining_requires_a_valid_token() {
     let admin = admin.split_whitespace().find(|word| word.starts_with("tk_")).unwrap();
     let operator = fs::read_to_string(first.path("etc/operator.token")).unwrap();
     let expired = token(&first.join_command("--expires-in 1ms").await);
+    // The node's first rejection, which it records without waiting for a minute.
+    let expired_secret = expired.split_once('.').unwrap().0.to_owned();
+    let rejected = api.with_token(Some(&expired_secret)).post(1, "/admin/join", "{}").await;
+    rejected.problem(401, "unauthenticated");
     for (token, why) in [
         (secret.to_owned(), "not a whole join token"),
         (foreign.clone(), "the token is for another cluster"),
@@ -356,6 +360,13 @@ async fn joining_requires_a_valid_token() {
     as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_field");
     api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");
     first.has_voters(&[1]).await;
+    let logins = json!({"type": "login", "userId": expired_secret.split('_').nth(1)});
+    wait_until("the expired join token is counted under its id", async || {
+        let entries = api.admin_log(1, &logins).await;
+        let is_counted = entries.iter().any(|it| it["details"]["expired"].as_u64() > Some(0));
+        is_counted.then_some(()).ok_or(format!("{entries:?}"))
+    })
+    .await;
 
     second.start(&commands[0]).succeeds().await;
     stranger.is_refused(&commands[0], "already been used").await;
@@ -507,7 +518,15 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     let told = other.start(&format!("{init} --new-keys")).succeeds().await;
     let changed = told.lines().filter_map(|line| line.strip_prefix("changed")?.split(':').next());
     let changed = Vec::from_iter(changed.map(str::trim));
-    assert_eq!(changed, ["auth.operator_sha256", "backups", "ledger.recovery_key"], "{told}");
+    assert_eq!(
+        changed,
+        ["auth.operator_sha256", "backups", "ledger.recovery_key", "tls.ca"],
+        "{told}"
+    );
+    assert!(
+        told.contains("not the CA that") && told.contains("not the operator's token"),
+        "{told}"
+    );
     has_the_entry(&other).await;
     assert_ne!(other.read_toml("etc/recovery.toml"), old.read_toml("etc/recovery.toml"));
 
