@@ -26,6 +26,8 @@ use crate::{Endpoints, Error, errln, out};
 /// How long to wait for the other nodes after the first node has responded. This timeout is longer than the time that a
 /// node waits for an unresponsive peer.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
+const REMOVAL_NOTICE: &str = "A removed machine keeps its secrets, such as ca.key and operator.token: erase its disk, or \
+    replace them. See docs/operations/members.md.";
 
 /// Arguments of `tallykeep members`.
 #[derive(Clone, Debug, clap::Args)]
@@ -156,6 +158,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     };
     out!("{table}");
+    if let Command::Remove { .. }
+    | Command::Replace { .. }
+    | Command::JoinToken { replace: Some(_), .. } = args.command
+    {
+        errln!("{REMOVAL_NOTICE}");
+    }
     Ok(ExitCode::SUCCESS)
 }
 
