@@ -1,12 +1,14 @@
 """The operator, who reads `tallykeep status` and follows docs/operations."""
 
+import contextlib
 import json
 import re
-from datetime import timedelta
+from datetime import datetime, timedelta
+from pathlib import Path
 
 from hosts import wait_until
 from manual import find_command
-from world import ARCHIVE, BACKUPS, HOME, NAMES
+from world import ARCHIVE, BACKUPS, HOME, NAMES, read_backup_time
 
 CONFIG = "/etc/tallykeep/node.toml"
 # The only setting for the test's sake. With six hours, the nodes need minutes to notice a new backup.
@@ -76,13 +78,14 @@ class Operator:
         ):
             self.world.add_machine(name).run(command)
 
-    def _use_recovery_file(self, place, words, replacements=None):
-        file = self.machine.folder / "recovery.toml"
+    @contextlib.contextmanager
+    def bring_recovery_file(self, machine=None):
+        """Keeps the recovery file in a machine's working directory while the block runs."""
+        file = (machine or self.machine).folder / "recovery.toml"
         file.write_text(self.recovery_file)
-        printed = self.follow(place, words, replacements)
+        yield
         self.recovery_file = file.read_text()
         file.unlink()
-        return printed
 
     def install(self):
         """Installs three machines, with DNS names, the shared folder and the witness."""
@@ -90,6 +93,7 @@ class Operator:
         init = find_command("operations/install.md", "tallykeep init").strip()
         names = find_command("operations/install.md", "--dns-name")
         self.join(NAMES[1:], self.run(f"{init} {names} --backups file://{BACKUPS}"))
+        assert self.wait_for_finding("recovery_file_on_node")["severity"] == "warning"
         self.recovery_file = self.run("cd /etc/tallykeep; cat recovery.toml; rm recovery.toml")
         for machine in self.world.machines.values():
             machine.run(f"""
@@ -99,7 +103,8 @@ class Operator:
             self.follow(place, "config check", {"FILE": CONFIG}, machine)
             machine.run("systemctl restart tallykeep")
             self.follow(place, "--wait-ready", machine=machine)
-        self._use_recovery_file("package.md#the-recovery-file", "config recovery-file")
+        with self.bring_recovery_file():
+            self.follow("package.md#the-recovery-file", "config recovery-file")
         self.run(f"tallykeep settings set --archive file://{ARCHIVE}")
         self.introduce_ledger_to_witness()
         self.wait_for_clean_status()
@@ -113,17 +118,19 @@ class Operator:
     def revoke_token(self, name):
         self.follow("alerts.md#token_expires", "tokens revoke", {"NAME": name})
 
-    def set_clock(self):
-        self.follow("clock.md#set-the-clock", "clock set")
+    def set_clock(self, machine=None):
+        self.follow("clock.md#set-the-clock", "clock set", machine=machine)
 
-    def confirm_clock(self):
-        now = f"{self.world.clock.now():%FT%TZ}"
-        self.follow("clock.md#confirm-the-clock", "clock confirm", {"2026-03-02T09:30:00Z": now})
+    def confirm_clock(self, machine=None):
+        now = {"2026-03-02T09:30:00Z": f"{self.world.clock.now():%FT%TZ}"}
+        self.follow("clock.md#confirm-the-clock", "clock confirm", now, machine)
 
     def replace_dead_machine(self):
+        """Returns the id of the node that was removed."""
         (node,) = self.wait_for_finding("down")["nodes"]
         printed = self.follow("install.md", "join-token", {"--replace 1": f"--replace {node}"})
         self.join(set(NAMES) - set(self.world.machines), printed)
+        return node
 
     def enlarge_full_disk(self):
         self.world.enlarge_disk(self._find_machine(self.wait_for_finding("disk_reserve_reached")))
@@ -148,13 +155,35 @@ class Operator:
 
     def endorse_keys(self):
         self.wait_for_finding("keys_not_endorsed")
-        self._use_recovery_file("alerts.md#keys_not_endorsed", "members endorse")
+        with self.bring_recovery_file():
+            self.follow("alerts.md#keys_not_endorsed", "members endorse")
 
-    def restore(self):
-        """Installs three new machines from the newest backup and the recovery file."""
+    def _attempt_restore(self, source):
+        source = {"--restore backups": f"--restore {source}"}
+        command = find_command("operations/install.md", "init --restore", source)
+        with self.bring_recovery_file():
+            return self.machine.attempt(command)
+
+    def restore(self, own, foreign):
+        """Installs three new machines from the backup `own`, after two mistakes that must change nothing.
+
+        `foreign` is the newest backup of another cluster in the same folder."""
         self.world.add_machine(NAMES[0])
-        folder = {"--restore backups": f"--restore {BACKUPS}"}
-        self.join(NAMES[1:], self._use_recovery_file("install.md", "init --restore", folder))
+        ambiguous = self._attempt_restore(BACKUPS)
+        listed = re.findall(r"(?m)^ +(\S+) +(\S+\.tar)$", ambiguous.stderr)
+        assert ambiguous.returncode == 1, ambiguous.stdout
+        found = [(datetime.fromisoformat(time), Path(file).name) for time, file in listed]
+        assert found == [(read_backup_time(one), one.name) for one in (own, foreign)], listed
+        (_, own), (_, foreign) = listed
+
+        mismatched = self._attempt_restore(foreign)
+        assert mismatched.returncode == 1, mismatched.stdout
+        assert "--any-recovery-key" in mismatched.stderr, mismatched.stderr
+
+        restored = self._attempt_restore(own)
+        assert restored.returncode == 0, restored.stderr
+        assert own in restored.stdout and f"file://{ARCHIVE}" in restored.stdout, restored.stdout
+        self.join(NAMES[1:], restored.stdout)
 
     def place_hold(self, month):
         days = {"2026-06-01": month.first_day, "2026-06-30": month.last_day}
@@ -167,6 +196,6 @@ class Operator:
         commands = find_command("operations/retention.md", "legal-hold release")
         self.run(commands.splitlines()[-1])
 
-    def erase(self, user):
-        self.world.say(f"{user} is erased")
-        self.follow("redaction.md#erase-a-user", "redact", {"alice@example.com": f"{user} --yes"})
+    def erase(self, user, machine=None):
+        confirmed = {"alice@example.com": f"{user} --yes"}
+        self.follow("redaction.md#erase-a-user", "redact", confirmed, machine)

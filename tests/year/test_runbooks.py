@@ -1,6 +1,7 @@
 """The runbooks that the year does not need, as they are written, on a cluster that `init` has made."""
 
 import json
+import re
 import shutil
 from datetime import timedelta
 from functools import partial
@@ -70,6 +71,27 @@ def test_the_commands_for_inspection_and_backups(year):
     tail = find_command("operations/inspect.md#follow-requests", "--status 5xx").splitlines()[-1]
     requests = operator.machine.attempt(f"timeout 10 {tail.replace('0.01', '1')}").stdout
     assert "2" in {line.split()[1] for line in requests.splitlines()}
+
+
+def test_a_wrong_retention_is_undone(year):
+    operator = year.operator
+    year.visitors.leave()
+    time_ms = int((JANUARY.at(1) - timedelta(days=10)).timestamp() * 1000)
+    entry = {"id": "old", "timestamp": time_ms, "type": "old", "action": "logged"}
+    operator.run(f"echo '{json.dumps(entry)}' >old; tallykeep import old; tallykeep backup old.tar")
+
+    def list_ids():
+        export = "tallykeep export --format ndjson --type old"
+        return [entry["id"] for entry in operator.read_lines(export)]
+
+    operator.run("tallykeep settings set --retention 3d --yes")
+    wait_until("the entry is deleted", lambda: not list_ids())
+    operator.run("tallykeep settings set --retention 30d")
+    place = "retention.md#undo-a-wrong-retention"
+    printed = operator.follow(place, "salvage", {"BACKUP": "old.tar"})
+    for command in re.findall(r"(?m)^ +(tallykeep .*)$", printed):
+        operator.run(command)
+    assert list_ids() == ["old"]
 
 
 def has_reloaded(machine):

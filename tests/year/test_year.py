@@ -7,6 +7,7 @@ an audit: see `Year.live_through`.
 from datetime import timedelta
 
 import books
+from neighbours import Staging, bring_back_removed_machine, run_drill
 from world import NAMES, World
 from year import MONTHS, Year
 
@@ -61,12 +62,16 @@ def test_a_year():
             year.erase("bob")
 
         with year.live_through(SEPTEMBER):
-            world.lose(THIRD)
-            operator.replace_dead_machine()
+            machine = world.switch_off(THIRD)
+            bring_back_removed_machine(year, machine, operator.replace_dead_machine())
+            run_drill(year)
+            auditor.wait_for_proof(AUGUST)
 
         with year.live_through(OCTOBER):
+            staging = Staging(year)
             year.lose_all_machines(outage=timedelta(hours=6))
-            operator.restore()
+            staging.assert_production_backups_survive()
+            operator.restore(year.list_own_backups()[-1], foreign=staging.stop())
             operator.endorse_keys()
             operator.introduce_ledger_to_witness()
             operator.wait_for_finding("deletion_paused")

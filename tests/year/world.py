@@ -22,6 +22,20 @@ HOME = "/var/lib/tallykeep"
 DISK_SIZE = "16g"
 
 
+def read_incarnation(backup):
+    return Path(backup).name.split("_")[2]
+
+
+def read_backup_time(backup):
+    return datetime.fromisoformat(Path(backup).name.split("_")[1])
+
+
+def list_backups():
+    """Returns the complete backups of all clusters in the shared folder, the oldest first."""
+    complete = [path for path in BACKUPS.glob("*.tar") if not Path(f"{path}.partial").exists()]
+    return sorted(complete, key=read_backup_time)
+
+
 def is_listening(host, port):
     with socket.socket() as probe:
         return probe.connect_ex((host.address, port)) == 0
@@ -80,13 +94,18 @@ class World(contextlib.ExitStack):
         self._publish_names()
         return self.clients[-1]
 
-    def add_machine(self, name):
-        """Returns a new machine with what the package sets up, and points the DNS name to it."""
-        machine = self.machines[name] = self.add_host()
+    def add_spare_machine(self):
+        """Returns a new machine with what the package sets up. It can write to the archive and the backups."""
+        machine = self.add_host()
         machine.run(f"""
             sh {ROOT}/cluster/debian/postinst configure
             mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {HOME}
             install -d -m 0700 -o tallykeep -g tallykeep {HOME} {ARCHIVE} {BACKUPS}""")
+        return machine
+
+    def add_machine(self, name):
+        """Returns a new machine for production, and points the DNS name to it."""
+        machine = self.machines[name] = self.add_spare_machine()
         self._publish_names()
         return machine
 
@@ -102,6 +121,13 @@ class World(contextlib.ExitStack):
         self.say(f"lost for good: {', '.join(names)}")
         for name in names:
             self.machines.pop(name).destroy()
+
+    def switch_off(self, name):
+        """Returns the machine, which keeps its disk."""
+        self.say(f"switched off: {name}")
+        machine = self.machines.pop(name)
+        machine.run("systemctl stop tallykeep")
+        return machine
 
     def fill_disk(self, name):
         """Leaves a sixteenth of the node's reserve. Shrinking the disk does that without using memory."""

@@ -3,13 +3,12 @@
 import contextlib
 from collections import namedtuple
 from datetime import UTC, date, datetime, timedelta
-from pathlib import Path
 
 from applications import Shop, Visitors, Worker, read_token
 from auditor import Auditor, Witness
 from hosts import wait_until
 from operations import Operator
-from world import BACKUPS, NAMES
+from world import NAMES, list_backups, read_backup_time, read_incarnation
 
 NUMBER = date.today().year + 1
 RETENTION = timedelta(days=30)
@@ -56,6 +55,7 @@ class Year:
         self.witness = Witness(outside)
         self.operator = operator = Operator(world, self.witness)
         operator.install()
+        self.incarnation = read_incarnation(wait_until("there is a backup", list_backups)[0])
         operator.run(f"tallykeep policy put shop tokens={ALLOWANCE}/month,metered")
         ca = operator.run("cat /etc/tallykeep/ca.crt")
         self.auditor = Auditor(outside, operator.create_token("auditor", ["verify"]), ca)
@@ -116,6 +116,10 @@ class Year:
     def count_entries(self, month):
         return sum(map(month.includes, self.list_entry_times()))
 
+    def list_own_backups(self):
+        """Returns the backups of the cluster that was installed in January, the oldest first."""
+        return [one for one in list_backups() if read_incarnation(one) == self.incarnation]
+
     def replace_tokens(self):
         self.operator.wait_for_finding("token_expires")
         for name, application in (("worker", self.worker), ("shop", self.shop)):
@@ -137,6 +141,7 @@ class Year:
     def erase(self, user):
         with self.visitors.pause():
             self.visitors.users.remove(user)
+        self.world.say(f"{user} is erased")
         self.operator.erase(user)
         self.erased.add(user)
 
@@ -152,8 +157,7 @@ class Year:
         self.world.lose(*NAMES)
         (number,) = (event["shard"] for event in events if event.get("log") == str(today))
         heads = [event for event in events if "root" in event and event["shard"] == number]
-        backups = [path for path in BACKUPS.glob("*.tar") if not Path(f"{path}.partial").exists()]
-        backup_time = max(datetime.fromisoformat(path.name.split("_")[1]) for path in backups)
+        backup_time = read_backup_time(self.list_own_backups()[-1])
         self.loss = Loss(
             backup_time, self.world.clock.now(), f"{today}/{number}", heads[-1]["size"]
         )
