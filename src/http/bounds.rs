@@ -134,7 +134,7 @@ pub(crate) const REJECTED_LOGINS_LINGER: Duration = Duration::from_secs(1);
 /// into one entry per token and source address.
 pub(crate) const REJECTED_LOGINS_INTERVAL: Duration = Duration::from_secs(60);
 /// While this many entries are waiting, further source addresses without a known token share one entry. Strangers thus
-/// cause at most 17 entries per node and minute, or about 10 MB a day.
+/// cause at most 18 entries per node and minute, with one for wrong operators' tokens, or about 10 MB a day.
 pub(crate) const REJECTED_LOGINS_SOURCES_MAX: usize = 16;
 /// Maximum number of entries about rejected logins that a node writes per minute, about 40 MB a day. The others wait.
 /// While this many are waiting, the further source addresses of a known token share one entry.

@@ -19,15 +19,8 @@ pub struct Expiry {
     pub ca_ms: Option<u64>,
     /// The certificate's serial number, in hexadecimal.
     pub serial: String,
-    /// Present if the node has issued the certificate to itself.
-    pub issued: Option<Issued>,
-}
-
-/// Renewal information for a certificate that a node issued to itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Issued {
-    /// When the node renews it, in ms since the Unix epoch.
-    pub renew_ms: u64,
+    /// When the node renews the certificate. Present only if the node has issued it to itself.
+    pub renew_ms: Option<u64>,
 }
 
 /// How urgent a renewal is.
@@ -47,7 +40,7 @@ impl Expiry {
         let chain = parsed.chain.iter().map(Certificate::from_der).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(invalid)?;
         let certificate_ms = chain.iter().map(|one| one.not_after_ms).min().unwrap_or(0);
-        let issuer_ms = parsed.issued.and(chain.last()).map(|issuer| issuer.not_after_ms);
+        let issuer_ms = parsed.renew_ms.and(chain.last()).map(|issuer| issuer.not_after_ms);
         let serial = chain.into_iter().next().map_or_else(String::new, |own| own.serial);
         let mut ca_ms = None;
         if let (Some(ca), Some(path)) = (&parsed.ca, &files.ca) {
@@ -57,13 +50,13 @@ impl Expiry {
             }
         }
         let ca_ms = issuer_ms.or(ca_ms);
-        Ok(Self { certificate_ms, ca_ms, serial, issued: parsed.issued })
+        Ok(Self { certificate_ms, ca_ms, serial, renew_ms: parsed.renew_ms })
     }
 
     /// Returns how urgent a renewal is at `now_ms`, and a message that describes the expiry.
     pub fn urgency_at(&self, now_ms: u64) -> (Urgency, String) {
         // A certificate that the node issues to itself needs an operator only if its renewal has failed.
-        let renews = self.issued.is_some() && now_ms <= self.certificate_ms;
+        let renews = self.renew_ms.is_some() && now_ms <= self.certificate_ms;
         let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms || renews);
         let (what, end_ms) = match ca {
             Some(ca_ms) => ("the CA", ca_ms),
@@ -94,7 +87,7 @@ mod tests {
                 certificate_ms: at + certificate_days * DAY_MS,
                 ca_ms: ca_days.map(|days| at + days * DAY_MS),
                 serial: String::new(),
-                issued: None,
+                renew_ms: None,
             };
             expiry.urgency_at(at)
         };
@@ -104,7 +97,7 @@ mod tests {
         assert_eq!(ends(6, Some(365)).0, Urgency::Error);
         assert_eq!(ends(365, Some(6)), (Urgency::Error, "the CA expires in 6 days".into()));
         let over =
-            Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new(), issued: None };
+            Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new(), renew_ms: None };
         assert_eq!(over.urgency_at(at), (Urgency::Error, "the certificate has expired".into()));
     }
 }

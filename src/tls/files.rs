@@ -12,7 +12,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tallykeep_runtime::clock::{Clock, SystemClock};
 
 use super::authority::Authority;
-use super::expiry::Issued;
 use crate::bounds::PEM_BYTES_MAX;
 
 /// The PEM files of a listener.
@@ -69,7 +68,7 @@ pub(super) struct ParsedFiles {
     pub(super) ca: Option<Ca>,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
-    pub(super) issued: Option<Issued>,
+    pub(super) renew_ms: Option<u64>,
 }
 
 /// The CA certificates from one PEM file.
@@ -96,7 +95,7 @@ impl Files {
         };
         let Some(Issuance { cluster, id, hosts, lifetime_ms }) = &self.issuance else {
             let (chain, key) = self.parse_key_pair(&contents.certificate, &contents.key)?;
-            return Ok(ParsedFiles { ca, chain, key, issued: None });
+            return Ok(ParsedFiles { ca, chain, key, renew_ms: None });
         };
         let now_ms = SystemClock::new().wall_ms();
         let authority = Authority::parse(self, contents, now_ms)?;
@@ -104,10 +103,9 @@ impl Files {
         let own = own.map_err(|why| Error::new(&self.certificate, why))?;
         let (mut chain, key) =
             self.parse_key_pair(own.certificate.as_bytes(), own.key.as_bytes())?;
-        // Renews early, which tolerates a clock that is behind by two thirds of the lifetime.
-        let issued = Issued { renew_ms: now_ms + lifetime_ms / 3 };
         chain.push(authority.certificate);
-        Ok(ParsedFiles { ca, chain, key, issued: Some(issued) })
+        // Renews early, which tolerates a clock that is behind by two thirds of the lifetime.
+        Ok(ParsedFiles { ca, chain, key, renew_ms: Some(now_ms + lifetime_ms / 3) })
     }
 
     fn parse_key_pair(

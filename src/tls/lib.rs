@@ -31,7 +31,7 @@ pub use authority::{Authority, PemPair};
 pub use certificate::Certificate;
 pub use clients::{ClientStream, ClientTls, is_tls_handshake};
 pub use configs::install_provider;
-pub use expiry::{Expiry, Issued, Urgency};
+pub use expiry::{Expiry, Urgency};
 pub use files::{Error, FileContents, Files, Issuance};
 pub use name::{check_cluster_name, check_host, node_dns_name};
 pub use peers::{InboundStream, OutboundStream, PeerCertificate, PeerTls};

@@ -113,7 +113,7 @@ impl FileWatch {
 
     /// Renews the certificate if it is self-issued and due for renewal.
     fn renew_if_due(&self, now_ms: u64) {
-        let is_due = self.watched.expiry().issued.is_some_and(|issued| issued.renew_ms <= now_ms);
+        let is_due = self.watched.expiry().renew_ms.is_some_and(|renew_ms| renew_ms <= now_ms);
         let whom = self.watched.listener_name();
         match is_due.then(|| self.watched.reload(&self.used)) {
             None => {}
@@ -172,7 +172,7 @@ mod tests {
         }
 
         fn expiry(&self) -> Expiry {
-            Expiry { certificate_ms: 0, ca_ms: None, serial: String::new(), issued: None }
+            Expiry { certificate_ms: 0, ca_ms: None, serial: String::new(), renew_ms: None }
         }
     }
 

@@ -191,7 +191,6 @@ fn decompress(headers: &HeaderMap, body: Bytes, max: usize, memory: &Permit) -> 
 }
 
 /// Whether the `Content-Type` is `application/json`, with any parameters.
-/// Returns true if the request declares its body as JSON.
 pub(crate) fn is_json(headers: &HeaderMap) -> bool {
     let value = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let essence = value.split(';').next().unwrap_or_default();

@@ -161,10 +161,10 @@ impl StateMachine {
                 Vec::new()
             }
             EntryPayload::Membership(membership) => {
-                let effects = self.update_removed(log_id, &membership)?;
+                self.update_removed(log_id, &membership)?;
                 let membership = StoredMembership::new(Some(log_id), membership);
                 let membership = MEMBERSHIP.encode(&membership.into());
-                self.commit(log_id, Some(effects), Some(membership))?;
+                self.commit(log_id, None, Some(membership))?;
                 Vec::new()
             }
             EntryPayload::Normal(batch) => {
@@ -187,8 +187,8 @@ impl StateMachine {
         Ok(log_id)
     }
 
-    /// Adds the nodes that the membership in entry `id` omits to the removed nodes, and returns the change to store.
-    fn update_removed(&self, id: LogId, membership: &Membership) -> io::Result<Effects> {
+    /// Adds the nodes that the membership in entry `id` omits to the removed nodes. [`Self::commit`] stores them.
+    fn update_removed(&self, id: LogId, membership: &Membership) -> io::Result<()> {
         let before = read_membership(&*self.store)?;
         let left =
             before.nodes().map(|(node, _)| *node).filter(|it| membership.get_node(it).is_none());
@@ -199,20 +199,20 @@ impl StateMachine {
             true => removed.extend(left),
             false => removed.clear(),
         });
-        Ok(store_removed(&self.removed.borrow()))
+        Ok(())
     }
 
-    /// Writes the result of applying entry `id` to the state store. `effects` contains the changes, unless the entry is
-    /// blank.
+    /// Writes the result of applying entry `id` to the state store. `effects` contains the changes, if the entry is a
+    /// batch.
     fn commit(
         &self,
         id: LogId,
         effects: Option<Effects>,
         membership: Option<Vec<u8>>,
     ) -> io::Result<()> {
-        let is_batch = effects.is_some() && membership.is_none();
-        let epoch = self.history.record_entry(id, is_batch, self.machine.hash());
+        let epoch = self.history.record_entry(id, effects.is_some(), self.machine.hash());
         let mut effects = effects.unwrap_or_default();
+        effects.writes.extend(membership.as_ref().map(|_| store_removed(&self.removed.borrow())));
         effects.writes.extend(epoch);
         self.store.commit(effects, id.index, LOG_ID.encode(&id.into()), membership)
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use tallykeep_machine::{Effects, Table, View, Write, keys, read_as};
+use tallykeep_machine::{Table, View, Write, keys, read_as};
 
 use super::join::JoinState;
 use crate::node::{Inner, Node};
@@ -17,13 +17,10 @@ pub(crate) fn load_removed(state: &dyn View) -> io::Result<BTreeSet<u64>> {
     Ok(read_as(&REMOVED, state, Table::Register, keys::REMOVED_NODES)?.unwrap_or_default())
 }
 
-/// Returns the effects that replace the removed ids in the state with `ids`.
-pub(crate) fn store_removed(ids: &BTreeSet<u64>) -> Effects {
+/// Returns the write that replaces the removed ids in the state with `ids`.
+pub(crate) fn store_removed(ids: &BTreeSet<u64>) -> Write {
     let (key, value) = (keys::REMOVED_NODES.to_vec(), REMOVED.encode(ids));
-    Effects {
-        writes: vec![Write::Put { table: Table::Register, key, value }],
-        ..Effects::default()
-    }
+    Write::Put { table: Table::Register, key, value }
 }
 
 impl Node {

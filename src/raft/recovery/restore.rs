@@ -61,11 +61,10 @@ pub async fn initialize_restored(
     let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership).into());
     let mark = LOG_ID.encode(&start.into());
     // A drill has another state than a successor, so it counts as another backup.
-    let (id, mut effects) = match is_drill {
-        true => (format!("{id} for a drill"), clear_archive(state)?),
-        false => (id, Effects::default()),
-    };
-    effects.writes.extend(store_removed(&BTreeSet::new()).writes);
+    let id = if is_drill { format!("{id} for a drill") } else { id };
+    let mut effects = Effects::default();
+    effects.writes.extend(is_drill.then(|| clear_archive(state)).transpose()?);
+    effects.writes.push(store_removed(&BTreeSet::new()));
     state.commit(effects, start.index, mark, Some(membership))?;
     state.flush()?;
     let mut raft_log = Log::new(Arc::new(log.clone()));
@@ -79,14 +78,13 @@ pub async fn initialize_restored(
 
 /// Returns the write that clears the setting of the archive. The hash chain stays unchanged, because the write is not
 /// the effect of a log entry.
-fn clear_archive(state: &StateStore) -> io::Result<Effects> {
+fn clear_archive(state: &StateStore) -> io::Result<Write> {
     let mut record = SettingsRecord::load(state)?;
     record.settings.archive = None;
     // A cluster that is still initializing its settings derives them from these files again.
     record.files.values_mut().for_each(|file| file.archive = None);
     let (key, value) = (keys::SETTINGS.to_vec(), codec::encode(&record));
-    let writes = vec![Write::Put { table: Table::Register, key, value }];
-    Ok(Effects { writes, events: Vec::new() })
+    Ok(Write::Put { table: Table::Register, key, value })
 }
 
 /// Checks that `state` matches the backup's description.

@@ -263,6 +263,7 @@ async fn a_token_for_some_names_touches_no_others() {
         ("/do/RATE_LIMITER/name/a:x/check", &of_b),
         ("/do/RATE_LIMITER/name/a:x/reserve", &of_b),
         ("/do/RATE_LIMITER/name/a:x/refund", &refund),
+        ("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", &of_b),
     ] {
         post(&a, path, body.clone()).await.problem(403, "name_not_allowed");
     }
@@ -296,7 +297,7 @@ async fn a_token_for_some_names_touches_no_others() {
     assert!(cluster.terminate(1).await.0.success());
     cluster.start_node(1).await;
     operator.with_token(Some(&secret)).wait_status(1, "/export", 401).await;
-    let expected = [("a", "forbidden", 11), ("b", "forbidden", 2), (&gone, "invalid", 1)];
+    let expected = [("a", "forbidden", 12), ("b", "forbidden", 2), (&gone, "invalid", 1)];
     wait_until("the rejections are recorded", async || {
         let entries = operator.admin_log(1, &json!({"type": "login"})).await;
         let sum = |token: &str, reason: &str| -> u64 {

@@ -42,7 +42,7 @@ async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {
     for certificate in &api.monitored.certificates {
         let expiry = certificate.expiry();
         // The node renews the certificates that it issues, so only the expiry of their CA needs an operator.
-        let ends_s = expiry.issued.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
+        let ends_s = expiry.renew_ms.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
         let listener = certificate.listener_name();
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
         gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);

@@ -54,7 +54,7 @@ pub use shared::SharedFiles;
 use action::AuditedRequest;
 use record::AdminLog;
 use rejected::RejectedLogins;
-use table::{Bearer, TokenMatch, TokenTable};
+use table::{Bearer, TokenTable};
 
 /// How long a node that has just started waits before it tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -200,12 +200,12 @@ impl Guard {
 
     /// Returns true if the request carries an operator's token from the configuration.
     pub(crate) fn is_operator(&self, headers: &HeaderMap) -> bool {
-        matches!(self.find_token(headers), Some(TokenMatch::Operator(_)))
+        self.find_token(headers).is_some_and(|bearer| bearer.is_operator())
     }
 
     /// Returns the id and the settings of the request's join token, if it carries one.
     pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::JoinScope)> {
-        let TokenMatch::Stored(bearer) = self.find_token(headers)? else { return None };
+        let bearer = self.find_token(headers)?;
         let TokenPurpose::Join(join) = &bearer.token.purpose else { return None };
         Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), **join))
     }
@@ -215,11 +215,10 @@ impl Guard {
     /// # Errors
     /// [`Code::Unauthenticated`] if its token has been revoked or has expired since.
     pub(crate) fn visible_logs(&self, headers: &HeaderMap) -> Result<VisibleLogs> {
-        let bearer = match self.find_token(headers) {
-            Some(TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer)) => Some(bearer),
-            None if self.needs_tokens() => return Err(unauthenticated_error()),
-            None => None,
-        };
+        let bearer = self.find_token(headers);
+        if bearer.is_none() && self.needs_tokens() {
+            return Err(unauthenticated_error());
+        }
         Ok(VisibleLogs { bearer, record: self.record.clone() })
     }
 
@@ -227,12 +226,12 @@ impl Guard {
     pub(super) fn identify(&self, headers: &HeaderMap) -> Login {
         let Some(table) = &self.table else { return Login::default() };
         match table.find(headers, || self.node.now_ms()) {
-            Ok(TokenMatch::Operator(it) | TokenMatch::Stored(it)) => Login::from_bearer(Some(&it)),
+            Ok(bearer) => Login::from_bearer(Some(&bearer)),
             Err(failure) => Login { token: table.find_label(headers), failure: Some(failure) },
         }
     }
 
-    fn find_token(&self, headers: &HeaderMap) -> Option<TokenMatch> {
+    fn find_token(&self, headers: &HeaderMap) -> Option<Arc<Bearer>> {
         self.table.as_ref()?.find(headers, || self.node.now_ms()).ok()
     }
 
@@ -385,12 +384,12 @@ impl Guard {
         let is_of_node = target.route().is_some_and(|route| route.is_node_local);
         let is_current = || has_started() && self.node.reads().check_recent_read().is_ok();
         let bearer = match found {
-            Ok(TokenMatch::Operator(bearer)) => bearer,
-            Ok(TokenMatch::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
+            Ok(bearer) if bearer.is_operator() => bearer,
+            Ok(bearer) if is_current() || has_started() && is_of_node => bearer,
             Err(why) if why == table::AuthFailure::Missing || is_current() => {
                 return Err(unauthenticated_error());
             }
-            Ok(TokenMatch::Stored(_)) | Err(_) => return Err(stale_tokens_error()),
+            Ok(_) | Err(_) => return Err(stale_tokens_error()),
         };
         bearer.mark_used();
         // Rejected requests count towards the rate limit too, because checking them costs work.

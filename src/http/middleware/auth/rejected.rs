@@ -3,14 +3,16 @@
 //! A flood of them is therefore visible, but does not fill the disk. Counts that could not be written are carried over.
 //! Only a known token gets entries of its own, so strangers can neither grow the counts in memory nor hide a token's.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 
 use axum::http::StatusCode;
+use indexmap::IndexMap;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
+
+use tallykeep_api_types::cluster::secret::OPERATOR;
 
 use super::record::AdminLog;
 use super::table::{AuthFailure, Bearer, TokenLabel};
@@ -69,23 +71,24 @@ impl Counts {
     }
 }
 
-/// The rejections that have not been recorded yet.
+/// Aggregates the requests that a node rejected with 401 or 403, for the admin audit log.
 #[derive(Default)]
-struct PendingCounts {
-    /// The counts of each subject, and the round in which the first of them was added.
-    subjects: HashMap<Subject, (u64, Counts)>,
-    /// The number of calls of [`Self::take`].
-    round: u64,
+pub(crate) struct RejectedLogins {
+    /// The rejections that have not been recorded yet, oldest subject first.
+    pending: Mutex<IndexMap<Subject, Counts>>,
+    added: Notify,
 }
 
-impl PendingCounts {
-    fn add(&mut self, mut subject: Subject, new: Counts) {
-        let is_known = subject.0.is_some();
+impl RejectedLogins {
+    fn add(&self, mut subject: Subject, new: Counts) {
+        // Anyone can guess the operator's id. The name is set only if the secret was right.
+        let is_known = matches!(&subject.0, Some((id, name)) if id != OPERATOR || name.is_some());
         let max = if is_known { REJECTED_LOGINS_ENTRIES_MAX } else { REJECTED_LOGINS_SOURCES_MAX };
-        if self.subjects.len() >= max && !self.subjects.contains_key(&subject) {
+        let mut pending = self.pending.lock();
+        if pending.len() >= max && !pending.contains_key(&subject) {
             subject.1 = None;
         }
-        let (_, counts) = self.subjects.entry(subject).or_insert((self.round, Counts::default()));
+        let counts = pending.entry(subject).or_default();
         counts.missing += new.missing;
         counts.invalid += new.invalid;
         counts.expired += new.expired;
@@ -93,23 +96,12 @@ impl PendingCounts {
     }
 
     /// Removes the counts for one minute's entries. Those that have waited longest come first, so that none starves.
-    fn take(&mut self) -> Vec<(Subject, Counts)> {
-        let mut all = Vec::from_iter(self.subjects.drain());
-        all.sort_by_key(|(_, (round, _))| *round);
-        self.subjects.extend(all.split_off(all.len().min(REJECTED_LOGINS_ENTRIES_MAX)));
-        self.round += 1;
-        all.into_iter().map(|(subject, (_, counts))| (subject, counts)).collect()
+    fn take(&self) -> Vec<(Subject, Counts)> {
+        let mut pending = self.pending.lock();
+        let count = pending.len().min(REJECTED_LOGINS_ENTRIES_MAX);
+        pending.drain(..count).collect()
     }
-}
 
-/// Aggregates the requests that a node rejected with 401 or 403, for the admin audit log.
-#[derive(Default)]
-pub(crate) struct RejectedLogins {
-    pending: Mutex<PendingCounts>,
-    added: Notify,
-}
-
-impl RejectedLogins {
     /// Counts a response if its status is 401 or 403, or if it has `forbidden_items`. Only then is `login` called.
     pub(crate) fn count(
         &self,
@@ -130,17 +122,16 @@ impl RejectedLogins {
             // A token can also end while its request waits.
             Some(AuthFailure::Invalid) | None => counts.invalid = 1,
         }
-        self.pending.lock().add((token, Some(source)), counts);
+        self.add((token, Some(source)), counts);
         self.added.notify_one();
     }
 
     /// Periodically writes the counts to the admin audit log. Never returns.
     pub(super) async fn run(&self, record: &AdminLog) {
         loop {
-            if self.pending.lock().subjects.is_empty() {
+            // A notification may be for counts that are already written.
+            while self.pending.lock().is_empty() {
                 self.added.notified().await;
-                // The notification may be for counts that are already written.
-                continue;
             }
             sleep(REJECTED_LOGINS_LINGER).await;
             self.write(record).await;
@@ -150,11 +141,10 @@ impl RejectedLogins {
 
     /// Writes one minute's entries to the admin audit log.
     pub(super) async fn write(&self, record: &AdminLog) {
-        let seen = self.pending.lock().take();
-        let writes = seen.into_iter().map(|(subject, counts)| async move {
+        let writes = self.take().into_iter().map(|(subject, counts)| async move {
             if let Err(error) = record.write(&counts.to_entry(&subject)).await {
                 tracing::warn!(%error, "cannot write rejected logins to the audit log yet");
-                self.pending.lock().add(subject, counts);
+                self.add(subject, counts);
             }
         });
         futures_util::future::join_all(writes).await;
@@ -183,12 +173,25 @@ mod tests {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, None));
         reject(&logins, 2000, label(1));
-        let seen = logins.pending.lock().take();
+        let seen = logins.take();
         assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 2);
         assert_eq!(seen.iter().map(|(_, counts)| counts.invalid).sum::<u64>(), 1001);
         let once = Counts { invalid: 1, ..Counts::default() };
         assert!(seen.contains(&((label(1), Some(ip(2000))), once)));
-        assert!(logins.pending.lock().take().is_empty());
+        assert!(logins.take().is_empty());
+    }
+
+    #[test]
+    fn guessing_the_operators_id_gets_only_the_share_of_strangers() {
+        let logins = RejectedLogins::default();
+        (0..1000).for_each(|source| reject(&logins, source, Some((OPERATOR.to_owned(), None))));
+        let operator = Some((OPERATOR.to_owned(), Some("operator-00".to_owned())));
+        reject(&logins, 2000, label(1));
+        reject(&logins, 2000, operator.clone());
+        let seen = Vec::from_iter(logins.take().into_iter().map(|(subject, _)| subject));
+        let last = [Some((OPERATOR.to_owned(), None)), label(1), operator];
+        let last = Vec::from_iter(last.into_iter().zip([None, Some(ip(2000)), Some(ip(2000))]));
+        assert_eq!(seen[REJECTED_LOGINS_SOURCES_MAX..], last[..]);
     }
 
     #[test]
@@ -196,7 +199,7 @@ mod tests {
         let (logins, tokens) = (RejectedLogins::default(), 3 * REJECTED_LOGINS_ENTRIES_MAX);
         let mut written = vec![0; tokens];
         let mut write = || {
-            let seen = logins.pending.lock().take();
+            let seen = logins.take();
             assert!(seen.len() <= REJECTED_LOGINS_ENTRIES_MAX);
             for ((token, _), counts) in seen {
                 written[token.unwrap().0.parse::<usize>().unwrap()] += counts.invalid;
@@ -207,7 +210,7 @@ mod tests {
             for number in 0..10 * tokens {
                 reject(&logins, number, label(number % tokens));
             }
-            assert!(logins.pending.lock().subjects.len() <= REJECTED_LOGINS_ENTRIES_MAX + tokens);
+            assert!(logins.pending.lock().len() <= REJECTED_LOGINS_ENTRIES_MAX + tokens);
             let written = write();
             assert!(round < 4 || !written.contains(&0), "{written:?}");
         }
@@ -229,7 +232,7 @@ mod tests {
             let login = || Login { token: token.clone(), failure };
             logins.count(ip(7), StatusCode::from_u16(status).unwrap(), items, login);
         }
-        let [(subject, counts)] = &logins.pending.lock().take()[..] else { panic!("one entry") };
+        let [(subject, counts)] = &logins.take()[..] else { panic!("one entry") };
         let expected = json!({"type": "login", "action": "refused", "userId": "00ff",
             "ip": "0.0.0.7", "details": {"count": 5, "missing": 0, "invalid": 1, "expired": 1,
             "forbidden": 3, "tokenName": "ci"}});

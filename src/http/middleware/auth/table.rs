@@ -50,6 +50,11 @@ impl Bearer {
         Self { id, token, client, pace, revoked, is_used, used_day, recorded_day }
     }
 
+    /// Returns true for an operator's token from this node's configuration, and false for a stored token.
+    pub(super) fn is_operator(&self) -> bool {
+        self.id == secret::OPERATOR
+    }
+
     /// Notes that a request has used the token.
     pub(super) fn mark_used(&self) {
         // Most requests only read the flag, so that the cores can share its cache line.
@@ -79,15 +84,6 @@ pub(super) enum AuthFailure {
     Invalid,
     /// The token has expired.
     Expired,
-}
-
-/// A request's valid token, by where it is defined.
-#[derive(Debug)]
-pub(super) enum TokenMatch {
-    /// An operator's token from this node's configuration.
-    Operator(Arc<Bearer>),
-    /// A token that is stored in the cluster's state.
-    Stored(Arc<Bearer>),
 }
 
 /// All valid tokens: those in the configuration, and those in this node's copy of the replicated state.
@@ -181,31 +177,22 @@ impl TokenTable {
         &self,
         headers: &HeaderMap,
         now_ms: impl FnOnce() -> u64,
-    ) -> Result<TokenMatch, AuthFailure> {
+    ) -> Result<Arc<Bearer>, AuthFailure> {
         let text = parse_bearer(headers)?;
         // Hashed before any lookup, so that every token takes the same time.
         let sha256 = secret::sha256(text);
         let id = secret::parse_token_id(text).ok_or(AuthFailure::Invalid)?;
+        let has_hash = |it: &&Arc<Bearer>| secret::hashes_equal(&it.token.sha256, &sha256);
         if id == secret::OPERATOR {
-            let mut found = None;
-            for operator in &self.operators {
-                if secret::hashes_equal(&operator.token.sha256, &sha256) {
-                    found = Some(operator);
-                }
-            }
-            return found.cloned().map(TokenMatch::Operator).ok_or(AuthFailure::Invalid);
+            return self.operators.iter().find(has_hash).cloned().ok_or(AuthFailure::Invalid);
         }
-        let bytes = hex::FromHex::from_hex(id).map_err(|_| AuthFailure::Invalid)?;
-        let stored = self.stored.read();
-        let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(AuthFailure::Invalid)?;
-        drop(stored);
-        if !secret::hashes_equal(&bearer.token.sha256, &sha256) {
-            return Err(AuthFailure::Invalid);
-        }
+        let id = TokenId(hex::FromHex::from_hex(id).map_err(|_| AuthFailure::Invalid)?);
+        let bearer = self.stored.read().get(&id).filter(has_hash).cloned();
+        let bearer = bearer.ok_or(AuthFailure::Invalid)?;
         if bearer.token.expires_ms.is_some() && bearer.token.is_expired(now_ms()) {
             return Err(AuthFailure::Expired);
         }
-        Ok(TokenMatch::Stored(bearer))
+        Ok(bearer)
     }
 }
 
@@ -260,10 +247,8 @@ mod tests {
         headers
     }
 
-    fn id(found: Result<TokenMatch, AuthFailure>) -> Result<String, AuthFailure> {
-        found.map(|found| match found {
-            TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer) => bearer.id.clone(),
-        })
+    fn id(found: Result<Arc<Bearer>, AuthFailure>) -> Result<String, AuthFailure> {
+        found.map(|bearer| bearer.id.clone())
     }
 
     #[test]
@@ -294,9 +279,7 @@ mod tests {
             assert_eq!(find(&wrong, 0), Err(AuthFailure::Invalid), "{wrong}");
         }
         let header = headers(&[&format!("Bearer {}", secret.text())]);
-        let Ok(TokenMatch::Stored(found)) = table.find(&header, || 0) else {
-            panic!("it is stored")
-        };
+        let found = table.find(&header, || 0).unwrap();
         replace(vec![stored([1; 8], &secret, Some(100))]);
         assert!(found.revoked.cancelled().now_or_never().is_none(), "another one went");
         replace(Vec::new());
@@ -316,9 +299,7 @@ mod tests {
             stored.record.token.requests_per_second = rate;
             stored
         };
-        let take = || match table.find(&header, || 0).unwrap() {
-            TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer) => bearer.check_rate(),
-        };
+        let take = || table.find(&header, || 0).unwrap().check_rate();
         replace(vec![limited(Some(1))]);
         assert_eq!(take(), Ok(()));
         let other = Secret::generate(&hex::encode([2; 8])).unwrap();

@@ -31,7 +31,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
         serial: expiry.serial.clone(),
         not_after: expiry.certificate_ms,
         ca_not_after: expiry.ca_ms,
-        renews: expiry.issued.is_some(),
+        renews: expiry.renew_ms.is_some(),
     });
     let cluster = Cluster {
         view,
