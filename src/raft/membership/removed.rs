@@ -54,7 +54,7 @@ mod tests {
     use openraft::entry::RaftEntry;
     use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
-    use tallykeep_machine::{Machine, VERSION_MAX};
+    use tallykeep_machine::{Effects, Machine, VERSION_MAX};
     use tallykeep_storage::StateStorage;
 
     use super::*;
@@ -116,7 +116,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let stores = open(dir.path());
         let applied = LOG_ID.encode(&LogId::new_term_index(1, 5).into());
-        stores.1.commit(store_removed(&[3].into()), 5, applied, None).unwrap();
+        let effects = Effects { writes: vec![store_removed(&[3].into())], ..Effects::default() };
+        stores.1.commit(effects, 5, applied, None).unwrap();
         assert_eq!(load_removed(&stores.1).unwrap(), [3].into());
         let hash = hex::encode(Machine::load(&stores.1).unwrap().hash());
         let manifest = serde_json::json!({"format": 0, "tallykeep": "", "cluster": "c", "node": 1, "term": 1,
