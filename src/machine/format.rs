@@ -12,6 +12,17 @@ pub const BLOCK_ENTRIES: u64 = 256;
 pub const SEGMENT_ENTRIES: u64 = u64::BITS as u64 * BLOCK_ENTRIES;
 /// Maximum size of an entry's body inside a block. The bodies of a block therefore have at most 1 MiB.
 pub const INLINE_BYTES_MAX: usize = 4096;
+/// The size of a [value filter](crate::audit::value_filter) for each distinct value. One in 300 searches for an absent
+/// value then has to read the block.
+pub const FILTER_BITS_PER_VALUE: usize = 12;
+/// Number of bits that each value sets in a value filter: the optimum for [`FILTER_BITS_PER_VALUE`].
+pub const FILTER_PROBES: usize = 8;
+/// Minimum size of the bits of a value filter. Blocks with few distinct values have equal filters, so a value that passes
+/// one of them by chance passes all.
+pub const FILTER_BYTES_MIN: usize = 64;
+/// Maximum size of the bits of a value filter: enough for 170 distinct values in each entry of a block. With more, the
+/// filter rules out fewer searches.
+pub const FILTER_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum number of entries that one command redacts. Checks wait while the command is applied.
 pub const REDACT_ENTRIES_MAX: usize = 100;

@@ -25,8 +25,8 @@
 //! | billing (finished grant) | `1` ‖ hash of the account and the id | 1 + 16 |
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
-//! | entry | shard ‖ sequence | 8 + 8 |
-//! | summary, text | shard ‖ first sequence of the block | 8 + 8 |
+//! | entry, overflow filter | shard ‖ sequence | 8 + 8 |
+//! | summary, text, filter | shard ‖ first sequence of the block | 8 + 8 |
 //! | text (overflow) | shard ‖ sequence ‖ `0` | 8 + 8 + 1 |
 //! | tree | shard ‖ level ‖ number | 8 + 1 + 8 |
 //! | tree (a head in the ledger) | shard ‖ `255` ‖ size | 8 + 1 + 8 |

@@ -1,7 +1,7 @@
 //! The replicated state machine, without side effects.
 //!
-//! [`Machine::apply`] accepts a batch and returns outcomes and effects. It uses no clock, no randomness, no floating
-//! point, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
+//! [`Machine::apply`] accepts a batch and returns outcomes and effects. It uses no clock, no randomness, no floating-point
+//! arithmetic, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
 //! batch. So the same log produces the same bytes on every replica, and the [`Machine::hash`] of all effects proves it.
 //!
 //! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::apply`,
@@ -16,7 +16,7 @@
 //! - An error from [`Machine::apply`] is a local fault, never an outcome. The node must stop, and must not use the
 //!   machine again.
 //!
-//! Deliberately absent: JSON, HTTP, names of bindings, and every decision about *when* to tick.
+//! Deliberately absent: the validation of JSON, HTTP, names of bindings, and every decision about *when* to tick.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

@@ -51,6 +51,10 @@ tallykeep_primitives::named_enum! {
         Summary = "summary",
         /// The bodies and the salts of each block of audit entries, and the entries that are too large for a block.
         Text = "text",
+        /// The [value filter](super::audit::value_filter) of each block of audit entries.
+        Filter = "filter",
+        /// The value filter of each audit entry that is too large for a block.
+        OverflowFilter = "overflow_filter",
     }
 }
 
@@ -102,6 +106,9 @@ pub trait View {
     /// # Errors
     /// If the store cannot be read.
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>>;
+
+    /// Announces that these rows will probably be read soon, so that the store can load them on an idle core.
+    fn prefetch(&self, _rows: Vec<(Table, Vec<u8>)>) {}
 
     /// Reports a corrupt row to the store, and returns the error to pass on to the caller.
     fn report_corruption(&self, error: io::Error) -> io::Error {

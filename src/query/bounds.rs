@@ -9,7 +9,7 @@ pub const STEP_ROWS: usize = 1024;
 /// Reading or parsing this many bytes costs as much as reading one row.
 pub const BYTES_PER_ROW: usize = 512;
 /// Filtering and counting this many entries in a summary costs as much as reading one row.
-pub const SUMMARIZED_ENTRIES_PER_ROW: usize = 8;
+pub const SUMMARIZED_ENTRIES_PER_ROW: usize = 32;
 /// A page of `/count` ends, with a cursor, once it has this many groups.
 pub const COUNT_GROUPS_MAX: usize = 100_000;
 /// A page of `/count` ends, with a cursor, once the values of its groups have this many bytes.

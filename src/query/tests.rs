@@ -6,8 +6,8 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use tallykeep_machine::Field;
-use tallykeep_machine::format::SEGMENT_ENTRIES;
+use tallykeep_machine::format::{BLOCK_ENTRIES, INLINE_BYTES_MAX, SEGMENT_ENTRIES};
+use tallykeep_machine::{Field, Table, View, keys};
 
 use super::audit::count;
 use super::audit::log::{Log, NAMESPACE, Texts};
@@ -174,7 +174,7 @@ proptest! {
         loop {
             let page = count::count_with_budget(&log.rows, &scope, &filter, &grouping, cursor.as_ref(), budget);
             let page = page.unwrap();
-            prop_assert!(page.groups.len() <= groups);
+            prop_assert!(page.groups.len() < groups + BLOCK_ENTRIES as usize);
             page.groups.into_iter().for_each(|(group, n)| *all.entry(group).or_insert(0) += n);
             let Some(text) = page.cursor else { break };
             cursor = Some(Cursor::parse(&text, &scope, &filter, Some(&grouping)).unwrap());
@@ -372,8 +372,173 @@ fn the_index_skips_blocks_without_losing_a_match() {
     }
 }
 
+fn search(path: &str, json: &str) -> Filter {
+    let values = [Scalar::parse(json).unwrap()].into();
+    Filter { details: [(DetailsPath::parse(path).unwrap(), values)].into(), ..Filter::default() }
+}
+
+/// Spellings of names, with the text of each. Several are equal, or join to the same path.
+const NAMES: &[(&str, &str)] = &[
+    ("a", "a"),
+    (r"\u0061", "a"),
+    ("b", "b"),
+    ("a.b", "a.b"),
+    (r"a\u002eb", "a.b"),
+    ("details", "details"),
+    ("details.a", "details.a"),
+    ("tenant", "tenant"),
+    ("id", "id"),
+    ("名前", "名前"),
+    (r#"\"}:"#, "\"}:"),
+];
+
+/// Each list has spellings of one value.
+const VALUES: &[&[&str]] = &[
+    &["1000", "1e3", "1E+3", "1000.0", "10000e-1"],
+    &["0", "-0", "0.0", "-0e7"],
+    &["10.5", "10.50", "1.05e1"],
+    &["9007199254740993"],
+    &["9007199254740992", "9007199254740993.0"],
+    &["100000000000000000000000", "1e23"],
+    &["1e999"],
+    &["true"],
+    &[r#""1000""#, r#""\u0031000""#],
+    &[r#""""#],
+    &[r#""é/\n""#, r#""\u00E9\/\u000a""#],
+    &[r#""😀 Привет, мир""#, r#""\ud83d\ude00 Привет\u002c мир""#],
+    &[r#""1234567\\\",{\"a\":[""#, r#""1234567\u005c\u0022,{\"a\":[""#],
+];
+
+/// Generated JSON, and the path and the index in [`VALUES`] of each of its scalars.
+type Generated = (String, Vec<(Vec<&'static str>, usize)>);
+
+fn fields(values: impl Strategy<Value = Generated>) -> impl Strategy<Value = Generated> {
+    prop::collection::vec((prop::sample::select(NAMES), values), 1..4).prop_map(|fields| {
+        let json = fields.iter().map(|((name, _), (json, _))| format!("\"{name}\":{json}"));
+        let scalars = fields.iter().flat_map(|((_, name), (_, scalars))| {
+            scalars.iter().map(|(path, value)| ([&[*name], &path[..]].concat(), *value))
+        });
+        (Vec::from_iter(json).join(","), scalars.collect())
+    })
+}
+
+fn values() -> impl Strategy<Value = Generated> {
+    let scalar = (0..VALUES.len(), any::<prop::sample::Index>())
+        .prop_map(|(value, at)| (at.get(VALUES[value]).to_string(), vec![(Vec::new(), value)]));
+    let others = [
+        "null".into(),
+        "{}".into(),
+        r#""\ud83d""#.into(),
+        format!("\"{}\"", "x".repeat(INLINE_BYTES_MAX)),
+    ];
+    let other = prop::sample::select(others.to_vec()).prop_map(|json| (json, Vec::new()));
+    prop_oneof![5 => scalar, 1 => other].prop_recursive(3, 12, 3, |inner| {
+        let array = prop::collection::vec(inner.clone(), 0..4).prop_map(|all| {
+            let (json, scalars): (Vec<_>, Vec<_>) = all.into_iter().unzip();
+            (format!("[{}]", json.join(",")), scalars.concat())
+        });
+        prop_oneof![
+            array,
+            fields(inner).prop_map(|(json, scalars)| (format!("{{{json}}}"), scalars))
+        ]
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..ProptestConfig::default() })]
+
+    /// The expected entries are known from the generator, so the test shares no parser with the search.
+    #[test]
+    fn a_value_filter_never_hides_an_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
+        // The entries are far apart, so that one rarely makes the search read the block of another.
+        let (mut log, mut found_by) = (Log::default(), BTreeMap::<_, Vec<Vec<u8>>>::new());
+        for (json, scalars) in &entries {
+            (0..200).for_each(|_| drop(log.append_with(0, 0, TEXTS, r#""z":1"#)));
+            let body = log.append_with(0, 0, TEXTS, json);
+            for (names, value) in scalars {
+                let path = names.join(".");
+                let in_details = (names[0] == "details" && names.len() > 1).then(|| names[1..].join("."));
+                for path in in_details.into_iter().chain((path != "id" && path != "tenant").then_some(path)) {
+                    found_by.entry((path, *value)).or_default().push(body.clone());
+                }
+            }
+        }
+        (0..BLOCK_ENTRIES).for_each(|_| drop(log.append_with(0, 0, TEXTS, r#""z":1"#)));
+        log.expire(0, expired);
+        for ((path, value), mut expected) in found_by {
+            expected.dedup();
+            let filter = Filter { order: Order::Asc, ..search(&path, VALUES[value].last().unwrap()) };
+            prop_assert_eq!(walk_all(&log, &namespace(), &filter), expected, "{} {}", path, value);
+        }
+    }
+}
+
+/// Returns a log of two segments. Each entry has an order of its own, and every hundredth is too large for a block.
+fn orders() -> Log {
+    let mut log = Log::default();
+    for order in 0..SEGMENT_ENTRIES + 1_000 {
+        let note = "x".repeat(if order % 100 == 0 { INLINE_BYTES_MAX } else { 0 });
+        let details = format!(
+            r#""details":{{"order":{{"id":{order}}},"shop":{{"id":300}},"note":"{note}"}}"#
+        );
+        log.append_with(0, 0, TEXTS, &details);
+    }
+    log.expire(0, 10);
+    log
+}
+
 #[test]
-fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
+fn a_search_for_a_rare_value_reads_only_the_texts_that_contain_it() {
+    let mut log = orders();
+    // Two are in unpacked blocks, two in packed blocks, and one has an overflow row.
+    let wanted = [11, 300, 5_001, SEGMENT_ENTRIES + 1, SEGMENT_ENTRIES + 999];
+    let values = wanted.iter().filter_map(|order| Scalar::parse(&order.to_string())).collect();
+    let details = [(DetailsPath::parse("order.id").unwrap(), values)].into();
+    let filter = Filter { details, ..Filter::default() };
+    let rows_read = |log: &Log, filter: &Filter, count| {
+        let (mut walk, mut found) = (Walk::new(&namespace(), filter.clone()), 0);
+        while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
+            found += chunk.len();
+        }
+        assert_eq!(found, count);
+        walk.rows_read()
+    };
+    let scan =
+        rows_read(&log, &Filter { contains: Some("absent".to_owned()), ..Filter::default() }, 0);
+    assert!(rows_read(&log, &filter, wanted.len()) < scan / 5);
+    // Every entry has this value at another path.
+    assert!(rows_read(&log, &search("order.id", "300"), 1) < scan / 10);
+    for order in [Order::Asc, Order::Desc] {
+        let (filter, budget) = (Filter { order, ..filter.clone() }, Budget { rows: 1, ..ALL });
+        assert_eq!(pages(&mut log, &namespace(), &filter, 1, budget, |_| {}).len(), wanted.len());
+    }
+}
+
+#[test]
+fn a_changed_or_missing_value_filter_is_an_error_and_never_a_gap() {
+    let log = orders();
+    for (table, sequence) in
+        [(Table::Filter, 256), (Table::Filter, SEGMENT_ENTRIES), (Table::OverflowFilter, 300)]
+    {
+        for is_missing in [false, true] {
+            let (mut rows, key) = (log.rows.clone(), keys::entry(1, sequence));
+            let mut row = rows.get(table, &key).unwrap().unwrap();
+            row[0] ^= 1;
+            if is_missing {
+                rows.delete(table, &key)
+            } else {
+                rows.put(table, key, row)
+            }
+            let error =
+                page(&rows, &namespace(), &search("order.id", "-1"), 9, None, &mut |_| true)
+                    .unwrap_err();
+            assert!(Corruption::from_io(&error).is_some(), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_histogram_reads_few_entries_and_a_search_for_a_substring_is_bounded() {
     let mut log = Log::default();
     (0..20_000).for_each(|at_ms| drop(log.append(0, at_ms, TEXTS)));
     let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None };
@@ -384,8 +549,7 @@ fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
     let whole = count(Filter::default()).unwrap();
     assert_eq!((Vec::from_iter(whole.groups.into_values()), whole.cursor), (vec![2_000; 10], None));
 
-    let details = [(DetailsPath::parse("n").unwrap(), [Scalar::from_string("none")].into())].into();
-    let part = count(Filter { details, ..Filter::default() }).unwrap();
+    let part = count(Filter { contains: Some("none".to_owned()), ..Filter::default() }).unwrap();
     assert!(part.groups.is_empty() && part.cursor.is_some());
 }
 
@@ -394,14 +558,14 @@ fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
     let mut log = Log::default();
     (0..SEGMENT_ENTRIES + 300)
         .for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
-    let rows_read = |user: &str| {
-        let filter = Filter { is_confined: true, ..Filter::default() };
+    let rows_read = |user: &str, value: &str| {
+        let filter = Filter { is_confined: true, ..search("n", value) };
         let filter = filter.with(Field::Tenant, "acme").with(Field::UserId, user);
         let mut walk = Walk::new(&namespace(), filter);
         while walk.next_chunk(&log.rows).unwrap().is_some() {}
         walk.rows_read()
     };
-    assert_eq!(rows_read("u"), rows_read("nobody"));
+    assert_eq!(rows_read("u", "1"), rows_read("nobody", "7"));
 }
 
 /// Each step of a selection starts anew.

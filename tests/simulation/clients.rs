@@ -13,8 +13,7 @@ use tallykeep_machine::{
     Field, IdempotencyKey, Operation, Outcome, Rejection, Snapshot, Table, keys, read,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
-use tallykeep_query::Filter;
-use tallykeep_query::page;
+use tallykeep_query::{DetailsPath, Filter, Scalar, page};
 use tallykeep_raft::Leadership;
 
 use crate::environment::host::{Host, Process};
@@ -180,7 +179,9 @@ async fn execute(
             return Ok(Response::Count(read_count(&*snapshot(world, process).await?, key)?));
         }
         Request::ReadLog { number } => {
-            let filter = Filter::default().with(Field::Action, workload::action(number));
+            let mut filter = Filter::default().with(Field::Action, workload::action(number));
+            let values = Scalar::parse(&number.to_string()).into_iter().collect();
+            filter.details.insert(DetailsPath::parse("n")?, values);
             let snapshot = snapshot(world, process).await?;
             let found = page(&*snapshot, &workload::all_entries(), &filter, 2, None, &mut |_| true);
             return Ok(Response::Found(!found.map_err(internal_error)?.entries.is_empty()));

@@ -131,8 +131,10 @@ pub fn log(number: u64) -> Operation {
     terms[Field::Action as usize] = Some(action(number).into());
     // Some entries need more than one packet.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
-    let members =
-        format!(r#""type":"simulated","action":"{}","details":{{"x":"{text}"}}"#, action(number));
+    let members = format!(
+        r#""type":"simulated","action":"{}","details":{{"x":"{text}","n":{number}}}"#,
+        action(number)
+    );
     let shard = ShardRef::Day { key: *namespace.key() };
     Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) })
 }

@@ -39,6 +39,10 @@ impl View for Cancellable<Box<dyn Snapshot>> {
         self.read.scan(table, from, to, limit)
     }
 
+    fn prefetch(&self, rows: Vec<(Table, Vec<u8>)>) {
+        self.read.prefetch(rows);
+    }
+
     fn report_corruption(&self, error: io::Error) -> io::Error {
         self.read.report_corruption(error)
     }

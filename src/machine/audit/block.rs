@@ -15,6 +15,7 @@ use tallykeep_tlog::SALT_BYTES;
 
 use super::record::{EntryRecord, append_checksum, strip_checksum};
 use super::terms::Field;
+use super::value_filter;
 use crate::format::BLOCK_ENTRIES;
 use crate::table::corrupt;
 
@@ -39,7 +40,7 @@ pub(super) struct Column {
     /// The position of each entry's value in the dictionary, or 255 if it has none. This is unambiguous, because the
     /// dictionary has a 256th value only if every entry has a value.
     #[serde(with = "serde_bytes")]
-    codes: Vec<u8>,
+    pub codes: Vec<u8>,
 }
 
 /// Numbers that are encoded as the differences between neighbours, which are small.
@@ -68,8 +69,15 @@ impl Summary {
     /// Decodes the summary of a full block.
     pub fn decode(row: &[u8]) -> io::Result<Self> {
         let summary: Self = codec::decode_stored(strip_checksum(row)?)?;
-        let is_full = summary.times_ms.0.len() as u64 == BLOCK_ENTRIES;
+        let lengths = summary.columns.iter().map(|column| column.codes.len());
+        let is_full =
+            lengths.chain([summary.times_ms.0.len()]).all(|it| it as u64 == BLOCK_ENTRIES);
         is_full.then_some(summary).ok_or_else(|| corrupt("the summary of a block is incomplete"))
+    }
+
+    /// Returns the row value of the value filter of a full block.
+    pub fn build_filter(&self, texts: &[u8]) -> Vec<u8> {
+        value_filter::build((0..).map_while(|position| self.body(texts, position)))
     }
 
     /// Returns true if the body of the entry at `position` is not empty.

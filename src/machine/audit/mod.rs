@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The sequence numbers of a shard are dense, and timestamps decrease only where the clock was set back
 //!   ([`Shard::sorted_runs`]). So within each run, a time range is a range of sequence numbers.
-//! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
+//! - The machine stores the body of an entry unchanged. It reads only the id, and the values for a [`value_filter`].
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has
 //!   no alarm, because it never expires. The alarm's time is the timestamp of the oldest entry, or later if expired
 //!   entries were imported (`import.rs`) or a legal hold covers the shard. The alarm's time does not include the
@@ -21,6 +21,7 @@ pub mod feed;
 pub mod head;
 pub(crate) mod import;
 pub mod index;
+pub mod json;
 pub mod ledger;
 pub mod legal_hold;
 mod record;
@@ -28,6 +29,7 @@ pub mod redaction;
 pub mod signers;
 pub mod store;
 pub(crate) mod terms;
+pub mod value_filter;
 pub mod witnesses;
 
 use std::io;

@@ -3,11 +3,11 @@
 //! A shard's sequence numbers are divided into *blocks* of [`BLOCK_ENTRIES`].
 //!
 //! Invariants:
-//! - A block that is full, and has no expired entry, is *packed* into one row of [`Table::Summary`] and one row of
-//!   [`Table::Text`] (`block.rs`). Each entry of any other block is a row of [`Table::Entry`]. So a shard has at most
-//!   two unpacked blocks, and no row contains the text of an expired entry.
-//! - An entry whose body exceeds [`INLINE_BYTES_MAX`] has an *overflow row* in [`Table::Text`], and an empty body in its
-//!   block. This bounds the size of a block, and the time to pack it.
+//! - A block that is full, and has no expired entry, is *packed* into one row each of [`Table::Summary`],
+//!   [`Table::Text`] (`block.rs`) and [`Table::Filter`]. Each entry of any other block is a row of [`Table::Entry`]. So
+//!   a shard has at most two unpacked blocks, and no row contains the text of an expired entry.
+//! - An entry whose body exceeds [`INLINE_BYTES_MAX`] has an *overflow row* in [`Table::Text`], a row of
+//!   [`Table::OverflowFilter`], and an empty body in its block. This bounds the size of a block, and the time to pack it.
 //! - Values are not compressed here, so the replicated state does not depend on the version of a compressor.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,16 +16,20 @@ use std::ops::Range;
 
 use super::block::Summary;
 use super::entry::entry_id;
-use super::index;
 use super::record::{EntryRecord, append_checksum, strip_checksum};
 use super::terms::Field;
+use super::{index, value_filter};
 use crate::format::{BLOCK_ENTRIES, INLINE_BYTES_MAX, SEGMENT_ENTRIES};
 use crate::keys;
 use crate::object::Shard;
 use crate::table::{Overlay, Table, View, corrupt};
 
 /// The tables that contain entries. Their keys begin with [`keys::entry`] of a sequence number in the entry's block.
-pub const TABLES: [Table; 3] = [Table::Entry, Table::Summary, Table::Text];
+pub const TABLES: [Table; 5] =
+    [Table::Entry, Table::Summary, Table::Text, Table::Filter, Table::OverflowFilter];
+
+/// Number of blocks that a sequential reader asks the store to load ahead: about 3 MiB of typical texts.
+const PREFETCH_BLOCKS: i64 = 32;
 
 /// The order of the entries within a [run](crate::Run): the time in ms since the Unix epoch, and then the id.
 pub type SortKey<'a> = (u64, &'a [u8]);
@@ -34,6 +38,11 @@ pub type SortKey<'a> = (u64, &'a [u8]);
 pub fn block_range(sequence: u64) -> Range<u64> {
     let start = sequence - sequence % BLOCK_ENTRIES;
     start..start.saturating_add(BLOCK_ENTRIES)
+}
+
+/// Returns the sequence numbers of a shard's packed blocks.
+pub fn packed_range(shard: &Shard) -> Range<u64> {
+    shard.first_sequence.next_multiple_of(BLOCK_ENTRIES)..block_range(shard.next_sequence).start
 }
 
 /// Returns true if the shard with this number has an entry with this sequence number.
@@ -94,8 +103,40 @@ pub fn replace(
     segments.try_for_each(|segment| index::write_if_full(rows, shard, segment))
 }
 
+/// Verifies the value filters that are stored under an entry's sequence number: its own if it has an overflow row, and
+/// that of its block if it is the first entry.
+///
+/// # Errors
+/// If the state cannot be read; `Corruption` if a filter is missing or does not match the texts.
+pub fn verify_filters(
+    view: &dyn View,
+    shard: &Shard,
+    sequence: u64,
+    body: &[u8],
+) -> io::Result<()> {
+    let verify = |table, expected| {
+        let is_equal = view.get(table, &keys::entry(shard.number, sequence))? == Some(expected);
+        is_equal.then_some(()).ok_or_else(value_filter::changed_error)
+    };
+    if needs_overflow_row(body) {
+        verify(Table::OverflowFilter, value_filter::build([body]))?;
+    }
+    if sequence.is_multiple_of(BLOCK_ENTRIES) && packed_range(shard).contains(&sequence) {
+        let mut entries = EntryReader::new(shard.number);
+        entries.load_texts(view, sequence)?;
+        verify(Table::Filter, entries.summary.build_filter(&entries.texts.unwrap_or_default()))?;
+    }
+    Ok(())
+}
+
+fn needs_overflow_row(body: &[u8]) -> bool {
+    !(1..=INLINE_BYTES_MAX).contains(&body.len())
+}
+
 fn put_row(rows: &mut Overlay, shard: u64, sequence: u64, mut entry: EntryRecord<'_>) {
-    if !(1..=INLINE_BYTES_MAX).contains(&entry.body.len()) {
+    if needs_overflow_row(entry.body) {
+        let filter = value_filter::build([entry.body]);
+        rows.put(Table::OverflowFilter, keys::entry(shard, sequence), filter);
         rows.put(Table::Text, keys::overflow_key(shard, sequence), entry.encode());
         entry.body = &[];
     }
@@ -107,20 +148,18 @@ fn delete_row(rows: &mut Overlay, shard: u64, sequence: u64) -> io::Result<()> {
     let row = rows.get(Table::Entry, &key)?.ok_or_else(|| missing_error(shard, sequence))?;
     if EntryRecord::decode(&row)?.body.is_empty() {
         rows.delete(Table::Text, keys::overflow_key(shard, sequence));
+        rows.delete(Table::OverflowFilter, key.clone());
     }
     rows.delete(Table::Entry, key);
     Ok(())
 }
 
-fn is_full(shard: &Shard, block: &Range<u64>) -> bool {
-    shard.first_sequence <= block.start && block.end <= shard.next_sequence
-}
-
 fn pack_if_full(rows: &mut Overlay, shard: &Shard, block: Range<u64>) -> io::Result<()> {
-    if is_full(shard, &block) {
+    if packed_range(shard).contains(&block.start) {
         let (summary, texts) = summarize_rows(rows, shard.number, block.clone())?;
         let key = |sequence| keys::entry(shard.number, sequence);
         rows.put(Table::Summary, key(block.start), summary.encode());
+        rows.put(Table::Filter, key(block.start), summary.build_filter(&texts));
         rows.put(Table::Text, key(block.start), append_checksum(texts));
         block.for_each(|sequence| rows.delete(Table::Entry, key(sequence)));
     }
@@ -128,15 +167,16 @@ fn pack_if_full(rows: &mut Overlay, shard: &Shard, block: Range<u64>) -> io::Res
 }
 
 fn unpack_if_full(rows: &mut Overlay, shard: &Shard, block: Range<u64>) -> io::Result<()> {
-    if is_full(shard, &block) {
+    if packed_range(shard).contains(&block.start) {
         let mut entries = EntryReader::new(shard.number);
         let key = |sequence| keys::entry(shard.number, sequence);
         for sequence in block.clone() {
             entries.load_texts(rows, sequence)?;
             rows.put(Table::Entry, key(sequence), entries.inline_entry(sequence)?.encode());
         }
-        rows.delete(Table::Summary, key(block.start));
-        rows.delete(Table::Text, key(block.start));
+        for table in [Table::Summary, Table::Text, Table::Filter] {
+            rows.delete(table, key(block.start));
+        }
     }
     Ok(())
 }
@@ -198,6 +238,7 @@ impl EntryReader {
         if self.loaded.start <= wanted.start && wanted.end <= self.loaded.end {
             return Ok(());
         }
+        self.prefetch_if_sequential(view, block.start);
         if let Some(row) = view.get(Table::Summary, &keys::entry(self.shard, block.start))? {
             self.read_bytes += row.len();
             (self.loaded, self.summary, self.texts) = (block, Summary::decode(&row)?, None);
@@ -214,6 +255,18 @@ impl EntryReader {
         self.summary.columns[field as usize].term(self.position(sequence))
     }
 
+    /// Returns a number that two [loaded](Self::load) entries share exactly if their values of an indexed field are equal.
+    #[inline]
+    pub fn term_code(&self, sequence: u64, field: Field) -> u8 {
+        self.summary.columns[field as usize].codes[self.position(sequence)]
+    }
+
+    /// Returns the timestamp of a [loaded](Self::load) entry, in ms since the Unix epoch.
+    #[inline]
+    pub fn loaded_time_ms(&self, sequence: u64) -> u64 {
+        self.summary.times_ms.0[self.position(sequence)]
+    }
+
     /// Returns the distinct values of an indexed field among all loaded entries.
     pub(super) fn distinct_terms(&self, field: Field) -> impl Iterator<Item = &str> {
         self.summary.columns[field as usize].values()
@@ -225,7 +278,7 @@ impl EntryReader {
     /// If the state cannot be read or is corrupt.
     pub fn time_ms(&mut self, view: &dyn View, sequence: u64) -> io::Result<u64> {
         self.load(view, sequence..sequence + 1)?;
-        Ok(self.summary.times_ms.0[self.position(sequence)])
+        Ok(self.loaded_time_ms(sequence))
     }
 
     /// Returns an entry.
@@ -317,6 +370,21 @@ impl EntryReader {
         Ok(None)
     }
 
+    /// At every [`PREFETCH_BLOCKS`]th block of a scan in either direction, announces the blocks after the next such block.
+    fn prefetch_if_sequential(&self, view: &dyn View, start: u64) {
+        let step = start.wrapping_sub(self.loaded.start).cast_signed();
+        if step.unsigned_abs() == BLOCK_ENTRIES
+            && start.is_multiple_of(PREFETCH_BLOCKS as u64 * BLOCK_ENTRIES)
+        {
+            let tables = &[Table::Summary, Table::Text][..1 + usize::from(self.texts.is_some())];
+            let starts = (PREFETCH_BLOCKS..2 * PREFETCH_BLOCKS)
+                .map_while(|it| start.checked_add_signed(it * step));
+            let rows =
+                |start| tables.iter().map(move |table| (*table, keys::entry(self.shard, start)));
+            view.prefetch(starts.flat_map(rows).collect());
+        }
+    }
+
     fn load_texts(&mut self, view: &dyn View, sequence: u64) -> io::Result<()> {
         self.load(view, sequence..sequence + 1)?;
         if self.texts.is_none() {
@@ -360,7 +428,8 @@ mod tests {
     /// The user and the body of an entry. Users are distinct, and some blocks have an entry without one.
     fn sample(sequence: u64) -> (Option<String>, String) {
         let padding = if sequence.is_multiple_of(100) { INLINE_BYTES_MAX } else { 0 };
-        let body = format!(r#"{{"id":"{sequence:05}","x":"{}"}}"#, "x".repeat(padding));
+        let body =
+            format!(r#"{{"id":"{sequence:05}","n":{sequence},"x":"{}"}}"#, "x".repeat(padding));
         ((sequence % 700 != 3).then(|| format!("é{sequence:05}")), body)
     }
 
@@ -396,6 +465,7 @@ mod tests {
             assert!(!contains(&rows, &format!("{:05}", first - 1)));
             let compare = |sequence, entry: EntryRecord<'_>| {
                 assert_eq!(entry, record(sequence, &sample(sequence)));
+                verify_filters(&rows, &shard, sequence, entry.body)?;
                 index::verify(&rows, &shard, sequence, entry.terms)
             };
             EntryReader::new(1).for_each(&rows, shard.sequences(), compare).unwrap();
@@ -404,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_entry_is_in_no_row_and_not_in_the_index() {
+    fn a_replaced_entry_leaves_no_trace_in_rows_filters_or_the_index() {
         let (mut rows, shard) = fill(SEGMENT_ENTRIES + 20);
         let (targets, new) = ([200, 201, 999, SEGMENT_ENTRIES + 16], sample(99_999));
         rows.update(|rows| replace(rows, &shard, &targets.map(|at| (at, record(at, &new))).into()));
@@ -412,6 +482,13 @@ mod tests {
             assert!(!contains(&rows, &format!("{target:05}")));
             assert_eq!(EntryReader::new(1).get(&rows, target).unwrap(), record(target, &new));
         }
+        // The filters are those of a log that never had the entries.
+        let (mut other, mut shard) = (Memory::default(), Shard { number: 1, ..Shard::default() });
+        for at in 0..SEGMENT_ENTRIES + 20 {
+            let sample = sample(if targets.contains(&at) { 99_999 } else { at });
+            other.update(|rows| push(rows, &mut shard, record(at, &sample)));
+        }
+        assert!(TABLES.into_iter().all(|table| rows.table(table).eq(other.table(table))));
         let blocks = |user| index::find_blocks(&rows, 1, 0..1, Field::UserId, user).unwrap();
         assert_eq!(["é00200", "é00202", "é99999"].map(blocks), [[0], [1], [0b1001]]);
     }
@@ -429,7 +506,9 @@ mod tests {
                         rows.put(table, key.to_vec(), value);
                     }
                     let read =
-                        EntryReader::new(1).for_each(&rows, shard.sequences(), |_, _| Ok(()));
+                        EntryReader::new(1).for_each(&rows, shard.sequences(), |at, entry| {
+                            verify_filters(&rows, &shard, at, entry.body)
+                        });
                     assert!(Corruption::from_io(&read.unwrap_err()).is_some());
                 }
             }

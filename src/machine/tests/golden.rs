@@ -944,7 +944,9 @@ impl Runner {
             Table::Index if key == "tip" || key.starts_with("extent ") => {
                 show_extent(&codec::decode(value)?)
             }
-            Table::Index | Table::Summary | Table::Text => String::new(),
+            Table::Index | Table::Summary | Table::Text | Table::Filter | Table::OverflowFilter => {
+                String::new()
+            }
         };
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
@@ -1026,7 +1028,12 @@ impl Runner {
             Table::Key => text(key),
             Table::Billing => ["period", "grant"][usize::from(key[0])].to_owned(),
             Table::Reservation => self.reservation(key),
-            Table::Entry | Table::Summary | Table::Text | Table::Outcome => {
+            Table::Entry
+            | Table::Summary
+            | Table::Text
+            | Table::Filter
+            | Table::OverflowFilter
+            | Table::Outcome => {
                 format!("{}/{}", number(0), number(8))
             }
             Table::Index if number(0) == u64::MAX => match key[16] {

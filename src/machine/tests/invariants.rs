@@ -106,7 +106,8 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
         assert!(shard.steps_back.len() as u64 <= moves, "and only if the clock was set back");
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
-        for (sequence, _) in &entries {
+        for (sequence, entry) in &entries {
+            crate::audit::store::verify_filters(rows, shard, *sequence, entry.body).unwrap();
             let block = crate::audit::store::block_range(*sequence);
             let is_full = shard.first_sequence <= block.start && block.end <= shard.next_sequence;
             let texts = rows.get(Table::Text, &keys::entry(shard.number, block.start)).unwrap();
@@ -121,6 +122,8 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
             days.insert(keys::day_key(NamespaceId(*namespace), day), id.to_vec());
         }
     }
+    let filters = rows.table(Table::Filter).count() + rows.table(Table::OverflowFilter).count();
+    assert_eq!(filters, rows.table(Table::Text).count(), "a filter is deleted with its texts");
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
     for alarm in &alarms(rows, Alarm::Shard) | &alarms(rows, Alarm::UsageShard) {
         let (at_ms, object) = keys::split_alarm(&alarm).unwrap();

@@ -88,7 +88,7 @@ pub struct Counts {
     pub cursor: Option<String>,
 }
 
-/// The size limits of one page of counts. The page ends as soon as any limit is reached.
+/// The size limits of one page of counts. The page ends with the block in which any limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     pub groups: usize,
@@ -125,15 +125,17 @@ pub(crate) fn count_with_budget(
 ) -> io::Result<Counts> {
     let mut walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
     let (groups, key) = Default::default();
-    let mut counter = Counter { grouping, budget, groups, bytes: 0, key };
+    let mut counter = Counter { grouping, budget, groups, bytes: 0, key, by_code: [0; _] };
+    // A value at a path can be large, so the page must be able to end after any entry.
+    let batch_max = if let Some(GroupBy::Details(_)) = grouping.by { 1 } else { usize::MAX };
     let position = loop {
         let step = walk.advance(snapshot, |reader, filter, rows_read| {
             if grouping.by.is_none() && filter.is_time_only() {
                 let skipped = reader.skip_interval(snapshot, grouping.interval_ms, rows_read)?;
                 return Ok(skipped.map(|(at_ms, count)| counter.add(at_ms, None, count)));
             }
-            reader.visit(snapshot, filter, rows_read, |entries, sequence, rows_read| {
-                counter.add_entry(snapshot, entries, sequence, rows_read)?;
+            reader.visit(snapshot, filter, batch_max, rows_read, |entries, sequences, rows_read| {
+                counter.add_entries(snapshot, entries, sequences, rows_read)?;
                 Ok(!counter.is_full())
             })
         })?;
@@ -160,6 +162,8 @@ struct Counter<'a> {
     bytes: usize,
     /// A buffer, so that only a new group allocates memory.
     key: GroupKey,
+    /// A buffer for the number of a block's entries with each [code](EntryReader::term_code). All are 0 between blocks.
+    by_code: [u64; 256],
 }
 
 impl Counter<'_> {
@@ -167,25 +171,43 @@ impl Counter<'_> {
         self.groups.len() >= self.budget.groups || self.bytes >= self.budget.bytes
     }
 
-    /// Counts one entry. Adds the cost of parsing it to `rows_read`.
-    fn add_entry(
+    /// Counts entries of one block. Adds the cost of parsing them to `rows_read`.
+    fn add_entries(
         &mut self,
         snapshot: &dyn Snapshot,
         entries: &mut EntryReader,
-        sequence: u64,
+        sequences: &[u64],
         rows_read: &mut usize,
     ) -> io::Result<()> {
-        let at_ms = entries.time_ms(snapshot, sequence)?;
-        match &self.grouping.by {
-            None => self.add(at_ms, None, 1),
-            Some(GroupBy::Field(field)) => self.add(at_ms, entries.term(sequence, *field), 1),
-            Some(GroupBy::Details(path)) => {
+        let grouping = self.grouping;
+        if let Some(GroupBy::Details(path)) = &grouping.by {
+            for &sequence in sequences {
+                let at_ms = entries.loaded_time_ms(sequence);
                 let body = to_str(entries.body(snapshot, sequence)?)?;
-                let value = path.find(body, &|_| true, rows_read);
-                self.add(at_ms, value.as_ref().map(Scalar::as_json), 1);
+                self.add(at_ms, path.find(body, &|_| true, rows_read).as_deref(), 1);
+            }
+            return Ok(());
+        }
+        let start_ms = |at: &u64| grouping.interval_start_ms(entries.loaded_time_ms(*at));
+        for interval in sequences.chunk_by(|one, next| start_ms(one) == start_ms(next)) {
+            let at_ms = entries.loaded_time_ms(interval[0]);
+            match grouping.by {
+                Some(GroupBy::Field(field)) => self.add_terms(at_ms, entries, interval, field),
+                _ => self.add(at_ms, None, interval.len() as u64),
             }
         }
         Ok(())
+    }
+
+    /// Counts entries of one block and one interval by a field, and looks up each distinct value only once.
+    fn add_terms(&mut self, at_ms: u64, entries: &EntryReader, sequences: &[u64], field: Field) {
+        let code = |sequence: &u64| usize::from(entries.term_code(*sequence, field));
+        sequences.iter().for_each(|sequence| self.by_code[code(sequence)] += 1);
+        for sequence in sequences {
+            if let count @ 1.. = std::mem::take(&mut self.by_code[code(sequence)]) {
+                self.add(at_ms, entries.term(*sequence, field), count);
+            }
+        }
     }
 
     fn add(&mut self, at_ms: u64, value: Option<&str>, count: u64) {

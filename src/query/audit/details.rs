@@ -1,16 +1,13 @@
 //! Searches the JSON of an entry: for the values at a path, or for a substring.
-//!
-//! Entries were validated when they were logged, and contain no white space. So [`Tokens`] only has to find where each
-//! value ends, and can stop at the first match. With `serde_json`, parsing took two thirds of the time of a count.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 
-use memchr::memchr2;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use tallykeep_machine::audit::json::{Token, Tokens, is_standard_field};
 use tallykeep_machine::{Field, Terms};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
@@ -46,27 +43,25 @@ impl DetailsPath {
         &self.0
     }
 
-    /// Returns the first scalar at this path in an entry that satisfies `accepts`. Adds the cost of parsing to `rows_read`.
-    pub(crate) fn find(
+    /// Returns the canonical JSON of the first scalar at this path in an entry that satisfies `accepts`. Adds the cost of
+    /// parsing to `rows_read`.
+    pub(crate) fn find<'a>(
         &self,
-        body: &str,
+        body: &'a str,
         accepts: Accepts<'_>,
         rows_read: &mut usize,
-    ) -> Option<Scalar> {
+    ) -> Option<Cow<'a, str>> {
         *rows_read += body.len().div_ceil(BYTES_PER_ROW);
         let path = self.as_str();
-        // Otherwise a search for `details.type` or `details.id` would match the entry's own.
-        let is_standard = matches!(path, "id" | "timestamp")
-            || Field::ALL.iter().any(|field| field.name() == path);
         let mut tokens = Tokens(body.strip_prefix('{')?);
-        while let Some(name) = tokens.next_name() {
+        while let Some(name) = tokens.next()?.decode_string() {
             if name == "details"
-                && let Some(found) = tokens.clone().find_in_value(Some(path), accepts)
+                && let Some(found) = find_in_value(&mut tokens.clone(), Some(path), accepts)
             {
                 return Some(found);
             }
-            let rest = strip_name(path, &name).filter(|_| !is_standard);
-            if let Some(found) = tokens.find_in_value(rest, accepts) {
+            let rest = strip_name(path, &name).filter(|_| !is_standard_field(path));
+            if let Some(found) = find_in_value(&mut tokens, rest, accepts) {
                 return Some(found);
             }
         }
@@ -74,7 +69,7 @@ impl DetailsPath {
     }
 }
 
-type Accepts<'a> = &'a dyn Fn(&Scalar) -> bool;
+type Accepts<'a> = &'a dyn Fn(&str) -> bool;
 
 /// Returns the rest of `path` if it begins with the field `name`. Names may contain dots, as in OpenTelemetry, so `a.b`
 /// leads into both `{"a":{"b":1}}` and `{"a.b":1}`.
@@ -83,91 +78,48 @@ fn strip_name<'a>(path: &'a str, name: &str) -> Option<&'a str> {
     if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
 }
 
-/// Splits compact JSON into brackets, names and scalars, and omits commas and colons.
-#[derive(Clone)]
-struct Tokens<'a>(&'a str);
-
-impl<'a> Iterator for Tokens<'a> {
-    type Item = &'a str;
-
-    fn next(&mut self) -> Option<&'a str> {
-        let json = if let [b',' | b':', ..] = self.0.as_bytes() { &self.0[1..] } else { self.0 };
-        let (bytes, mut end) = (json.as_bytes(), 1);
-        match bytes.first()? {
-            b'{' | b'}' | b'[' | b']' => {}
-            b'"' => loop {
-                end += memchr2(b'"', b'\\', bytes.get(end..)?)? + 1;
-                if bytes[end - 1] == b'"' {
-                    break;
+/// Consumes one value, up to the first acceptable scalar at `path` in it. Without a path, only skips the value. Each level
+/// of recursion shortens the path, which bounds the depth.
+fn find_in_value<'a>(
+    tokens: &mut Tokens<'a>,
+    path: Option<&str>,
+    accepts: Accepts<'_>,
+) -> Option<Cow<'a, str>> {
+    let mut depth = 0;
+    loop {
+        let token = tokens.next()?;
+        let mut found = None;
+        match (token.json, path) {
+            ("{", Some(path)) => {
+                while found.is_none()
+                    && let Some(name) = tokens.next()?.decode_string()
+                {
+                    let rest = strip_name(path, &name).filter(|_| !path.is_empty());
+                    found = find_in_value(tokens, rest, accepts);
                 }
-                end += 1;
-            },
-            _ => end += bytes[1..].iter().position(|byte| matches!(byte, b',' | b']' | b'}'))?,
+            }
+            ("{" | "[", _) => depth += 1,
+            ("}" | "]", _) => depth -= 1,
+            (_, Some("")) => found = token.canonicalize().filter(|json| accepts(json)),
+            _ => {}
         }
-        self.0 = &json[end..];
-        Some(&json[..end])
-    }
-}
-
-impl<'a> Tokens<'a> {
-    /// Consumes the name of the next field, or the end of the object.
-    fn next_name(&mut self) -> Option<Cow<'a, str>> {
-        decode_string(self.next()?)
-    }
-
-    /// Consumes one value, up to the first acceptable scalar at `path` in it. Without a path, only skips the value. Each
-    /// level of recursion shortens the path, which bounds the depth.
-    fn find_in_value(&mut self, path: Option<&str>, accepts: Accepts<'_>) -> Option<Scalar> {
-        let mut depth = 0;
-        loop {
-            let token = self.next()?;
-            let mut found = None;
-            match (token, path) {
-                ("{", Some(path)) => {
-                    while found.is_none()
-                        && let Some(name) = self.next_name()
-                    {
-                        let rest = strip_name(path, &name).filter(|_| !path.is_empty());
-                        found = self.find_in_value(rest, accepts);
-                    }
-                }
-                ("{" | "[", _) => depth += 1,
-                ("}" | "]", _) => depth -= 1,
-                (_, Some("")) => found = Scalar::parse(token).filter(accepts),
-                _ => {}
-            }
-            if found.is_some() || depth <= 0 {
-                return found;
-            }
+        if found.is_some() || depth <= 0 {
+            return found;
         }
     }
-}
-
-/// Decodes a token if it is a string.
-fn decode_string(token: &str) -> Option<Cow<'_, str>> {
-    let text = token.strip_prefix('"')?.strip_suffix('"')?;
-    let is_escaped = text.bytes().any(|byte| byte == b'\\');
-    // Half of a surrogate pair is not text, and stays escaped.
-    let decoded = if is_escaped { serde_json::from_str(token).ok() } else { None };
-    Some(decoded.map_or(Cow::Borrowed(text), Cow::Owned))
 }
 
 /// Returns true if any decoded string value of an entry contains `text`.
 pub(crate) fn contains_text(body: &str, text: &str) -> bool {
-    let mut tokens = Tokens(body);
-    while let Some(token) = tokens.next() {
-        let is_name = tokens.0.starts_with(':');
-        if !is_name && decode_string(token).is_some_and(|string| string.contains(text)) {
-            return true;
-        }
-    }
-    false
+    let mut strings = Tokens(body).filter(|token| !token.is_name).filter_map(Token::decode_string);
+    strings.any(|string| string.contains(text))
 }
 
 /// Validates an entry's JSON, and returns those of its indexed fields that are strings.
 pub(crate) fn parse_terms(body: &[u8]) -> io::Result<Terms<Cow<'_, str>>> {
     let fields: BTreeMap<Text<'_>, &RawValue> = serde_json::from_slice(body)?;
-    Ok(Field::ALL.map(|field| decode_string(fields.get(&Text(field.name().into()))?.get())))
+    Ok(Field::ALL
+        .map(|field| Tokens(fields.get(&Text(field.name().into()))?.get()).next()?.decode_string()))
 }
 
 /// A string that is borrowed if it has no escape sequences.
@@ -180,24 +132,9 @@ pub(crate) fn to_str(body: &[u8]) -> io::Result<&str> {
 }
 
 impl Scalar {
-    /// Converts a JSON value. `None` for null, an array, an object, and a string with half a surrogate pair.
-    ///
-    /// Integers are exact at any length. Other numbers are rounded to 64 bits, so `10.50` is `10.5`, and `1e3` is `1000`.
+    /// Converts a JSON value: see [`Token::canonicalize`].
     pub fn parse(json: &str) -> Option<Self> {
-        let json: Cow<'_, str> = match json.as_bytes().first()? {
-            b'n' | b'[' | b'{' => return None,
-            b'"' if json.contains('\\') => {
-                return serde_json::from_str::<String>(json)
-                    .ok()
-                    .map(|text| Self::from_string(&text));
-            }
-            b'-' | b'0'..=b'9' if json.contains(['.', 'e', 'E']) => {
-                let number = json.parse::<f64>().ok().filter(|number| number.is_finite());
-                number.map_or(json.into(), |number| number.to_string().into())
-            }
-            _ => json.into(),
-        };
-        Some(Self(if json == "-0" { "0".to_owned() } else { json.into_owned() }))
+        Tokens(json).next()?.canonicalize().map(|json| Self(json.into_owned()))
     }
 
     /// Creates a string scalar.
@@ -276,7 +213,7 @@ mod tests {
                 let expected = [scalars(&entry, Some(names)), scalars(&details, Some(names))].concat();
                 for value in strings.iter().filter(|it| !it.is_null()) {
                     let json = value.to_string();
-                    let found = path.find(&body, &|it| it.0 == json, &mut 0);
+                    let found = path.find(&body, &|it| it == json, &mut 0);
                     prop_assert_eq!(found.is_some(), expected.contains(value));
                 }
             }
@@ -291,7 +228,7 @@ mod tests {
 
     fn find(body: &str, path: &str) -> Option<String> {
         let found = DetailsPath::parse(path).unwrap().find(body, &|_| true, &mut 0);
-        found.map(|Scalar(json)| json)
+        found.map(Cow::into_owned)
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub struct Filter {
     /// A text that one of the entry's string values must contain.
     pub contains: Option<String>,
     /// Whether the caller is restricted to the tenant that this filter selects. If so, only the tenant index is used,
-    /// because with other indexes the page boundaries would leak information about other tenants' entries.
+    /// because with other indexes or value filters the page boundaries would leak information about other tenants' entries.
     pub is_confined: bool,
     /// The order of the results.
     pub order: Order,
@@ -102,11 +102,6 @@ impl Filter {
             return Err(Error::invalid_field(message));
         }
         Ok(())
-    }
-
-    /// Whether the index of this field may be used.
-    pub(crate) fn uses_index(&self, field: Field) -> bool {
-        !self.is_confined || field == Field::Tenant
     }
 
     /// Returns true if the filter has a condition that the indexed fields cannot decide.
@@ -165,7 +160,8 @@ impl Filter {
         }
         let body = to_str(body)?;
         for (path, accepted) in &self.details {
-            if path.find(body, &|value| accepted.contains(value), rows_read).is_none() {
+            let accepts = |json: &str| accepted.iter().any(|value| value.as_json() == json);
+            if path.find(body, &accepts, rows_read).is_none() {
                 return Ok(false);
             }
         }

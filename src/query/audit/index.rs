@@ -3,9 +3,9 @@
 use std::io;
 use std::ops::Range;
 
-use tallykeep_machine::Shard;
 use tallykeep_machine::audit::index;
 use tallykeep_machine::format::{BLOCK_ENTRIES, SEGMENT_ENTRIES};
+use tallykeep_machine::{Field, Shard};
 
 use super::span::SequenceRange;
 use crate::{Filter, Snapshot};
@@ -71,8 +71,8 @@ impl IndexSearch {
         rows_read: &mut usize,
     ) -> io::Result<Vec<u64>> {
         let mut all = vec![u64::MAX; self.segments.clone().count()];
-        for (&field, values) in filter.texts.iter().filter(|(field, _)| filter.uses_index(**field))
-        {
+        let is_usable = |field: Field| !filter.is_confined || field == Field::Tenant;
+        for (&field, values) in filter.texts.iter().filter(|(field, _)| is_usable(**field)) {
             let mut any = vec![0; all.len()];
             for value in values {
                 let segments = self.segments.clone();

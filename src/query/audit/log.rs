@@ -37,6 +37,12 @@ impl Log {
 
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
+        let details = format!(r#""details":{{"n":{}}}"#, (self.entries + 1) % 3);
+        self.append_with(day, at_ms, texts, &details)
+    }
+
+    /// Like [`Self::append`], with the JSON of the other fields.
+    pub fn append_with(&mut self, day: u32, at_ms: u64, texts: Texts, fields: &str) -> Vec<u8> {
         let [type_, action, user_id, ip] = texts;
         let terms = [type_, action, user_id, ip, None, None];
         self.entries += 1;
@@ -46,7 +52,7 @@ impl Log {
                 body += &format!(",\"{name}\":{}", serde_json::to_string(text).unwrap());
             }
         }
-        body += &format!(r#","details":{{"n":{}}}}}"#, self.entries % 3);
+        body += &format!(",{fields}}}");
         let body = body.into_bytes();
 
         let mut shard = self.shard(day).unwrap_or_else(|| {

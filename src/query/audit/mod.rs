@@ -18,4 +18,5 @@ pub(crate) mod selection;
 pub(crate) mod shards;
 pub(crate) mod span;
 pub mod tree;
+pub(crate) mod values;
 pub(crate) mod walk;

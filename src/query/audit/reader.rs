@@ -1,7 +1,7 @@
 //! Reads the matching entries of one shard, in steps of bounded work.
 //!
-//! Each stage reads only what the previous one has left: the time range selects sequence numbers, the index selects
-//! blocks, their summaries select entries, and only then are texts read.
+//! Each stage reads only what the previous one has left: the time range selects sequence numbers, the index and the value
+//! filters select blocks, their summaries select entries, and only then are texts read.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,6 +17,7 @@ use tallykeep_primitives::corruption::Corruption;
 
 use super::index::IndexSearch;
 use super::span::{SequenceRange, find_time};
+use super::values::ValueSearch;
 use crate::bounds::{BYTES_PER_ROW, STEP_ROWS, SUMMARIZED_ENTRIES_PER_ROW};
 use crate::{Filter, Order, Snapshot};
 
@@ -32,6 +33,7 @@ pub struct Match {
 pub(crate) struct Reader {
     entries: EntryReader,
     index: IndexSearch,
+    values: ValueSearch,
     order: Order,
     span: SequenceRange,
     /// The ranges of sequence numbers to read after `span`, in reverse order. Empty unless the cluster's clock was set
@@ -64,6 +66,7 @@ impl Reader {
         Ok(Self {
             entries: EntryReader::new(shard.number),
             index: IndexSearch::new(shard),
+            values: ValueSearch::new(shard, filter),
             order: filter.order,
             span: later.pop().unwrap_or_default(),
             later,
@@ -96,7 +99,8 @@ impl Reader {
         rows_read: &mut usize,
     ) -> io::Result<Option<Vec<Match>>> {
         let mut matches = Vec::new();
-        let step = self.visit(snapshot, filter, rows_read, |entries, sequence, _| {
+        let step = self.visit(snapshot, filter, 1, rows_read, |entries, sequences, _| {
+            let sequence = sequences[0];
             // A slice would keep the whole block in memory.
             let text = Bytes::copy_from_slice(entries.body(snapshot, sequence)?);
             matches.push(Match { sequence, text });
@@ -105,22 +109,27 @@ impl Reader {
         Ok(step?.map(|()| matches))
     }
 
-    /// Calls `visit` with the sequence number of each match, until it returns false or the work reaches [`STEP_ROWS`].
-    /// Both this function and `visit` add their work to `rows_read`. Returns `None` if the shard was already exhausted.
+    /// Calls `visit` with the sequence numbers of 1 to `batch_max` matches in one block at a time, until it returns false or
+    /// the work reaches [`STEP_ROWS`]. Both this function and `visit` add their work to `rows_read`. Returns `None` if the
+    /// shard was already exhausted.
     pub fn visit(
         &mut self,
         snapshot: &dyn Snapshot,
         filter: &Filter,
+        batch_max: usize,
         rows_read: &mut usize,
-        mut visit: impl FnMut(&mut EntryReader, u64, &mut usize) -> io::Result<bool>,
+        mut visit: impl FnMut(&mut EntryReader, &[u64], &mut usize) -> io::Result<bool>,
     ) -> io::Result<Option<()>> {
         if !self.has_more() {
             return Ok(None);
         }
         let (pause_at, mut continues) = (*rows_read + STEP_ROWS, true);
         while continues && *rows_read < pause_at && self.has_more() {
-            let visited = self.try_next(snapshot, filter, rows_read).and_then(|found| {
-                found.map_or(Ok(true), |sequence| visit(&mut self.entries, sequence, rows_read))
+            let visited = self.find_matches(snapshot, filter, rows_read).and_then(|found| {
+                let batch = &self.candidates.make_contiguous()[..found.min(batch_max)];
+                let continues = batch.is_empty() || visit(&mut self.entries, batch, rows_read)?;
+                self.candidates.drain(..found.min(batch_max));
+                Ok(continues)
             });
             continues = visited.map_err(|error| match Corruption::from_io(&error) {
                 Some(_) => snapshot.report_corruption(error),
@@ -161,28 +170,35 @@ impl Reader {
         true
     }
 
-    /// Advances by at least one entry, and returns the last one if it matches.
-    fn try_next(
+    /// Returns how many of the first candidates are known to match. If none is, it has advanced by at least one entry.
+    fn find_matches(
         &mut self,
         snapshot: &dyn Snapshot,
         filter: &Filter,
         rows_read: &mut usize,
-    ) -> io::Result<Option<u64>> {
-        let Self { entries, index, span, candidates, needles, .. } = self;
+    ) -> io::Result<usize> {
+        let Self { entries, index, values, span, candidates, needles, .. } = self;
         if candidates.is_empty()
             && let Some(block) = index.next_block(snapshot, filter, span, rows_read)?
         {
-            entries.load(snapshot, block.clone())?;
-            candidates.extend(block);
+            *candidates = values.find_candidates(snapshot, block.clone(), rows_read)?;
+            if !candidates.is_empty() {
+                entries.load(snapshot, block)?;
+            }
             *rows_read += candidates.len().div_ceil(SUMMARIZED_ENTRIES_PER_ROW);
-            candidates.retain(|at| filter.accepts_terms(|field| entries.term(*at, field)));
+            if !filter.texts.is_empty() {
+                candidates.retain(|at| filter.accepts_terms(|field| entries.term(*at, field)));
+            }
             if filter.order == Order::Desc {
                 candidates.make_contiguous().reverse();
             }
         }
-        let Some(sequence) = candidates.pop_front() else { return Ok(None) };
-        let is_match = !filter.reads_bodies()
-            || filter.accepts_content(entries.body(snapshot, sequence)?, needles, rows_read)?;
-        Ok(is_match.then_some(sequence))
+        let Some(&first) = candidates.front().filter(|_| filter.reads_bodies()) else {
+            return Ok(candidates.len());
+        };
+        let is_match =
+            filter.accepts_content(entries.body(snapshot, first)?, needles, rows_read)?;
+        candidates.pop_front_if(|_| !is_match);
+        Ok(usize::from(is_match))
     }
 }

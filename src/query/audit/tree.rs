@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use tallykeep_machine::audit::{EntryReader, EntryRecord, index, redaction};
+use tallykeep_machine::audit::{EntryReader, EntryRecord, index, redaction, store};
 use tallykeep_machine::{Field, ObjectRef, Shard, Table, Terms, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
@@ -123,8 +123,8 @@ pub fn read_leaves(
     })
 }
 
-/// Verifies `count` entries, starting at index `first`, and returns their leaf hashes. Checks each entry's checksum and
-/// indexed fields, and that the ledger records each redaction.
+/// Verifies `count` entries, starting at index `first`, and returns their leaf hashes. Checks each entry's checksum, indexed
+/// fields and value filters, and that the ledger records each redaction.
 ///
 /// # Errors
 /// As [`find`].
@@ -147,6 +147,7 @@ pub fn verify(
             }
             verify_terms(&entry)?;
             index::verify(snapshot, shard, sequence, entry.terms)?;
+            store::verify_filters(snapshot, shard, sequence, entry.body)?;
             Ok(leaf_hash(&entry.leaf()))
         }
     })

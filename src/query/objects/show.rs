@@ -151,7 +151,8 @@ fn read_entries(
     reader.resume(next);
     let (mut storage, mut bytes, mut has_space) = (Vec::new(), 0, limit > 0);
     while has_space && next < shard.next_sequence {
-        reader.visit(snapshot, &filter, &mut 0, |entries, sequence, _| {
+        reader.visit(snapshot, &filter, 1, &mut 0, |entries, sequences, _| {
+            let sequence = sequences[0];
             let entry = entries.get(snapshot, sequence)?;
             let id = String::from_utf8_lossy(entry_id(entry.body));
             storage.push((format!("log:{}:{id}", entry.at_ms), Bytes::copy_from_slice(entry.body)));

@@ -178,9 +178,15 @@ impl MemoryBudget {
         packed.set_target_file_size_base(16 << 20);
         packed.set_max_bytes_for_level_base(32 << 20);
 
+        // Value filters are scanned, and their bits are random.
+        let mut filters = packed.clone();
+        filters.set_compression_type(DBCompressionType::None);
+        filters.set_block_based_table_factory(&tables(32 * 1024));
+
         let tables = Table::ALL.into_iter().map(|table| match table {
             Table::Entry => (table.name(), entries.clone()),
             Table::Summary | Table::Text | Table::Tree => (table.name(), packed.clone()),
+            Table::Filter | Table::OverflowFilter => (table.name(), filters.clone()),
             Table::Cell => (table.name(), cells.clone()),
             Table::Object | Table::Key => (table.name(), points.clone()),
             _ => (table.name(), family.clone()),

@@ -3,12 +3,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::{ReadOptions, Snapshot as RocksSnapshot};
 use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{Row, Snapshot, Table, View};
 use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
+use tallykeep_runtime::background;
 
 use super::current::is_write_back;
 use super::db::{Direction, StateDb, StatePosition};
@@ -119,6 +121,23 @@ impl View for StateSnapshot {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
         self.state.scan(table, (from, Some(to)), limit, Direction::Ascending, options)
+    }
+
+    /// Decompresses the rows into the block cache, on at most one low-priority thread in the process.
+    fn prefetch(&self, rows: Vec<(Table, Vec<u8>)>) {
+        static IS_RUNNING: AtomicBool = AtomicBool::new(false);
+        if IS_RUNNING.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        // The thread must not keep a database open.
+        let state = Arc::downgrade(&self.state);
+        background::spawn("prefetch", move || {
+            // The reader reports an error when it gets to the row.
+            let _ = rows.iter().try_for_each(|(table, key)| {
+                state.upgrade()?.get_latest(*table, key).ok().map(drop)
+            });
+            IS_RUNNING.store(false, Ordering::Relaxed);
+        });
     }
 
     fn report_corruption(&self, error: io::Error) -> io::Error {

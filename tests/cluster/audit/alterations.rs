@@ -45,6 +45,11 @@ const OTHERS: By = By::Itself("a majority of the nodes has different entries");
 const ALTERATIONS: &[Alteration] = &[
     Alteration { name: "a-packed-text", alter: |log| log.flip(Table::Text, 0), by: CHANGED },
     Alteration { name: "a-summary", alter: |log| log.flip(Table::Summary, 0), by: CHANGED },
+    Alteration {
+        name: "a-value-filter",
+        alter: |log| log.flip(Table::Filter, 0),
+        by: By::Itself("a value filter was changed"),
+    },
     Alteration { name: "an-unpacked-entry", alter: |log| log.flip(Table::Entry, 270), by: CHANGED },
     Alteration {
         name: "an-entry-with-its-checksum",
@@ -282,7 +287,8 @@ impl Log {
         let mut rows = Memory::default();
         rows.apply(&Effects { writes: self.store(), events: Vec::new() });
         let mut value = rows.get(table, &self.key(sequence)).unwrap().unwrap();
-        value[50] ^= 1;
+        let middle = value.len() / 2;
+        value[middle] ^= 1;
         vec![put(table, self.key(sequence), value)]
     }
 
