@@ -153,7 +153,10 @@ class Measurement:
                             return
 
         with ThreadPoolExecutor(16) as pool:
-            list(pool.map(run, range(16)))
+            readers = pool.map(run, range(16))
+            check_ms = self.time_checks_ms(lambda: time.monotonic() > deadline)
+            list(readers)
+        self.record("a check beside 16 queries, ms", check_ms)
         self.record("peak memory, MiB", self.cluster.max_memory_bytes("VmHWM") / 2**20)
 
     def measure_catch_up(self):
@@ -251,10 +254,10 @@ def measure_build(build, entries, options, record):
         measurement = Measurement(cluster, entries, options, record)
         measurement.measure_logging()
         measurement.measure_point_queries()
+        measurement.measure_memory()
         # Only the table for named logs compares these figures with the earlier build.
         if build == "after" or options.logs:
             measurement.measure_scans()
-            measurement.measure_memory()
             measurement.measure_whole_backup()
         measurement.measure_catch_up()
         measurement.measure_singles()
@@ -330,6 +333,7 @@ def list_rows(figures, entries, options):
     yield compare("an empty node catches up, s")
     yield "a check beside bulk, ms", "alone", after.get("a check alone, ms")
     yield compare("bulk beside checks, µs per entry")
+    yield compare("a check beside 16 queries, ms")
     yield compare("peak memory, MiB")
     yield from map(compare, SINGLES)
 

@@ -25,6 +25,7 @@ from workload import (
     Entries,
     create_cluster,
     decode_request_id,
+    encode_request_id,
     list_backups,
     log_batch,
     report,
@@ -156,6 +157,26 @@ class Scenario:
         assert self.hash_restored_export() == digest.digest(), "the restored backup differs"
         report("the restored backup exports every entry once")
 
+    def check_searches(self, cluster, when):
+        """Compares searches in `details` with a scan of the text of an unfiltered export."""
+        numbers = [*range(0, self.total, self.total // 7), self.total - 1, self.total]
+        searches = {
+            "requestId": [encode_request_id(number) for number in numbers],
+            "path": [ERASED_DETAIL, "/absent"],
+        }
+        found = {}
+        for path, values in searches.items():
+            pattern = re.compile(f'"{path}":"(?:{"|".join(values)})"'.encode())
+            expected = [json.loads(line)["id"] for line in grep(export(cluster, 1), pattern)]
+            filters = {"details": {path: values}}
+            with cluster.connect(1) as client:
+                pages = client.read_pages("/query", filters | {"order": "asc", "limit": 7})
+                assert [it["id"] for page in pages for it in page["entries"]] == expected, path
+                assert client.count("/count", filters) == len(expected), path
+            found[path] = len(expected)
+        report(f"searches equal a full scan {when}: {found}")
+        return found
+
     def hash_restored_export(self):
         with create_cluster(self.cluster.binary) as restored:
             self.cluster.kill()
@@ -167,6 +188,7 @@ class Scenario:
             restored.launch(1, self.cluster.overrides)
             restored.wait_until(lambda: restored.is_ready(1), TIMEOUT_S, "the node is ready")
             digest = hash_export(restored, 1)
+            assert all(self.check_searches(restored, "after a restore").values())
         self.cluster.start()
         return digest
 
@@ -254,8 +276,11 @@ class Scenario:
             self.finish_day(day)
         self.wait_until("all days are archived", self.is_archived)
         self.check_exports()
+        assert all(self.check_searches(self.cluster, "after the faults").values())
         self.check_texts_are_found()
         counts = self.erase()
+        found = self.check_searches(self.cluster, "after an erasure")
+        assert found["requestId"] and not found["path"], found
         assert counts.total() == self.total, counts
         (self.cluster.directory / "policy").write_text(self.cluster.get(1, "/ledger/tlog/policy"))
         self.stop()
@@ -276,6 +301,16 @@ def export(cluster, node):
         response = client.open("/export?format=ndjson&order=asc")
         while chunk := response.read(CHUNK_BYTES):
             yield chunk
+
+
+def grep(chunks, pattern):
+    """Yields the line of each match."""
+    rest = b""
+    for chunk in chunks:
+        text, _, rest = (rest + chunk).rpartition(b"\n")
+        for match in pattern.finditer(text):
+            start = text.rfind(b"\n", 0, match.start()) + 1
+            yield text[start:].partition(b"\n")[0]
 
 
 def hash_export(cluster, node):
