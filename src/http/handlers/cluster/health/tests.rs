@@ -34,7 +34,7 @@ impl Fixture {
             "stateHash": {"applied": 40, "hash": "00"}, "release": "", "certificates": [], "findings": [],
             "backups": {"url": "b", "newestTime": NOW_MS, "intervalMs": DAY_MS}});
         let (time, certificate_ms) = (NOW_MS, NOW_MS + 30 * DAY_MS);
-        let expiry = Expiry { certificate_ms, ca_ms: None, serial: String::new() };
+        let expiry = Expiry { certificate_ms, ca_ms: None, serial: String::new(), renew_ms: None };
         let majority_time = Some(time);
         let token = |scopes, ms| Token {
             name: "shop".into(),
