@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::error::{Error, Result};
+use crate::error::{Result, require};
 use crate::limiter::{check_integer, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
@@ -19,10 +19,8 @@ pub(crate) fn check_type(type_: Option<&str>) -> Result<()> {
 
 /// Returns the sanitized identifier of a billing call. An empty one is a mistake: it would select the wallet `-`.
 fn customer(identifier: &str) -> Result<String> {
-    match identifier {
-        "" => Err(Error::argument("identifier must not be empty")),
-        _ => Ok(outside::identifier(identifier).into_owned()),
-    }
+    require(!identifier.is_empty(), "identifier must not be empty")?;
+    Ok(outside::identifier(identifier).into_owned())
 }
 
 pub(crate) fn millis(duration: Duration) -> u64 {

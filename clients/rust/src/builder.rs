@@ -9,7 +9,7 @@ use crate::api::Api;
 use crate::calls::Calls;
 use crate::client::Client;
 use crate::connection_string::ConnectionString;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, require};
 use crate::failover::Nodes;
 use crate::fallback::{Fallback, FallbackLimiter};
 use crate::limiter::{Limit, check_limits};
@@ -123,29 +123,22 @@ impl Builder {
     /// # Errors
     /// [`crate::ErrorKind::Argument`] names the wrong setting and what it must be.
     pub fn build(self) -> Result<Client> {
-        if self.connection.endpoints.is_empty() {
-            return Err(Error::argument("there must be at least one endpoint"));
-        }
+        require(!self.connection.endpoints.is_empty(), "there must be at least one endpoint")?;
         let mut endpoints = Vec::new();
         for text in &self.connection.endpoints {
             let endpoint = parse_endpoint(text)?;
-            if endpoints.contains(&endpoint) {
-                return Err(Error::argument("duplicate endpoint"));
-            }
+            require(!endpoints.contains(&endpoint), "duplicate endpoint")?;
             endpoints.push(endpoint);
         }
         let token = self.connection.token.as_deref().map(validate_token).transpose()?;
         check_limits(&self.fallback_limits)?;
         for (name, value) in [("timeout", self.timeout), ("hedge_delay", self.hedge_delay)] {
-            if !(TIMEOUT_MIN..=TIMEOUT_MAX).contains(&value) {
-                return Err(Error::argument(format!("{name} must be from 1 ms to 600 s")));
-            }
+            let is_in_range = (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&value);
+            require(is_in_range, format_args!("{name} must be from 1 ms to 600 s"))?;
         }
         let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
         #[cfg(not(feature = "rustls"))]
-        if has_tls {
-            return Err(Error::argument("an https endpoint needs the feature \"rustls\""));
-        }
+        require(!has_tls, "an https endpoint needs the feature \"rustls\"")?;
         #[cfg(feature = "rustls")]
         let tls = crate::tls::config(has_tls, self.connection.ca_pem.as_deref())?;
         let new_http = move || {
@@ -186,10 +179,9 @@ fn default_http() -> ClientBuilder {
 }
 
 pub(crate) fn validate_token(token: &str) -> Result<Arc<str>> {
-    match !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(token.into()),
-        false => Err(Error::argument("token must be a string of visible ASCII characters")),
-    }
+    let is_visible = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    require(is_visible, "token must be a string of visible ASCII characters")?;
+    Ok(token.into())
 }
 
 pub(crate) fn parse_endpoint(text: &str) -> Result<String> {
@@ -200,11 +192,8 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String> {
             Error::argument(format!("endpoint {text:?} must be a URL like http://10.0.0.1:7001"))
         })?;
     let has_user = !url.username().is_empty() || url.password().is_some();
-    if has_user || url.query().is_some() || url.fragment().is_some() {
-        return Err(Error::argument(
-            "an endpoint must have no user, query or fragment; pass a secret as token",
-        ));
-    }
+    let is_bare = !has_user && url.query().is_none() && url.fragment().is_none();
+    require(is_bare, "an endpoint must have no user, query or fragment; pass a secret as token")?;
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 

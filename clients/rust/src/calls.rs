@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::api::{Api, Kind};
 use crate::batch::{self, Batch, Outcome, Queue};
 use crate::check::Check;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, require};
 use crate::failover::Nodes;
 use crate::fallback::FallbackLimiter;
 use crate::lock;
@@ -69,7 +69,7 @@ impl Calls {
     pub(crate) fn check_process(&self) -> Result<()> {
         let message =
             "this client was created before the process forked: create a new one after the fork";
-        if std::process::id() == self.process_id { Ok(()) } else { Err(Error::argument(message)) }
+        require(std::process::id() == self.process_id, message)
     }
 
     fn session(&self) -> Result<Arc<Session>> {

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::api;
-use crate::error::{Error, Result};
+use crate::error::{Result, require};
 use crate::limiter::{Cost, Limit, check_integer, check_limits};
 use crate::outside;
 use crate::request::json;
@@ -60,9 +60,8 @@ impl<'a> Check<'a> {
     /// Validates everything but the cost, which may be untrusted input.
     pub(crate) fn validate(&self) -> Result<()> {
         check_limits(&self.limits)?;
-        if self.limits.is_empty() && self.type_.is_none() {
-            return Err(Error::argument("a check needs a limit, or a type that has a policy"));
-        }
+        let has_limits = !self.limits.is_empty() || self.type_.is_some();
+        require(has_limits, "a check needs a limit, or a type that has a policy")?;
         api::check_type(self.type_)
     }
 }

@@ -17,7 +17,7 @@ use crate::calls::Calls;
 use crate::check::{Check, Group, OnExpiry};
 use crate::connection_string::ConnectionString;
 use crate::entry::{FeedPage, NewEntry, Page};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, require};
 use crate::export::{Export, Format};
 use crate::fallback::Fallback;
 use crate::filter::{Filter, Query};
@@ -119,11 +119,10 @@ impl Client {
     /// [`crate::ErrorKind::Argument`] unless the key has 1 to 255 printable ASCII characters.
     pub fn with_idempotency_key(&self, key: &str) -> Result<Self> {
         let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-        if !is_printable || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-            return Err(Error::argument(format!(
-                "an idempotency key must be 1 to {KEY_BYTES_MAX} printable ASCII characters"
-            )));
-        }
+        let rule = format_args!(
+            "an idempotency key must be 1 to {KEY_BYTES_MAX} printable ASCII characters"
+        );
+        require(is_printable && (1..=KEY_BYTES_MAX).contains(&key.len()), rule)?;
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })
     }
 
@@ -165,9 +164,7 @@ impl Client {
     /// Any [`crate::ErrorKind`], until the response starts. [`Stream::next`] returns later errors.
     pub async fn stream(&self, request: &Request) -> Result<Stream> {
         let response = self.call(&Request { is_streamed: true, ..request.clone() }).await?;
-        response.error_for_status()?;
-        let body = response.stream.expect("a 200 of a streamed request has its stream");
-        Ok(Stream::new(body, self.calls.timeout))
+        Stream::new(response, self.calls.timeout)
     }
 
     /// Counts a request, if its limits allow it.
@@ -228,9 +225,8 @@ impl Client {
 
     /// Repeats a denied check or reservation at its retry times, for as long as this clone may wait.
     async fn wait_for_turn(&self, group: Group<'_>) -> Result<Reserved> {
-        if self.key.is_some() && !self.wait.is_zero() {
-            return Err(Error::argument("a call with an idempotency key cannot wait"));
-        }
+        let may_wait = self.key.is_none();
+        require(may_wait || self.wait.is_zero(), "a call with an idempotency key cannot wait")?;
         let began = Instant::now();
         loop {
             let Reserved { decision, reservation } = self.decide(&group).await?;

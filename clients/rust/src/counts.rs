@@ -209,12 +209,9 @@ impl Counts {
         }
     }
 
-    fn add(&mut self, charge: &LimitCharge, count: Count, cost: u64, now_ms: u64) -> Count {
-        let count = Count {
-            used: count.used + count.units(cost),
-            rate: refill_rate(&charge.limit),
-            ..count
-        };
+    fn add(&mut self, charge: &LimitCharge, mut count: Count, cost: u64, now_ms: u64) -> Count {
+        count.used += count.units(cost);
+        count.rate = refill_rate(&charge.limit);
         self.store(charge.key, count, now_ms);
         count
     }

@@ -95,9 +95,8 @@ impl Error {
         Self { detail: Some(detail.into()), ..self }
     }
 
-    pub(crate) fn with_retryable(mut self, is_retryable: bool) -> Self {
-        self.is_retryable = is_retryable;
-        self
+    pub(crate) fn retryable(self) -> Self {
+        Self { is_retryable: true, ..self }
     }
 
     /// Marks that the request may have been executed: its response was lost, or reports an unknown outcome.
@@ -198,11 +197,17 @@ impl StdError for Error {
     }
 }
 
+/// Returns an [`ErrorKind::Argument`] with the text of `rule`, unless the rule `holds`.
+pub(crate) fn require(holds: bool, rule: impl fmt::Display) -> Result<()> {
+    if holds { Ok(()) } else { Err(Error::argument(rule.to_string())) }
+}
+
+/// Returns the sources of an error, from the outermost to the innermost.
+pub(crate) fn causes(error: &reqwest::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(error.source(), |&inner| inner.source())
+}
+
 /// The message of an error's innermost source, because reqwest's own message has no reason.
-pub(crate) fn root_cause(error: &(dyn StdError + 'static)) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
+pub(crate) fn root_cause(error: &reqwest::Error) -> String {
+    causes(error).last().unwrap_or(error).to_string()
 }

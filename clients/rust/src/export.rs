@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::filter::{Filter, Order};
-use crate::request::Request;
+use crate::fields::{RawFields, to_text};
+use crate::filter::Filter;
+use crate::request::{Request, json};
 use crate::stream::Stream;
 
 /// How many bytes at the end of an export are checked.
@@ -51,48 +52,25 @@ impl Request {
     /// # Errors
     /// [`ErrorKind::Request`] for an empty list of texts, which a URL cannot express.
     pub fn export(format: Format, filter: &Filter) -> Result<Self> {
-        let (name, escape) = match format {
-            Format::Json => ("json", None),
-            Format::Ndjson => ("ndjson", None),
-            Format::Csv { escape: true } => ("csv", None),
-            Format::Csv { escape: false } => ("csv", Some("none".to_owned())),
+        let export = |name| Self::get(["export"]).parameter("format", name);
+        let mut request = match format {
+            Format::Json => export("json"),
+            Format::Ndjson => export("ndjson"),
+            Format::Csv { escape: true } => export("csv"),
+            Format::Csv { escape: false } => export("csv").parameter("csvEscape", "none"),
         };
-        let number = |number: Option<u64>| number.map(|number| number.to_string());
-        let order = match filter.order {
-            Order::Desc => "desc",
-            Order::Asc => "asc",
-        };
-        let texts = [
-            ("type", &filter.type_),
-            ("action", &filter.action),
-            ("userId", &filter.user_id),
-            ("ip", &filter.ip),
-            ("tenant", &filter.tenant),
-            ("writtenBy", &filter.written_by),
-        ];
-        if let Some((name, _)) =
-            texts.iter().find(|(_, all)| all.as_ref().is_some_and(Vec::is_empty))
-        {
-            return Err(Error::new(
-                ErrorKind::Request,
-                format!("{name}: the list must not be empty"),
-            ));
+        // The parameters are the fields that a query has in its body. A list repeats its parameter.
+        let RawFields(fields) =
+            serde_json::from_slice(&json(filter)).expect("a filter is an object");
+        for (name, value) in fields {
+            let texts = serde_json::from_str(value.get()).unwrap_or_else(|_| vec![to_text(&value)]);
+            if texts.is_empty() {
+                let message = format!("{name}: the list must not be empty");
+                return Err(Error::new(ErrorKind::Request, message));
+            }
+            request = texts.iter().fold(request, |request, text| request.parameter(&name, text));
         }
-        let texts = texts.into_iter().flat_map(|(name, all)| {
-            all.iter().flatten().map(move |text| (name, Some(text.clone())))
-        });
-        let details =
-            (!filter.details.is_empty()).then(|| serde_json::json!(filter.details).to_string());
-        Ok(Self::get(["export"])
-            .parameters([
-                ("format", Some(name.to_owned())),
-                ("csvEscape", escape),
-                ("startTime", number(filter.start_time_ms)),
-                ("endTime", number(filter.end_time_ms)),
-                ("contains", filter.contains.clone()),
-            ])
-            .parameters(texts)
-            .parameters([("details", details), ("order", Some(order.to_owned()))]))
+        Ok(request)
     }
 }
 
@@ -113,7 +91,7 @@ impl Export {
     /// Returns the time, in ms since the Unix epoch, up to which entries may be only in the cluster's archive. See
     /// [`Page::archived_until_ms`](crate::Page::archived_until_ms).
     pub fn archived_until_ms(&self) -> Option<u64> {
-        self.stream.header("x-archived-until")?.parse().ok()
+        self.stream.head.header("x-archived-until")?.parse().ok()
     }
 
     /// Returns the next chunk, or `None` at the end of a complete export.
@@ -125,7 +103,7 @@ impl Export {
         let broke_off = |why: &str| {
             Error::new(ErrorKind::NoResponse, format!("the export was interrupted: {why}"))
         };
-        if FRAMING_HEADERS.iter().all(|name| self.stream.header(name).is_none()) {
+        if FRAMING_HEADERS.iter().all(|name| self.stream.head.header(name).is_none()) {
             return Err(broke_off("it has no length, so truncation cannot be detected"));
         }
         let part = self.stream.next().await;
@@ -144,6 +122,7 @@ impl Export {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Order;
 
     #[test]
     fn a_whole_export_is_known_by_its_end() {
@@ -174,6 +153,14 @@ mod tests {
         let expected =
             "/export?format=csv&csvEscape=none&startTime=0&type=a%20b%26c%3D%C3%A9&order=asc";
         assert_eq!(request.path(), expected);
+        let by_content = Filter {
+            user_id: Some(vec!["1".to_owned(), "\"".to_owned()]),
+            contains: Some("[]".to_owned()),
+            details: [("a".to_owned(), vec![7.into()])].into(),
+            ..Filter::default()
+        };
+        let expected = "/export?format=json&userId=1&userId=%22&contains=%5B%5D&details=%7B%22a%22%3A%5B7%5D%7D&order=desc";
+        assert_eq!(Request::export(Format::Json, &by_content).unwrap().path(), expected);
         let no_tenants = Filter { tenant: Some(Vec::new()), ..filter };
         assert!(Request::export(Format::Json, &no_tenants).is_err());
     }

@@ -43,7 +43,7 @@ struct Ranking {
     first: usize,
     /// The configured nodes, followed by the other members.
     nodes: Vec<Arc<Node>>,
-    /// The most recent value of [`Response::members`].
+    /// The most recent value of the header `Tallykeep-Members`: the URLs of all nodes, separated by commas.
     members: String,
 }
 
@@ -126,7 +126,7 @@ impl Nodes {
                 }
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
                     Ok(Some((index, Ok(response)))) => {
-                        self.update_ranking(first, &candidates, index, response.is_from_leader);
+                        self.update_ranking(first, &candidates, index, &response);
                         self.learn_members(&candidates[index].node, &response);
                         return Ok(response);
                     }
@@ -192,7 +192,7 @@ impl Nodes {
         first: usize,
         candidates: &[Candidate],
         winner: usize,
-        is_leader: bool,
+        response: &Response,
     ) {
         let winner = &candidates[winner];
         for other in candidates {
@@ -203,7 +203,7 @@ impl Nodes {
         let mut ranking = lock(&self.ranking);
         *lock(&winner.node.avoided_until) = None;
         // If `first` has changed, another request has moved on meanwhile, and may have found the leader.
-        if is_leader {
+        if response.header("tallykeep-leader") == Some("true") {
             ranking.first = winner.position;
         } else if ranking.first == first {
             // The other members may be unreachable from here, so they are searched only if an endpoint has failed.
@@ -217,9 +217,9 @@ impl Nodes {
     /// Replaces the nodes that are not configured with the members that a response from `source` lists.
     fn learn_members(&self, source: &Node, response: &Response) {
         let mut ranking = lock(&self.ranking);
-        let changed = response.members.as_ref().filter(|members| **members != ranking.members);
+        let changed = response.header("tallykeep-members").filter(|new| *new != ranking.members);
         let Some(members) = changed else { return };
-        ranking.members.clone_from(members);
+        members.clone_into(&mut ranking.members);
         ranking.nodes.truncate(self.endpoints.len());
         for url in members.split(',').take(MEMBERS_MAX).flat_map(parse_endpoint) {
             // A client never leaves TLS, even if a proxy terminates it.

@@ -62,6 +62,11 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
+/// Returns the text of a string, or the JSON of any other value.
+pub(crate) fn to_text(value: &RawValue) -> String {
+    serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
+}
+
 /// Serializes a value to JSON. If that fails, as for a path that is not UTF-8, returns an explanatory text instead: the
 /// value may be untrusted input, and the rest of the entry must still be logged.
 fn to_raw_lossy(value: &impl Serialize) -> Box<RawValue> {

@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::fields::RawFields;
+use crate::fields::{RawFields, to_text};
 use crate::outside::{sanitize_name, sha256, truncate};
 use crate::request::json;
 
@@ -65,7 +65,7 @@ pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
 }
 
 fn shorten(path: String, value: &mut Box<RawValue>, is_name: bool) -> Altered {
-    let text = serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned());
+    let text = to_text(value);
     let short = if is_name { sanitize_name(&text).into_owned() } else { truncate(&text) };
     *value = to_raw_value(&short).expect("a string serializes to JSON");
     Altered { path, how: "cut", bytes: text.len(), sha256: sha256(&text) }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, require};
 
 pub(crate) const REQUESTS_MAX: u64 = (1 << 53) - 1;
 const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
@@ -101,7 +101,6 @@ fn or_default<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
 impl Limit {
     /// A limit of `requests` in a fixed window of `window_ms`, without a name.
     pub const fn new(requests: u64, window_ms: u64) -> Self {
-        let algorithm = Algorithm::FixedWindow;
         Self {
             requests,
             window_ms,
@@ -111,7 +110,7 @@ impl Limit {
             anchor_time_ms: None,
             metered: false,
             soft: false,
-            algorithm,
+            algorithm: Algorithm::FixedWindow,
             burst: None,
             name: None,
         }
@@ -141,9 +140,8 @@ impl Limit {
         check_integer("window_ms", self.window_ms, range)?;
         if let Some(burst) = self.burst {
             check_integer("burst", burst, 1..=REQUESTS_MAX)?;
-            if self.algorithm != Algorithm::TokenBucket {
-                return Err(Error::argument("only a token bucket can have a burst"));
-            }
+            let is_bucket = self.algorithm == Algorithm::TokenBucket;
+            require(is_bucket, "only a token bucket can have a burst")?;
         }
         if self.period.is_some() && self.algorithm != Algorithm::FixedWindow {
             return Err(Error::argument("only a fixed window can have a period"));
@@ -162,10 +160,7 @@ impl Limit {
             };
             check_integer("anchor_day", u64::from(day), 1..=last_day)?;
         }
-        match &self.name {
-            Some(name) => check_name("name", name, LIMIT_NAME_BYTES_MAX),
-            None => Ok(()),
-        }
+        self.name.iter().try_for_each(|name| check_name("name", name, LIMIT_NAME_BYTES_MAX))
     }
 }
 
@@ -181,13 +176,10 @@ impl IntoIterator for Limit {
 
 /// Checks the limits of one check.
 pub(crate) fn check_limits(limits: &[Limit]) -> Result<()> {
-    if limits.len() > LIMITS_MAX {
-        return Err(Error::argument(format!("there must be at most {LIMITS_MAX} limits")));
-    }
-    if (0..limits.len()).any(|at| limits[..at].iter().any(|one| one.conflicts_with(&limits[at]))) {
-        let why = "limits must have different names, or without names different windows";
-        return Err(Error::argument(why));
-    }
+    require(limits.len() <= LIMITS_MAX, format_args!("there must be at most {LIMITS_MAX} limits"))?;
+    let is_distinct = |at: usize| !limits[..at].iter().any(|one| one.conflicts_with(&limits[at]));
+    let rule = "limits must have different names, or without names different windows";
+    require((0..limits.len()).all(is_distinct), rule)?;
     limits.iter().try_for_each(Limit::validate)
 }
 
@@ -268,12 +260,10 @@ impl Cost {
     /// Checks that the cost's keys are valid limit names.
     pub(crate) fn validate_names(&self) -> Result<()> {
         let Self::ByName(costs) = self else { return Ok(()) };
-        if !(1..=LIMITS_MAX).contains(&costs.len()) {
-            return Err(Error::argument(format!("a cost must have 1 to {LIMITS_MAX} names")));
-        }
-        if costs.keys().any(|name| name.contains(char::is_control)) {
-            return Err(Error::argument("a cost's name must have no control characters"));
-        }
+        let is_in_range = (1..=LIMITS_MAX).contains(&costs.len());
+        require(is_in_range, format_args!("a cost must have 1 to {LIMITS_MAX} names"))?;
+        let has_controls = costs.keys().any(|name| name.contains(char::is_control));
+        require(!has_controls, "a cost's name must have no control characters")?;
         costs.keys().try_for_each(|name| check_name("a cost's name", name, LIMIT_NAME_BYTES_MAX))
     }
 
@@ -300,23 +290,13 @@ impl<const N: usize> From<[(&str, u64); N]> for Cost {
 
 /// Checks that a name chosen by the application has 1 to `bytes_max` bytes.
 pub(crate) fn check_name(field: &str, name: &str, bytes_max: usize) -> Result<()> {
-    match (1..=bytes_max).contains(&name.len()) {
-        true => Ok(()),
-        false => {
-            let message = format!("{field} must be a string of 1 to {bytes_max} bytes");
-            Err(Error::argument(message))
-        }
-    }
+    let is_in_range = (1..=bytes_max).contains(&name.len());
+    require(is_in_range, format_args!("{field} must be a string of 1 to {bytes_max} bytes"))
 }
 
 pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<()> {
-    match range.contains(&value) {
-        true => Ok(()),
-        false => {
-            let (min, max) = range.into_inner();
-            Err(Error::argument(format!("{field} must be an integer from {min} to {max}")))
-        }
-    }
+    let (min, max) = (range.start(), range.end());
+    require(range.contains(&value), format_args!("{field} must be an integer from {min} to {max}"))
 }
 
 /// The result of a check, a reservation or a charge. The default is a denial that is not counted.

@@ -4,9 +4,13 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 use serde::Serialize;
 use uuid::Uuid;
+
+/// All characters but the unreserved ones of RFC 3986.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A request to any endpoint of the API, for endpoints without a method in [`Client`](crate::Client):
 /// named objects (`/do/…`) and everything under `/admin`. [`Client::call`](crate::Client::call) sends it.
@@ -113,7 +117,7 @@ impl Request {
     /// Adds a parameter to the query.
     pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
         self.path.push(if self.path.contains('?') { '&' } else { '?' });
-        self.path.push_str(&format!("{name}={}", percent_encode(&value.to_string())));
+        self.path.push_str(&format!("{name}={}", utf8_percent_encode(&value.to_string(), ENCODED)));
         self
     }
 
@@ -152,20 +156,7 @@ pub(crate) fn json(body: &impl Serialize) -> Vec<u8> {
 }
 
 fn encoded_path(path: impl IntoIterator<Item: AsRef<str>>) -> String {
-    path.into_iter().map(|segment| format!("/{}", percent_encode(segment.as_ref()))).collect()
-}
-
-/// Percent-encodes a text.
-fn percent_encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    encoded
+    path.into_iter().map(|one| format!("/{}", utf8_percent_encode(one.as_ref(), ENCODED))).collect()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use reqwest::StatusCode;
+use reqwest::header::HeaderMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -16,12 +17,8 @@ pub struct Response {
     pub(crate) body: Bytes,
     /// The unread body, if the caller streams it. `body` is empty then.
     pub(crate) stream: Option<reqwest::Response>,
-    pub(crate) is_from_leader: bool,
-    /// The header `Tallykeep-Members`: the URLs of all nodes, separated by commas.
-    pub(crate) members: Option<String>,
-    pub(crate) existed: Option<bool>,
-    /// The header `X-RateLimit-Limit`.
-    pub(crate) limit: Option<u64>,
+    /// Empty for an item of a batch.
+    pub(crate) headers: HeaderMap,
 }
 
 /// The body of the response to a batch.
@@ -34,20 +31,17 @@ struct Results<T> {
 
 impl Response {
     pub(crate) fn new(status: u16, body: Bytes) -> Self {
-        Self {
-            status,
-            body,
-            stream: None,
-            is_from_leader: false,
-            members: None,
-            existed: None,
-            limit: None,
-        }
+        Self { status, body, stream: None, headers: HeaderMap::new() }
+    }
+
+    /// Returns the value of a header, if it is present and valid text.
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
     }
 
     /// Returns whether the limiter had a count, for a response to `POST /reset`. Returns `None` for other requests.
     pub fn existed(&self) -> Option<bool> {
-        self.existed
+        self.header("x-ratelimit-existed").map(|value| value == "true")
     }
 
     /// The HTTP status.
@@ -82,7 +76,8 @@ impl Response {
         if decision.allowed != (self.status == 200) {
             return Err(self.protocol_error("contradicts its status"));
         }
-        Ok(Decision { limit: self.limit.unwrap_or(decision.limit), ..decision })
+        let limit = self.header("x-ratelimit-limit").and_then(|limit| limit.parse().ok());
+        Ok(Decision { limit: limit.unwrap_or(decision.limit), ..decision })
     }
 
     /// Returns the id of the reservation that the body describes, if there is one.
@@ -120,12 +115,11 @@ impl Response {
     ) -> Result<(Vec<T>, Policies)> {
         self.error_for_status()?;
         let Results { results, policies } = self.parse_body()?;
-        match results.len() == count {
-            true => Ok((results, policies)),
-            false => {
-                Err(self
-                    .protocol_error("has a different number of results than the batch has items"))
-            }
+        let mismatch = "has a different number of results than the batch has items";
+        if results.len() == count {
+            Ok((results, policies))
+        } else {
+            Err(self.protocol_error(mismatch))
         }
     }
 

@@ -6,17 +6,22 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::error::{Error, ErrorKind, Result, root_cause};
+use crate::response::Response;
 
 /// A response body that is read in chunks of any size. See [`Client::stream`](crate::Client::stream).
 #[derive(Debug)]
 pub struct Stream {
-    response: reqwest::Response,
+    /// The status and the headers.
+    pub(crate) head: Response,
+    body: reqwest::Response,
     stall_timeout: Duration,
 }
 
 impl Stream {
-    pub(crate) fn new(response: reqwest::Response, stall_timeout: Duration) -> Self {
-        Self { response, stall_timeout }
+    pub(crate) fn new(mut head: Response, stall_timeout: Duration) -> Result<Self> {
+        head.error_for_status()?;
+        let body = head.stream.take().expect("a 200 of a streamed request has its stream");
+        Ok(Self { head, body, stall_timeout })
     }
 
     /// The timeout of each chunk. The default is the client's `timeout`.
@@ -30,7 +35,7 @@ impl Stream {
     /// # Errors
     /// [`ErrorKind::NoResponse`] if the response was interrupted, or no chunk arrived in time.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        match timeout(self.stall_timeout, self.response.chunk()).await {
+        match timeout(self.stall_timeout, self.body.chunk()).await {
             Ok(Ok(part)) => Ok(part),
             Ok(Err(error)) => {
                 Err(Error::new(ErrorKind::NoResponse, root_cause(&error)).with_source(error))
@@ -44,11 +49,6 @@ impl Stream {
 
     /// The length of the body in bytes, if the node sent it.
     pub fn length(&self) -> Option<u64> {
-        self.response.content_length()
-    }
-
-    /// Returns the value of a response header, if it is present and valid text.
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.response.headers().get(name)?.to_str().ok()
+        self.body.content_length()
     }
 }

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use rustls::client::WantsClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
-use rustls_platform_verifier::Verifier;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_platform_verifier::BuilderVerifierExt;
 
 use crate::error::{Error, Result};
 
@@ -16,19 +15,17 @@ use crate::error::{Error, Result};
 /// A client that uses no TLS trusts no CA. It still needs a configuration, because reqwest would otherwise use the
 /// program's default crypto provider, and panic if there is none.
 pub(crate) fn config(has_tls: bool, ca_pem: Option<&str>) -> Result<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has ciphers for TLS 1.2 and 1.3");
     let config = match ca_pem {
-        _ if !has_tls => builder().with_root_certificates(RootCertStore::empty()),
-        Some(pem) => builder().with_root_certificates(roots(pem.as_bytes())?),
-        None => with_system_roots()?,
+        _ if !has_tls => builder.with_root_certificates(RootCertStore::empty()),
+        Some(pem) => builder.with_root_certificates(roots(pem.as_bytes())?),
+        None => builder.with_platform_verifier().map_err(|error| {
+            Error::argument("cannot read the system's CA certificates").with_source(error)
+        })?,
     };
     Ok(config.with_no_client_auth())
-}
-
-fn with_system_roots() -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let verifier = Verifier::new(provider()).map_err(|error| {
-        Error::argument("cannot read the system's CA certificates").with_source(error)
-    })?;
-    Ok(builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
 fn roots(pem: &[u8]) -> Result<RootCertStore> {
@@ -39,12 +36,6 @@ fn roots(pem: &[u8]) -> Result<RootCertStore> {
         roots.add(certificate).map_err(|error| wrong().with_source(error))?;
     }
     if roots.is_empty() { Err(wrong()) } else { Ok(roots) }
-}
-
-fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider has ciphers for TLS 1.2 and 1.3")
 }
 
 /// Returns the `ring` provider. The process's default provider is not used, because a program may not have installed

@@ -1,14 +1,13 @@
 //! Sends one request to one node, and classifies its response.
 
-use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
-use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, IF_MATCH};
+use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH};
 use serde::de::IgnoredAny;
 
-use crate::error::{Error, ErrorKind, root_cause};
+use crate::error::{Error, ErrorKind, causes, root_cause};
 use crate::request::Request;
 use crate::response::Response;
 use crate::retry_after::retry_after;
@@ -57,15 +56,8 @@ impl Transport {
     ) -> Result<Response, Failure> {
         let lost = |error| network_failure(endpoint, error);
         let mut raw = self.send_request(endpoint, request).await.map_err(lost)?;
-        let is_true = |name| raw.headers().get(name).map(|value| value == "true");
-        let text = |name| raw.headers().get(name).and_then(|value| value.to_str().ok());
-        let mut response = Response {
-            members: text("tallykeep-members").map(str::to_owned),
-            limit: text("x-ratelimit-limit").and_then(|limit| limit.parse().ok()),
-            is_from_leader: is_true("tallykeep-leader") == Some(true),
-            existed: is_true("x-ratelimit-existed"),
-            ..Response::new(raw.status().as_u16(), Bytes::new())
-        };
+        let mut response = Response::new(raw.status().as_u16(), Bytes::new());
+        response.headers = std::mem::take(raw.headers_mut());
         if request.is_streamed && response.status == 200 {
             return Ok(Response { stream: Some(raw), ..response });
         }
@@ -77,7 +69,7 @@ impl Transport {
             }
         }
         response.body = body.freeze();
-        if response.status == 200 && is_truncated(raw.headers(), &response.body) {
+        if response.status == 200 && is_truncated(&response) {
             let message = format!("the response from tallykeep at {endpoint} was interrupted");
             let error = Error::new(ErrorKind::NoResponse, message).with_unknown_outcome(true);
             return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
@@ -88,7 +80,7 @@ impl Transport {
             429 => !response.has_decision(),
             status => status >= 500,
         };
-        if is_failure { Err(status_failure(endpoint, &response, &raw)) } else { Ok(response) }
+        if is_failure { Err(status_failure(endpoint, &response)) } else { Ok(response) }
     }
 
     async fn send_request(
@@ -121,12 +113,10 @@ impl Transport {
 
 /// Returns true if a JSON body was truncated. Without a `Content-Length`, a broken connection can look like the end of
 /// the body.
-fn is_truncated(headers: &HeaderMap, body: &[u8]) -> bool {
-    !headers.contains_key(CONTENT_LENGTH)
-        && headers
-            .get(CONTENT_TYPE)
-            .is_some_and(|one| one.as_bytes().starts_with(b"application/json"))
-        && serde_json::from_slice::<IgnoredAny>(body).is_err_and(|error| error.is_eof())
+fn is_truncated(response: &Response) -> bool {
+    !response.headers.contains_key(CONTENT_LENGTH)
+        && response.header("content-type").is_some_and(|one| one.starts_with("application/json"))
+        && serde_json::from_slice::<IgnoredAny>(&response.body).is_err_and(|error| error.is_eof())
 }
 
 fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
@@ -143,8 +133,8 @@ fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
     Failure { error: error.with_source(cause), retry }
 }
 
-fn status_failure(endpoint: &str, response: &Response, raw: &reqwest::Response) -> Failure {
-    let header = |name| raw.headers().get(name)?.to_str().ok();
+fn status_failure(endpoint: &str, response: &Response) -> Failure {
+    let header = |name| response.header(name);
     let (status, (detail, code)) = (response.status, response.problem());
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
@@ -157,14 +147,14 @@ fn status_failure(endpoint: &str, response: &Response, raw: &reqwest::Response) 
         return Failure { error, retry: Retry::Nowhere };
     }
     let wait = header("retry-after").and_then(|value| retry_after(value, SystemTime::now()));
-    let error = error.with_retryable(true).with_unknown_outcome(!is_unchanged);
+    let error = error.retryable().with_unknown_outcome(!is_unchanged);
     Failure { error, retry: Retry::After(wait.unwrap_or_default()) }
 }
 
 /// Returns true if the endpoint is not a trusted tallykeep node: it does not speak HTTP or TLS, or its certificate is
 /// not trusted.
 fn is_foreign(error: &reqwest::Error) -> bool {
-    std::iter::successors(error.source(), |&inner| inner.source()).any(|inner| {
+    causes(error).any(|inner| {
         let is_no_http = inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
         is_no_http || is_tls_rejection(inner)
     })
