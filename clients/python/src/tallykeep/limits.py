@@ -10,7 +10,8 @@ strategies need times and counts that the API does not return. The library rejec
 
 import math
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import limits.aio.storage
 import limits.storage
@@ -24,6 +25,8 @@ from .results import Decision
 
 # The limiter type of all checks that these storages make.
 _TYPE = "limits"
+
+T = TypeVar("T")
 
 
 class Storage(limits.storage.Storage):
@@ -40,20 +43,20 @@ class Storage(limits.storage.Storage):
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Adds ``amount`` to the key's current window, and returns the new count."""
-        return _used_requests(self.client.check(**_check_args(key, expiry, amount)))
+        return _used_requests(_count(self.client.check, key, expiry, amount))
 
     def get(self, key: str) -> int:
         """Returns the count of the key's current window."""
-        return _used_requests(self.client.check(**_peek_args(key)))
+        return _used_requests(_peek(self.client.check, key))
 
     def get_expiry(self, key: str) -> float:
         """Returns the end of the key's current window, in seconds since the Unix epoch."""
-        return _window_end_s(self.client.check(**_peek_args(key)))
+        return _window_end_s(_peek(self.client.check, key))
 
     def check(self) -> bool:
         """Returns true if the cluster is available to decide checks."""
         try:
-            return self.client.check(**_check_args("check", 1, 0)).counted
+            return _count(self.client.check, "check", 1, 0).counted
         except TallykeepError:
             return False
 
@@ -80,20 +83,20 @@ class AsyncStorage(limits.aio.storage.Storage):
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Adds ``amount`` to the key's current window, and returns the new count."""
-        return _used_requests(await self.client.check(**_check_args(key, expiry, amount)))
+        return _used_requests(await _count(self.client.check, key, expiry, amount))
 
     async def get(self, key: str) -> int:
         """Returns the count of the key's current window."""
-        return _used_requests(await self.client.check(**_peek_args(key)))
+        return _used_requests(await _peek(self.client.check, key))
 
     async def get_expiry(self, key: str) -> float:
         """Returns the end of the key's current window, in seconds since the Unix epoch."""
-        return _window_end_s(await self.client.check(**_peek_args(key)))
+        return _window_end_s(await _peek(self.client.check, key))
 
     async def check(self) -> bool:
         """Returns true if the cluster is available to decide checks."""
         try:
-            return (await self.client.check(**_check_args("check", 1, 0))).counted
+            return (await _count(self.client.check, "check", 1, 0)).counted
         except TallykeepError:
             return False
 
@@ -106,26 +109,20 @@ class AsyncStorage(limits.aio.storage.Storage):
         await self.client.reset(key, _TYPE)
 
 
-def _check_args(key: str, expiry_s: int, cost: int) -> dict[str, Any]:
-    """Returns the arguments of a check. The library compares the count with the limit itself, and
-    does not pass the limit to a storage, so the cluster counts against an unreachable limit.
+def _count(check: Callable[..., T], key: str, expiry_s: int, cost: int) -> T:
+    """Counts a cost with either client's ``check``. The library compares the count with the limit
+    itself, and does not pass the limit to a storage, so the cluster gets an unreachable limit.
     """
     window_ms = min(max(math.ceil(expiry_s * 1000), 1), WINDOW_MS_MAX)
-    return {
-        "identifier": key,
-        "type": _TYPE,
-        "requests": REQUESTS_MAX,
-        "window_ms": window_ms,
-        "cost": cost,
-    }
+    return check(key, _TYPE, requests=REQUESTS_MAX, window_ms=window_ms, cost=cost)
 
 
-def _peek_args(key: str) -> dict[str, Any]:
-    """Returns the arguments of a check that counts nothing. The library does not pass the window's
-    length, but each key of a ``RateLimitItem`` ends with it: ``…/5/1/minute``.
+def _peek(check: Callable[..., T], key: str) -> T:
+    """Makes a check that counts nothing. The library does not pass the window's length, but each
+    key of a ``RateLimitItem`` ends with it: ``…/5/1/minute``.
     """
     window = "".join(key.split("/")[-2:])
-    return _check_args(key, limits.parse(f"1/{window}").get_expiry(), 0)
+    return _count(check, key, limits.parse(f"1/{window}").get_expiry(), 0)
 
 
 def _used_requests(decision: Decision) -> int:
