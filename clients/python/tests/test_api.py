@@ -118,7 +118,7 @@ def test_a_charge_sends_and_gives_what_a_check_does() -> None:
     check = valid("i", "login", 5, 1, None, 1800)
     charge = _api.charge_batch([_api.charge(check, None)], None)
     body = b'{"charges":[%s]}' % check.json
-    assert (charge.request.path, charge.request.body) == ("/charge/batch", body)
+    assert (charge.path, charge.body) == ("/charge/batch", body)
     charged = {"status": 200, "limit": 5, "allowed": True, "remaining": 0, "resetTime": 7}
     assert charge.read(answer({"results": [charged]})) == [Decision(True, 0, 7, limit=5)]
     with pytest.raises(ValueError, match="cost must be a number from 0"):
@@ -127,14 +127,14 @@ def test_a_charge_sends_and_gives_what_a_check_does() -> None:
 
 def test_a_refund_names_its_limiter_and_its_amount() -> None:
     refund = _api.refund("i", "login", {"tokens": 300}, 7, None)
-    assert (refund.request.path, json.loads(refund.request.body)) == (
+    assert (refund.path, json.loads(refund.body)) == (
         "/refund",
         {"identifier": "i", "type": "login", "amount": {"tokens": 300}, "time": 7},
     )
     assert refund.read(answer({"refunded": 2})) == {"refunded": 2}
     with pytest.raises(ProtocolError, match="has no refunded"):
         refund.read(answer({}))
-    alone = _api.refund(0, None, 1, None, None).request.body
+    alone = _api.refund(0, None, 1, None, None).body
     assert json.loads(alone) == {"identifier": "0", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
@@ -142,7 +142,7 @@ def test_a_refund_names_its_limiter_and_its_amount() -> None:
 
 
 def test_a_callers_key_is_sent_in_quotes() -> None:
-    request = _api.reset("i", None, None, "order-17,a;b").request
+    request = _api.reset("i", None, None, "order-17,a;b")
     assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
         with pytest.raises(ValueError, match="idempotency_key must be"):
@@ -275,7 +275,7 @@ def test_a_decision_says_what_a_soft_limit_would_deny() -> None:
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:
     atomic = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)])
-    request = _api.check_atomically(ignore, atomic, None).request
+    request = _api.check_atomically(ignore, atomic, None)
     assert (request.path, json.loads(request.body)) == (
         "/check/batch",
         {
@@ -301,7 +301,7 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
 def test_a_reservation_is_of_one_check_or_of_several() -> None:
     one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
     several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge")
-    request = _api.reserve_batch(ignore, [one, several], None).request
+    request = _api.reserve_batch(ignore, [one, several], None)
     holding = {"ttlMs": 30_000, "onExpiry": "charge"}
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
     assert request.path == "/reserve/batch"
@@ -322,8 +322,8 @@ def test_a_reservation_is_settled_by_its_id() -> None:
     commits = [_api.settle('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
     batch = _api.settle_batch([*commits, _api.settle("r", "release")], None)
     commit = {"reservation": 'r"1', "action": "commit"}
-    assert (batch.request.path, batch.request.settles) == ("/settle/batch", True)
-    assert json.loads(batch.request.body)["settlements"] == [
+    assert (batch.path, batch.settles) == ("/settle/batch", True)
+    assert json.loads(batch.body)["settlements"] == [
         commit,
         {**commit, "cost": 1800},
         {**commit, "cost": {"tokens": 0}},
@@ -334,8 +334,7 @@ def test_a_reservation_is_settled_by_its_id() -> None:
     kinds = [type(one) for one in batch.read(answer({"results": results}))]
     assert kinds == [str, str, RequestError, ProtocolError]
     extend = _api.extend("r/1", 5)
-    request = extend.request
-    assert (request.path, request.body) == ("/reservations/r%2F1/extend", b'{"ttlMs":5}')
+    assert (extend.path, extend.body) == ("/reservations/r%2F1/extend", b'{"ttlMs":5}')
     with pytest.raises(ProtocolError, match="has no state"):
         extend.read(answer({}))
 
@@ -486,9 +485,9 @@ def test_what_is_no_page_is_none(value: object) -> None:
 
 def test_an_export_has_every_value_of_a_filter() -> None:
     export = _api.export({"type": ["a", "b"], "details": {"n": 1}}, "csv", True)
-    assert export.request.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"
+    assert export.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"
     export = _api.export({"written_by": ["a", "b"], "contains": "c\n"}, "csv", True)
-    assert export.request.path == "/export?format=csv&writtenBy=a&writtenBy=b&contains=c%0A"
+    assert export.path == "/export?format=csv&writtenBy=a&writtenBy=b&contains=c%0A"
     with pytest.raises(ValueError, match="non-empty"):
         _api.export({"type": []}, "csv", True)
 
@@ -500,7 +499,7 @@ def test_filters_are_sent_by_their_names() -> None:
         10,
         "c",
     )
-    assert json.loads(query.request.body) == {
+    assert json.loads(query.body) == {
         "startTime": 1,
         "endTime": 2,
         "type": "t",
@@ -511,10 +510,8 @@ def test_filters_are_sent_by_their_names() -> None:
         "limit": 10,
         "cursor": "c",
     }
-    assert _api.query({}, None, None).request.body == b"{}"
-    export = untyped.export(
-        {**times, "type": "a b&c", "ip": None, "order": "asc"}, "csv", False
-    ).request
+    assert _api.query({}, None, None).body == b"{}"
+    export = untyped.export({**times, "type": "a b&c", "ip": None, "order": "asc"}, "csv", False)
     assert export.path == (
         "/export?format=csv&csvEscape=none&startTime=1&endTime=2&type=a+b%26c&order=asc"
     )
@@ -524,9 +521,9 @@ def test_filters_are_sent_by_their_names() -> None:
 
 def test_filters_of_any_text_are_sent() -> None:
     query = _api.query({"user_id": "a\ud83d"}, None, None)
-    assert query.request.body == b'{"userId":"a\\ud83d"}'
+    assert query.body == b'{"userId":"a\\ud83d"}'
     export = _api.export({"user_id": "a\ud83d"}, "csv", True)
-    assert export.request.path == "/export?format=csv&userId=a%5Cud83d"
+    assert export.path == "/export?format=csv&userId=a%5Cud83d"
 
 
 GOOD = "http://127.0.0.1:7001"

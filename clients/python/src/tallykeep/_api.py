@@ -53,11 +53,12 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class Request:
-    """A request that can be sent any number of times."""
+class Request(Generic[Result]):
+    """A request that can be sent any number of times, and the function that parses its response."""
 
     path: str
     """The URL path, including the query string."""
+    read: Callable[[Response], Result]
     body: bytes = b""
     key: str | None = None
     """The ``Idempotency-Key``, an RFC 9651 string. If it is None, the client generates one."""
@@ -80,16 +81,8 @@ class Request:
     """The endpoint and the outcome of a failed first attempt made by the caller's thread."""
 
 
-@dataclass(slots=True)
-class Operation(Generic[Result]):
-    """A request, and the function that parses its response."""
-
-    request: Request
-    read: Callable[[Response], Result]
-
-
-BatchOperation = Operation[list[Result | TallykeepError]]
-"""An operation that has a result or an error for each item."""
+BatchRequest = Request[list[Result | TallykeepError]]
+"""A request that has a result or an error for each item."""
 
 
 class Atomic(NamedTuple):
@@ -112,10 +105,10 @@ Reserved = tuple[Decision, str | None]
 """A decision, and the id of the reservation if one was made."""
 
 
-def check_batch(cache: Cache, items: list[ValidCheck], key: str | None) -> BatchOperation[Decision]:
+def check_batch(cache: Cache, items: list[ValidCheck], key: str | None) -> BatchRequest[Decision]:
     """Builds a ``POST /check/batch`` of independent checks."""
-    request = Request("/check/batch", b"{%s}" % _encode_checks(items), _encode_key(key))
-    return Operation(request, _read_batch(items, _parse_decision, cache))
+    read = _read_batch(items, _parse_decision, cache)
+    return Request("/check/batch", read, b"{%s}" % _encode_checks(items), _encode_key(key))
 
 
 def check_all(checks: list[ValidCheck]) -> Atomic:
@@ -123,7 +116,7 @@ def check_all(checks: list[ValidCheck]) -> Atomic:
     return Atomic(checks, b'{%s,"atomic":true}' % _encode_checks(checks))
 
 
-def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Operation[Decision]:
+def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Request[Decision]:
     """Builds an atomic ``POST /check/batch``."""
 
     def read(response: Response) -> Decision:
@@ -137,7 +130,7 @@ def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Operation
             cache(atomic.checks, policies)
         return decision
 
-    return Operation(Request("/check/batch", atomic.json, _encode_key(key)), read)
+    return Request("/check/batch", read, atomic.json, _encode_key(key))
 
 
 def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry) -> Atomic:
@@ -150,19 +143,18 @@ def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExp
     return Atomic(checks if isinstance(checks, list) else [checks], body, ttl_ms, on_expiry)
 
 
-def reserve_batch(cache: Cache, items: list[Atomic], key: str | None) -> BatchOperation[Reserved]:
-    """Builds a ``POST /reserve/batch``."""
+def reserve_batch(cache: Cache, items: list[Atomic], key: str | None) -> BatchRequest[Reserved]:
     body = b'{"reservations":[%s]}' % b",".join([one.json for one in items])
     read = _read_batch(items, _parse_reserved, cache)
-    return Operation(Request("/reserve/batch", body, _encode_key(key)), read)
+    return Request("/reserve/batch", read, body, _encode_key(key))
 
 
-def probe(identifier: str, type: str | None) -> Operation[object]:
+def probe(identifier: str, type: str | None) -> Request[object]:
     """Builds a check that counts nothing, and succeeds if the cluster makes decisions."""
     # Reuse a check's name, which the token allows, but not its limit, which might be missing or
     # need a reservation.
     check = validate_check(identifier, type, 1, 1, None, 0)
-    return Operation(Request("/check/batch", b"{%s}" % _encode_checks([check])), _parse_success)
+    return Request("/check/batch", _parse_success, b"{%s}" % _encode_checks([check]))
 
 
 def charge(check: ValidCheck, time_ms: int | None) -> bytes:
@@ -176,10 +168,9 @@ def charge(check: ValidCheck, time_ms: int | None) -> bytes:
     return b'%s,"time":%d}' % (check.json[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
 
 
-def charge_batch(charges: list[bytes], key: str | None) -> BatchOperation[Decision]:
-    """Builds a ``POST /charge/batch``."""
-    request = Request("/charge/batch", b'{"charges":[%s]}' % b",".join(charges), _encode_key(key))
-    return Operation(request, _read_batch(charges, _parse_decision))
+def charge_batch(charges: list[bytes], key: str | None) -> BatchRequest[Decision]:
+    body = b'{"charges":[%s]}' % b",".join(charges)
+    return Request("/charge/batch", _read_batch(charges, _parse_decision), body, _encode_key(key))
 
 
 def validate_cost(cost: object) -> Cost:
@@ -195,18 +186,17 @@ def settle(id: str, action: Literal["commit", "release"], cost: Cost | None = No
     return Settlement(id, item + (b"}" if cost is None else b',"cost":%s}' % to_json(cost)))
 
 
-def settle_batch(items: list[Settlement], key: str | None) -> BatchOperation[str]:
+def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
     """Builds a ``POST /settle/batch``, which returns the state of each reservation."""
     body = b'{"settlements":[%s]}' % b",".join([one.json for one in items])
     read = _read_batch(items, partial(_parse_text, "state"))
-    return Operation(Request("/settle/batch", body, _encode_key(key), settles=True), read)
+    return Request("/settle/batch", read, body, _encode_key(key), settles=True)
 
 
-def extend(id: str, ttl_ms: int) -> Operation[Json]:
-    """Builds a ``POST /reservations/{reservation}/extend``."""
+def extend(id: str, ttl_ms: int) -> Request[Json]:
     body = b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
-    request = Request(f"/reservations/{quote(id, safe='')}/extend", body, settles=True)
-    return Operation(request, _read_object("state", str))
+    path = f"/reservations/{quote(id, safe='')}/extend"
+    return Request(path, _read_object("state", str), body, settles=True)
 
 
 def refund(
@@ -215,8 +205,7 @@ def refund(
     amount: int | Mapping[str, int],
     time_ms: int | None,
     key: str | None,
-) -> Operation[Json]:
-    """Builds a ``POST /refund``."""
+) -> Request[Json]:
     body = _limiter_fields(require_identifier(identifier), type)
     if isinstance(amount, Mapping):
         body["amount"] = {
@@ -226,60 +215,56 @@ def refund(
         body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
     if time_ms is not None:
         body["time"] = validate_int("time_ms", time_ms, 0, REQUESTS_MAX)
-    request = Request("/refund", to_json(body), _encode_key(key))
-    return Operation(request, _read_object("refunded", int))
+    return Request("/refund", _read_object("refunded", int), to_json(body), _encode_key(key))
 
 
 def reset(
     identifier: object, type: str | None, limit: str | None, key: str | None
-) -> Operation[Json]:
-    """Builds a ``POST /reset``."""
+) -> Request[Json]:
     body = to_json(_limiter_fields(identifier, type, limit=limit))
-    return Operation(Request("/reset", body, _encode_key(key)), _read_object("success", bool))
+    return Request("/reset", _read_object("success", bool), body, _encode_key(key))
 
 
-def change_account(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
+def change_account(path: str, identifier: object, type: str, **fields: object) -> Request[Json]:
     """Builds a ``POST`` to ``/grants``, ``/grants/revoke`` or ``/terms``."""
     body = to_json(_limiter_fields(require_identifier(identifier), type, **fields))
-    return Operation(Request(path, body), _parse_success)
+    return Request(path, _parse_success, body)
 
 
-def read_account(path: str, identifier: object, type: str, list_field: str) -> Operation[Json]:
+def read_account(path: str, identifier: object, type: str, list_field: str) -> Request[Json]:
     """Builds a ``GET`` of ``/grants`` or ``/terms``, whose response must have ``list_field``."""
     fields = _limiter_fields(require_identifier(identifier), type)
     path = f"{path}?{urlencode(fields, quote_via=quote)}"
-    return Operation(Request(path, method="GET", is_read=True), _read_object(list_field, list))
+    return Request(path, _read_object(list_field, list), method="GET", is_read=True)
 
 
-def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
+def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Request[Json]:
     """Builds a ``GET /usage``. The identifier ``...`` selects all identifiers."""
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
     fields["identifier"] = None if identifier is ... else require_identifier(identifier)
     path = f"/usage?{urlencode(_drop_none(fields), quote_via=quote)}"
-    return Operation(Request(path, method="GET", is_read=True), _parse_success)
+    return Request(path, _parse_success, method="GET", is_read=True)
 
 
-def log_batch(bodies: list[bytes], key: str | None) -> BatchOperation[str]:
+def log_batch(bodies: list[bytes], key: str | None) -> BatchRequest[str]:
     """Builds a ``POST /log/batch`` of JSON entries, which returns the id of each."""
     read = _read_batch(bodies, partial(_parse_text, "id"))
     body = b'{"entries":[%s]}' % b",".join(bodies)
-    return Operation(Request("/log/batch", body, _encode_key(key), is_audit=True), read)
+    return Request("/log/batch", read, body, _encode_key(key), is_audit=True)
 
 
-def query(filters: Filter, limit: int | None, cursor: str | None) -> Operation[Page]:
-    """Builds a ``POST /query``."""
+def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Page]:
     body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
-    return Operation(Request("/query", lossy_json(body), is_audit=True, is_read=True), _parse_page)
+    return Request("/query", _parse_page, lossy_json(body), is_audit=True, is_read=True)
 
 
-def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Operation[FeedPage]:
-    """Builds a ``POST /feed``."""
+def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Request[FeedPage]:
     body = lossy_json(_drop_none({**_filter_fields(filters), "cursor": cursor, "waitMs": wait_ms}))
-    request = Request("/feed", body, is_audit=True, is_read=True, wait_s=wait_ms / 1000)
-    return Operation(request, _parse_feed_page)
+    wait_s = wait_ms / 1000
+    return Request("/feed", _parse_feed_page, body, is_audit=True, is_read=True, wait_s=wait_s)
 
 
-def export(filters: Filter, format: Format, csv_escape: bool) -> Operation[Connection]:
+def export(filters: Filter, format: Format, csv_escape: bool) -> Request[Connection]:
     """Builds a ``GET /export``. The caller must read and then abort the resulting connection."""
     escape = None if csv_escape else "none"
     parameters = _drop_none({"format": format, "csvEscape": escape, **_filter_fields(filters)})
@@ -301,7 +286,7 @@ def export(filters: Filter, format: Format, csv_escape: bool) -> Operation[Conne
             raise parse_error(response)
         return response.stream
 
-    return Operation(Request(path, method="GET", is_audit=True, is_read=True, stream=True), read)
+    return Request(path, read, method="GET", is_audit=True, is_read=True, stream=True)
 
 
 def parse_error(response: Response) -> TallykeepError:

@@ -198,8 +198,8 @@ class AsyncClient:
         time. Like all billing calls, this one raises a ValueError if ``identifier`` is empty or
         None. Other arguments and errors as for :meth:`charge`.
         """
-        operation = _api.refund(identifier, type, amount, time_ms, idempotency_key)
-        return await self._session.execute(operation)
+        request = _api.refund(identifier, type, amount, time_ms, idempotency_key)
+        return await self._session.execute(request)
 
     async def reserve(
         self,
@@ -272,9 +272,9 @@ class AsyncClient:
         """Resets a limiter's unmetered counters, or those named ``limit``, in the cluster and in
         this process. Arguments as for :meth:`check`, errors as for :meth:`charge`.
         """
-        operation = _api.reset(identifier, type, limit, idempotency_key)
+        request = _api.reset(identifier, type, limit, idempotency_key)
         self._session.fallback.reset(type, normalize_identifier(identifier), limit)
-        await self._session.execute(operation)
+        await self._session.execute(request)
 
     async def query_usage(
         self, /, identifier: object = ..., type: str | None = None, **query: Any
@@ -296,8 +296,8 @@ class AsyncClient:
     ) -> Json:
         """Grants credits for a metered limit, once for each ``id``, and returns the grant."""
         fields = {"limit": limit, "id": id, "amount": amount, "expiresTime": expires_time_ms}
-        operation = _api.change_account("/grants", identifier, type, **fields)
-        return await self._session.execute(operation)
+        request = _api.change_account("/grants", identifier, type, **fields)
+        return await self._session.execute(request)
 
     async def revoke_grant(
         self, identifier: object, type: str, *, id: str, amount: int = 0
@@ -305,8 +305,8 @@ class AsyncClient:
         """Lowers a grant to ``amount``, and returns the grant. Its field ``removed`` is the number
         of credits that it lost, which excludes those that were already used.
         """
-        operation = _api.change_account("/grants/revoke", identifier, type, id=id, amount=amount)
-        return await self._session.execute(operation)
+        request = _api.change_account("/grants/revoke", identifier, type, id=id, amount=amount)
+        return await self._session.execute(request)
 
     async def list_grants(self, identifier: object, type: str) -> Json:
         """Returns an identifier's credits: the ``grants`` that have a balance, in the order of use,
@@ -349,10 +349,10 @@ class AsyncClient:
         Errors as for :meth:`charge`. The call is safe to repeat.
         """
         fields = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
-        operation = _api.change_account(
+        request = _api.change_account(
             "/terms", identifier, type, **fields, remove=remove, confirm=confirm
         )
-        return await self._session.execute(operation)
+        return await self._session.execute(request)
 
     async def log(
         self,

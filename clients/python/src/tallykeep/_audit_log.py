@@ -133,9 +133,9 @@ class AuditLog:
     def _drain(self, pid: int) -> None:
         # Send one batch at a time, to preserve the order.
         while batch := self._next_batch():
-            operation = _api.log_batch([one.json for one in batch], None)
+            request = _api.log_batch([one.json for one in batch], None)
             try:
-                results = _loop.run(resend(self._execute, operation, batch[0].added_s, self._retry))
+                results = _loop.run(resend(self._execute, request, batch[0].added_s, self._retry))
             except (RuntimeError, TallykeepError) as error:
                 results = [error] * len(batch)
             _block_if_forked(pid)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
-from ._api import BatchOperation, Result
+from ._api import BatchRequest, Result
 from ._loop import SteadyTask
-from .errors import NoResponseError, TallykeepError
+from .errors import NoResponseError
 
 IN_FLIGHT_MAX = 4
 WAITING_MAX = 100
@@ -20,6 +21,7 @@ ITEMS_MAX = 1_000
 BYTES_MAX = 1024 * 1024 - 2 * ITEMS_MAX
 
 Item = TypeVar("Item")
+Error = TypeVar("Error", bound=Exception)
 
 
 @dataclass(slots=True)
@@ -35,7 +37,7 @@ class Batches(Generic[Item, Result]):
 
     def __init__(
         self,
-        build: Callable[[list[Item], str | None], BatchOperation[Result]],
+        build: Callable[[list[Item], str | None], BatchRequest[Result]],
         send: Callable[[Any, float | None], Awaitable[Sequence[Result | Exception]]],
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
@@ -67,18 +69,15 @@ class Batches(Generic[Item, Result]):
         batch.results.append(result)
         return result
 
-    async def call(self, item: Item, size_bytes: int, key: str | None = None) -> Result | Exception:
+    async def call(self, item: Item, size_bytes: int, key: str | None = None) -> Result:
         """Like :meth:`add`, but either the caller or ``abandon`` is sure to get the result. An item
         with an idempotency key is sent alone, and never abandoned: its caller may repeat the key.
         """
         if key is not None:
-            try:
-                return (await self._send(self._build([item], key), None))[0]
-            except TallykeepError as error:
-                return error
+            return _unwrap((await self._send(self._build([item], key), None))[0])
         result = self.add(item, size_bytes)
         try:
-            return await result
+            return _unwrap(await result)
         except asyncio.CancelledError:
             # The task was cancelled after its result had arrived, but before it ran again.
             if self._abandon is not None and not result.cancelled():
@@ -114,3 +113,16 @@ class Batches(Generic[Item, Result]):
                     result.set_result(outcome)
                 elif self._abandon is not None:
                     self._abandon(item, outcome)
+
+
+def _unwrap(outcome: Result | Exception) -> Result:
+    if isinstance(outcome, Exception):
+        raise copy_error(outcome)
+    return outcome
+
+
+def copy_error(error: Error) -> Error:
+    """Copies an error that several callers share, because raising it modifies its traceback."""
+    own = copy.copy(error)
+    own.__cause__ = error.__cause__
+    return own

@@ -26,11 +26,7 @@ def serialize_entry(
     details: Mapping[str, Any] | None,
     extra_fields: Mapping[str, Any] | None,
 ) -> bytes:
-    """Returns the request body for ``POST /log``. Arguments and errors as for ``Client.log``.
-
-    Values that JSON cannot represent become strings. If the entry is too large for the server, the
-    largest values are truncated, and listed in its ``altered`` field.
-    """
+    """Returns the body of ``POST /log``. :meth:`AsyncClient.log` describes the rules."""
     for argument, value in (("type", type), ("action", action)):
         if not isinstance(value, str):
             raise TypeError(f"{argument} must be a string, not {value.__class__.__name__}")

@@ -11,6 +11,7 @@ import ssl
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from ._api import Request, parse_error
 from ._http import Connection, Pool, Response, UnreachableError
@@ -76,7 +77,7 @@ class Nodes:
             for connection in [*node.pool.all, *node.blocking_pool.idle]:
                 connection.abort()
 
-    def try_send_blocking(self, request: Request, deadline_s: float) -> Response | None:
+    def try_send_blocking(self, request: Request[Any], deadline_s: float) -> Response | None:
         """Makes the first attempt in this thread, if the node is likely to respond immediately.
         Returns a 200, or else None: then pass the same request to :meth:`send`. Not thread-safe.
         """
@@ -93,7 +94,7 @@ class Nodes:
         request.failed = node.pool.endpoint, outcome
         return None
 
-    async def send(self, request: Request, deadline_s: float) -> Response:
+    async def send(self, request: Request[Any], deadline_s: float) -> Response:
         """Sends a request with failover, until a deadline on the monotonic clock.
 
         Raises:
@@ -215,13 +216,13 @@ class Nodes:
             self._loop.call_soon_threadsafe(node.pool.retire)
             node.blocking_pool.retire()
 
-    def _build_path(self, request: Request) -> str:
+    def _build_path(self, request: Request[Any]) -> str:
         binding = self._settings.log_binding if request.is_audit else self._settings.limiter_binding
         if binding is None:
             return request.path
         return f"{request.path}{'&' if '?' in request.path else '?'}binding={binding}"
 
-    def _build_tail(self, request: Request) -> bytes:
+    def _build_tail(self, request: Request[Any]) -> bytes:
         """Serializes the headers and the body once, so that all attempts have the same idempotency
         key and the same token, to which the key belongs.
         """

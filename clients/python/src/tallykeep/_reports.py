@@ -11,7 +11,7 @@ from typing import Any
 from weakref import WeakSet
 
 from . import _api, _loop
-from ._api import Operation, Settlement
+from ._api import Request, Settlement
 from ._checks import Cost
 from ._entry import to_json
 from ._throttled_log import ThrottledLog
@@ -26,15 +26,15 @@ SUMS_MAX = 100_000
 # This many charges fit into a request, even with the longest names.
 BATCH_MAX = 250
 
-Execute = Callable[[Operation[Any]], Awaitable[Any]]
+Execute = Callable[[Request[Any]], Awaitable[Any]]
 
 
 async def resend(
-    execute: Execute, operation: Operation[Any], since_s: float, retry: Callable[[Exception], bool]
+    execute: Execute, request: Request[Any], since_s: float, retry: Callable[[Exception], bool]
 ) -> Any:
     """Sends a request with one idempotency key, until it gets a response or ``retry`` is false."""
-    operation.request.resend_s = RESEND_S
-    return await _repeat(partial(execute, operation), since_s, retry)
+    request.resend_s = RESEND_S
+    return await _repeat(partial(execute, request), since_s, retry)
 
 
 async def _repeat(
@@ -135,15 +135,15 @@ class Reports:
         self._is_draining = False
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
-        operation = _api.charge_batch([to_json(charge) for charge in batch], None)
+        request = _api.charge_batch([to_json(charge) for charge in batch], None)
 
         def retry(_: Exception) -> bool:
-            return operation.request.in_doubt and not self._is_closing
+            return request.in_doubt and not self._is_closing
 
         try:
-            results = await resend(self._execute, operation, time.monotonic(), retry)
+            results = await resend(self._execute, request, time.monotonic(), retry)
         except (RuntimeError, TallykeepError) as error:
-            if isinstance(error, OutageError) and not operation.request.in_doubt:
+            if isinstance(error, OutageError) and not request.in_doubt:
                 for charge in batch:
                     self._add(charge)
                 raise

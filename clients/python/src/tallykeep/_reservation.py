@@ -75,9 +75,9 @@ class AsyncReservation:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
         reservation cannot be extended. Raises the same errors as :meth:`commit`.
         """
-        operation = _api.extend(self.id, ttl_ms)
+        request = _api.extend(self.id, ttl_ms)
         if self.id != LOCAL:
-            await self._session.execute(operation)
+            await self._session.execute(request)
 
     def __deepcopy__(self, _: object) -> AsyncReservation:
         """Returns this object, because a copy could settle the reservation a second time."""

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
 from . import _api, _loop
-from ._api import Atomic, BatchOperation, Operation, Request, Reserved, Result, Settlement
-from ._batches import Batches
+from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
+from ._batches import Batches, copy_error
 from ._checks import ValidCheck
 from ._fallback import Fallback, Held, deny
 from ._http import Response
@@ -35,26 +33,29 @@ JITTER_MS_MIN = 5
 JITTER_MS_MAX = 1_000
 _INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
 
-Error = TypeVar("Error", bound=Exception)
 Decided = TypeVar("Decided", bound=Decision | tuple[Decision, object])
 
 
-@dataclass
 class _LoopState:
     """A session's connections and batches on one event loop."""
 
-    nodes: Nodes
-    checks: Batches[ValidCheck, Decision]
-    reservations: Batches[Atomic, Reserved]
-    settlements: Batches[Settlement, str]
-    charges: Batches[bytes, Decision]
-    entries: Batches[bytes, str]
-    slots: dict[bool, asyncio.Semaphore]
-    """Concurrency limits, keyed by ``Request.settles``. While all nodes are down, extensions
-    keep their slot until their deadline, and other requests must still fail immediately.
-    """
-    probe: asyncio.Task[None] | None = None
-    pid: int = field(default_factory=os.getpid)
+    def __init__(self, session: Session, loop: asyncio.AbstractEventLoop) -> None:
+        cache, timeout_s = session.fallback.cache_policies, session.timeout_s
+        decide, execute = session._decide, session.execute
+        check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
+        self.nodes = Nodes(session.settings, loop)
+        self.checks = Batches(check, decide, timeout_s, loop)
+        self.reservations = Batches(reserve, decide, timeout_s, loop, session._release_unclaimed)
+        self.settlements = Batches(
+            _api.settle_batch, execute, timeout_s, loop, session._resend_failed
+        )
+        self.charges = Batches(_api.charge_batch, execute, timeout_s, loop)
+        self.entries = Batches(_api.log_batch, execute, timeout_s, loop)
+        # Concurrency limits, keyed by `Request.settles`. While all nodes are down, extensions keep
+        # their slot until their deadline, and other requests must still fail immediately.
+        self.slots = {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)}
+        self.probe: asyncio.Task[None] | None = None
+        self.pid = os.getpid()
 
     def is_probing(self) -> bool:
         return self.probe is not None and not self.probe.done()
@@ -102,11 +103,9 @@ class Session:
             # The loop closes the sockets in its next iteration.
             await asyncio.gather(*tasks, asyncio.sleep(0), return_exceptions=True)
 
-    async def execute(
-        self, operation: Operation[Result], deadline_s: float | None = None
-    ) -> Result:
+    async def execute(self, request: Request[Result], deadline_s: float | None = None) -> Result:
         """Sends a single request without a fallback, and parses its response."""
-        return operation.read(await self._send(operation.request, deadline_s))
+        return request.read(await self._send(request, deadline_s))
 
     async def check(self, check: ValidCheck, key: str | None) -> Decision:
         """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
@@ -117,15 +116,16 @@ class Session:
             return self._to_decision(check, outage)
         if key is None:
             return self._to_decision(check, await state.checks.add(check, len(check.json)))
-        return self._to_decision(check, await state.checks.call(check, len(check.json), key))
+        request = _api.check_batch(self.fallback.cache_policies, [check], key)
+        return await self._check_alone(check, request, None)
 
     def check_blocking(self, check: ValidCheck, key: str | None) -> Decision:
         """The blocking version of :meth:`check`. If no other check is pending, the calling thread
         sends it directly, because a round trip to the loop's thread would double its CPU time.
         """
         state = self._loop_state(loop := _loop.start())
-        operation = _api.check_batch(self.fallback.cache_policies, [check], key)
-        request, deadline_s = operation.request, time.monotonic() + self.timeout_s
+        request = _api.check_batch(self.fallback.cache_policies, [check], key)
+        deadline_s = time.monotonic() + self.timeout_s
         is_plain = check.cost is not None and self._outage is None and state.checks.is_idle()
         response = None
         if is_plain and loop.direct_io.acquire(blocking=False):
@@ -134,16 +134,16 @@ class Session:
             finally:
                 loop.direct_io.release()
         if response is not None:
-            return self._to_decision(check, operation.read(response)[0])
+            return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
-            return _loop.run(self._resume_check(check, operation, deadline_s))
+            return _loop.run(self._check_alone(check, request, deadline_s))
         return _loop.run(self.check(check, key))
 
-    async def _resume_check(
-        self, check: ValidCheck, operation: BatchOperation[Decision], deadline_s: float
+    async def _check_alone(
+        self, check: ValidCheck, request: BatchRequest[Decision], deadline_s: float | None
     ) -> Decision:
         try:
-            results = await self._decide(operation, deadline_s)
+            results = await self._decide(request, deadline_s)
         except TallykeepError as error:
             results = [error]
         return self._to_decision(check, results[0])
@@ -161,9 +161,9 @@ class Session:
             return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
         try:
             if atomic.ttl_ms is not None:
-                return _unwrap(await state.reservations.call(atomic, len(atomic.json), key))
-            operation = _api.check_atomically(self.fallback.cache_policies, atomic, key)
-            return await self._decide(operation, None), None
+                return await state.reservations.call(atomic, len(atomic.json), key)
+            request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
+            return await self._decide(request, None), None
         except TallykeepError as error:
             if key is not None and error.code == "reservation_expired":
                 # The caller may have used that reservation, and must not get a second one.
@@ -172,15 +172,15 @@ class Session:
 
     async def settle(self, settlement: Settlement) -> None:
         """Enqueues a commit or release before its first ``await``, and waits for the result."""
-        _unwrap(await self._loop_state().settlements.call(settlement, len(settlement.json)))
+        await self._loop_state().settlements.call(settlement, len(settlement.json))
 
     async def charge(self, charge: bytes, key: str | None) -> Decision:
         """Counts a charge, in a batch unless it has an idempotency key."""
-        return _unwrap(await self._loop_state().charges.call(charge, len(charge), key))
+        return await self._loop_state().charges.call(charge, len(charge), key)
 
     async def log(self, entry: bytes, key: str | None) -> str:
         """Logs an entry, in a batch unless it has an idempotency key, and returns its id."""
-        return _unwrap(await self._loop_state().entries.call(entry, len(entry), key))
+        return await self._loop_state().entries.call(entry, len(entry), key)
 
     def _loop_state(self, loop: asyncio.AbstractEventLoop | None = None) -> _LoopState:
         if self._is_closed:
@@ -189,25 +189,14 @@ class Session:
         if loop not in self._states:
             for closed in [one for one in list(self._states) if one.is_closed()]:
                 self._states.pop(closed, None)
-            cache, timeout_s = self.fallback.cache_policies, self.timeout_s
-            check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
-            state = _LoopState(
-                Nodes(self.settings, loop),
-                Batches(check, self._decide, timeout_s, loop),
-                Batches(reserve, self._decide, timeout_s, loop, self._release_unclaimed),
-                Batches(_api.settle_batch, self.execute, timeout_s, loop, self._resend_failed),
-                Batches(_api.charge_batch, self.execute, timeout_s, loop),
-                Batches(_api.log_batch, self.execute, timeout_s, loop),
-                {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)},
-            )
-            self._states.setdefault(loop, state)
+            self._states.setdefault(loop, _LoopState(self, loop))
         state = self._states[loop]
         if state.pid != os.getpid():
             # New connections would not suffice: the loop would still read the parent's responses.
             raise RuntimeError("after a fork, the child needs a new event loop")
         return state
 
-    async def _send(self, request: Request, deadline_s: float | None) -> Response:
+    async def _send(self, request: Request[Any], deadline_s: float | None) -> Response:
         """Sends a request. Without a deadline it is unbatched, and first waits for a slot."""
         state = self._loop_state()
         if deadline_s is not None:
@@ -220,20 +209,20 @@ class Session:
         async with state.slots[request.settles]:
             return await state.nodes.send(request, deadline_s)
 
-    async def _decide(self, operation: Operation[Result], deadline_s: float | None) -> Result:
+    async def _decide(self, request: Request[Result], deadline_s: float | None) -> Result:
         """Like :meth:`execute`, but also notes whether the cluster has an outage."""
         try:
-            response = await self._send(operation.request, deadline_s)
+            response = await self._send(request, deadline_s)
         except OutageError as error:
             # A request that was never sent does not indicate an outage.
             if error.code != "too_many_calls":
-                self._outage, self._outage_until_s = _copy_error(error), time.monotonic() + OUTAGE_S
+                self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
-            error._in_doubt = operation.request.in_doubt
+            error._in_doubt = request.in_doubt
             raise
         self._outage = None
-        return operation.read(response)
+        return request.read(response)
 
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
@@ -260,7 +249,7 @@ class Session:
             return self.fallback.decide(checks, ttl_ms, error, report=report)
         if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
             return deny(len(checks)), None
-        raise _copy_error(error)
+        raise copy_error(error)
 
     async def _current_outage(self, state: _LoopState, check: ValidCheck) -> OutageError | None:
         """Returns the cause of the current outage, if any. Starts a probe if one is due."""
@@ -299,16 +288,3 @@ async def wait_for_turn(
         # Without the random delay, the process with the lowest latency would get every turn.
         jitter_ms = random.uniform(0, min(JITTER_MS_MIN + wait_ms / 10, JITTER_MS_MAX))
         await asyncio.sleep(min((wait_ms + jitter_ms) / 1000, left_s))
-
-
-def _unwrap(outcome: Result | Exception) -> Result:
-    if isinstance(outcome, Exception):
-        raise _copy_error(outcome)
-    return outcome
-
-
-def _copy_error(error: Error) -> Error:
-    """Copies an error that several callers share, because raising it modifies its traceback."""
-    own = copy.copy(error)
-    own.__cause__ = error.__cause__
-    return own
