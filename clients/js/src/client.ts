@@ -7,17 +7,17 @@ import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
 import { expectField, parseReply, type Reply } from "./error.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
-import { buildCheck, parseResult, validateChoice, validateCost, validateInteger } from "./limits/check.js";
-import { normalizeIdentifier, validateName } from "./limits/check.js";
+import { buildCheck, normalizeIdentifier, parseResult, validateCost } from "./limits/check.js";
 import { DEFAULT_TTL_MS } from "./limits/fallback.js";
-import { type DecisionBody, getRouteLimiter, type Limiter } from "./limits/limiter.js";
+import { type DecisionBody, getRouteLimiter, type Limiter, type Resolve } from "./limits/limiter.js";
 import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
 import type { Account, Grant, Grants, NewGrant, RefundResult, Terms, TermsChange } from "./limits/usage.js";
 import type { UsagePage, UsageQuery } from "./limits/usage.js";
 import { waitForTurn, type WaitOptions } from "./limits/waiting.js";
-import { type ClientOptions, parseOptions, rejectUnknownOptions, validateToken } from "./options.js";
+import { type ClientOptions, parseOptions, validateToken } from "./options.js";
 import { Batcher } from "./transport/batcher.js";
 import { type BindingRoute, Cluster } from "./transport/cluster.js";
+import { rejectUnknownOptions, validateChoice, validateInteger, validateName } from "./util/validate.js";
 
 /** Whose count a call refers to. */
 export interface Subject {
@@ -219,11 +219,8 @@ export class Client {
   /** Changes terms atomically, and returns all of them. The token needs the scope `billing`. */
   async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
     const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
-    return expectField(
-      "change of terms",
-      await this.#limiter.route.post("/terms", body, change.idempotencyKey),
-      "limits",
-    );
+    const reply = await this.#limiter.route.post("/terms", body, change.idempotencyKey);
+    return expectField("change of terms", reply, "limits");
   }
 
   /** Logs an entry, and returns its id once it is durable. */
@@ -304,15 +301,11 @@ export class Client {
     const limiter = this.#limiter;
     const attempt = () =>
       new Promise<ReservationResult>((resolve, reject) => {
-        limiter.decide(
-          body,
-          options,
-          (result: RateLimitResult & { reservation?: Reservation }, held) => {
-            if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx);
-            resolve(result as ReservationResult);
-          },
-          reject,
-        );
+        const addReservation: Resolve = (result: RateLimitResult & { reservation?: Reservation }, held) => {
+          if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx);
+          resolve(result as ReservationResult);
+        };
+        limiter.decide(body, options, addReservation, reject);
       });
     if (options.waitMs === undefined && options.signal === undefined) return attempt();
     // The caller may repeat its key to get the same reservation, which must then still be open.

@@ -1,12 +1,7 @@
 /** The client's error type, and the conversion of error responses to it. */
 
 /** The constructor options of {@link TallykeepError}. */
-interface ErrorDetails {
-  status?: number | undefined;
-  code?: string | undefined;
-  retryable: boolean;
-  cause?: unknown;
-}
+type ErrorDetails = Partial<Pick<TallykeepError, "status" | "code">> & { retryable: boolean; cause?: unknown };
 
 /**
  * A failed call: no node responded in time, the response was a 5xx, or the token exceeded its rate limit on every node.

@@ -1,13 +1,7 @@
 /** The options of a client, and their validation. */
 
-import {
-  validateChoice,
-  validateConfig,
-  validateInteger,
-  validateName,
-  type Limit,
-  type Limits,
-} from "./limits/check.js";
+import { type Limits, validateConfig } from "./limits/check.js";
+import { rejectUnknownOptions, validateChoice, validateInteger, validateName } from "./util/validate.js";
 import { type Connection, parseConnectionString } from "./connection-string.js";
 
 /** How a client connects to a cluster. */
@@ -50,15 +44,7 @@ export interface ClientOptions {
 }
 
 /** The validated options, with defaults for missing ones. */
-export interface Settings extends Connection {
-  readonly timeoutMs: number;
-  readonly fallback: "local" | "allow" | "deny";
-  readonly fallbackLimit: Limit | Limit[] | undefined;
-  readonly limiterBinding: string;
-  readonly logBinding: string;
-  readonly scriptName: string | undefined;
-  readonly fetch: typeof fetch | undefined;
-}
+export type Settings = Readonly<ReturnType<typeof parseOptions>>;
 
 const CONNECTION_KEYS = ["url", "endpoints", "token", "timeoutMs", "fetch"];
 const KEYS = [...CONNECTION_KEYS, "fallback", "fallbackLimit", "limiterBinding", "logBinding", "scriptName"];
@@ -69,7 +55,7 @@ const TIMEOUT_MS_MAX = 600_000;
  * Validates the options, and fills in defaults.
  * @throws {TypeError} that names the invalid option and its valid values.
  */
-export function parseOptions(options: ClientOptions): Settings {
+export function parseOptions(options: ClientOptions) {
   rejectUnknownOptions(options, KEYS);
   const connection = selectConnection(options);
   const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
@@ -109,15 +95,6 @@ export function validateToken(token: string): void {
   if (typeof token !== "string" || !/^[\x21-\x7e]+$/.test(token)) {
     throw new TypeError("token must be a string of visible ASCII characters");
   }
-}
-
-/** @throws {TypeError} if `options` is not an object, or contains a key that is in neither list. */
-export function rejectUnknownOptions(options: object, known: readonly string[], more?: readonly string[]): void {
-  if (typeof options !== "object" || options === null || Array.isArray(options)) {
-    throw new TypeError(`the argument must be an object with fields such as ${known[0]}`);
-  }
-  for (const name in options)
-    if (!known.includes(name) && !more?.includes(name)) throw new TypeError(`unknown option ${name}`);
 }
 
 function parseEndpoints(list: readonly string[]): string[] {

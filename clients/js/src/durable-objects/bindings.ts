@@ -1,10 +1,10 @@
 /** Creates the bindings of a cluster for `env`. */
 
 import { Client, getLimiter } from "../client.js";
-import { validateName } from "../limits/check.js";
+import { rejectUnknownOptions, validateName } from "../util/validate.js";
 import { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace, type StubClass } from "./namespace.js";
-import { type ClientOptions, rejectUnknownOptions } from "../options.js";
+import type { ClientOptions } from "../options.js";
 import type { Cluster } from "../transport/cluster.js";
 import { type DurableObjectStub, ObjectStub } from "./stub.js";
 

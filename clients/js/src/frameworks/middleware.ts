@@ -1,10 +1,10 @@
 /** The framework-independent part of the Express and Hono middleware. */
 
 import type { Client } from "../client.js";
-import { validateConfig, validateName, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
+import { validateConfig, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
 import type { WaitUntil } from "../env.js";
 import { throwWithoutStatus } from "../error.js";
-import { rejectUnknownOptions } from "../options.js";
+import { rejectUnknownOptions, validateName } from "../util/validate.js";
 import { validateRevision, rateLimitHeaders, type StandardHeaders } from "../limits/headers.js";
 
 /** A value, or a promise of it. */

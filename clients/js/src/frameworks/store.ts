@@ -4,17 +4,10 @@
  */
 
 import { type Client, getLimiter } from "../client.js";
-import {
-  validateName,
-  buildCheck,
-  type Cost,
-  type Limits,
-  type RateLimitResult,
-  WINDOW_MS_MAX,
-} from "../limits/check.js";
+import { buildCheck, type Cost, type Limits, type RateLimitResult, WINDOW_MS_MAX } from "../limits/check.js";
 import { isUndecided, throwWithoutStatus } from "../error.js";
 import { RETRY_MS_MAX } from "../limits/fallback.js";
-import { rejectUnknownOptions } from "../options.js";
+import { rejectUnknownOptions, validateName } from "../util/validate.js";
 
 /** The options shared by all stores. */
 export interface StoreOptions {

@@ -1,7 +1,8 @@
 /** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of a client. */
 
 import { Client } from "../client.js";
-import { validateConfig, validateName } from "./check.js";
+import { validateName } from "../util/validate.js";
+import { validateConfig } from "./check.js";
 
 /** The arguments of {@link RateLimit.limit}. */
 export interface RateLimitOptions {

@@ -1,8 +1,8 @@
 /** The types of rate limit checks and their results, and their validation. */
 
-import { isLongerThan } from "../util/bytes.js";
 import { replyError, type Reply } from "../error.js";
-import { isPrintable, NAME_BYTES_MAX, normalizeName } from "../util/name.js";
+import { normalizeName } from "../util/name.js";
+import { isValidName, validateChoice, validateInteger, validateName } from "../util/validate.js";
 
 type Period = "day" | "week" | "month" | "year";
 
@@ -260,26 +260,6 @@ function validateLimit(limit: RateLimitConfig): Limit {
 export function windowKey(limit: Limit): string {
   const { algorithm = "fixed-window", windowMs, period, timeZone = "UTC", anchorDay = 1, anchorTime } = limit;
   return [algorithm, windowMs, period, timeZone, anchorDay, anchorTime].join();
-}
-
-export function validateChoice(name: string, value: string, choices: readonly string[]): void {
-  if (!choices.includes(value)) throw new TypeError(`${name} must be one of ${choices.join(", ")}`);
-}
-
-export function validateInteger(name: string, value: number, min: number, max = Number.MAX_SAFE_INTEGER): void {
-  if (!Number.isSafeInteger(value) || value < min || value > max) {
-    throw new TypeError(`${name} must be an integer from ${min} to ${max}`);
-  }
-}
-
-/** @throws {TypeError} unless the cluster accepts `name` as a `type` or a limit's name. */
-export function validateName(field: string, name: string, bytesMax = NAME_BYTES_MAX): void {
-  if (isValidName(name, bytesMax)) return;
-  throw new TypeError(`${field} must be a string of 1 to ${bytesMax} bytes without control characters`);
-}
-
-function isValidName(name: unknown, bytesMax: number): boolean {
-  return typeof name === "string" && name !== "" && isPrintable(name) && !isLongerThan(name, bytesMax);
 }
 
 /**

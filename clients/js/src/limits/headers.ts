@@ -1,7 +1,7 @@
 /** Rate limit response headers: those of the guide, and those of the IETF draft. */
 
 import type { GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./check.js";
-import { validateChoice } from "./check.js";
+import { validateChoice } from "../util/validate.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";

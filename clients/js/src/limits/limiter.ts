@@ -22,7 +22,7 @@ export type DecisionBody = (Check | { checks: Check[]; atomic?: true }) & { ttlM
 type SendOptions = { readonly ctx?: WaitUntil | undefined; readonly idempotencyKey?: string | undefined };
 
 /** Receives a result. A reservation also gets its id in the cluster, or the function that settles it in this process. */
-type Resolve = (result: RateLimitResult, held?: string | Settle) => void;
+export type Resolve = (result: RateLimitResult, held?: string | Settle) => void;
 
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {

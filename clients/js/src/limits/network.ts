@@ -1,6 +1,6 @@
 /** Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new address per request. */
 
-import { validateInteger } from "./check.js";
+import { validateInteger } from "../util/validate.js";
 
 /**
  * Returns the identifier by which to limit a client's IP address. For IPv4, including IPv4-mapped addresses such as
@@ -33,13 +33,10 @@ export function networkOf(
  * Returns the eight groups of an IPv6 address, in lowercase and without leading zeros, or undefined if it is invalid.
  */
 function parseIpv6(text: string): string[] | undefined {
-  if (!/^[\da-f:.]+$/i.test(text)) return undefined;
-  try {
-    // `URL` is the only address parser that is available on all platforms.
-    const shortest = new URL(`http://[${text}]`).hostname.slice(1, -1);
-    const [head = [], tail = []] = shortest.split("::").map((part) => (part === "" ? [] : part.split(":")));
-    return [...head, ...Array<string>(8 - head.length - tail.length).fill("0"), ...tail];
-  } catch {
-    return undefined;
-  }
+  // `URL` is the only address parser that is available on all platforms.
+  const url = `http://[${text}]`;
+  if (!/^[\da-f:.]+$/i.test(text) || !URL.canParse(url)) return undefined;
+  const shortest = new URL(url).hostname.slice(1, -1);
+  const [head = [], tail = []] = shortest.split("::").map((part) => (part === "" ? [] : part.split(":")));
+  return [...head, ...Array<string>(8 - head.length - tail.length).fill("0"), ...tail];
 }

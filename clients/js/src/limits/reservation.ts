@@ -1,9 +1,10 @@
 /** Reservations, for requests whose real cost is known only when they end. */
 
-import { type Check, type Cost, type RateLimitResult, validateCost, validateInteger } from "./check.js";
+import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
 import { expectField, isUndecided } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
+import { validateInteger } from "../util/validate.js";
 import type { Limiter } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
 import { abandonSettlement, type Settlement, settlementFailures } from "./settlements.js";

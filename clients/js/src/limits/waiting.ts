@@ -1,7 +1,8 @@
 /** Repeats a denied call until it is allowed, its deadline is near, or its caller cancels it. */
 
 import { raceAbort, sleep } from "../util/platform.js";
-import { type RateLimitResult, validateInteger } from "./check.js";
+import { validateInteger } from "../util/validate.js";
+import type { RateLimitResult } from "./check.js";
 
 const WAIT_MS_MAX = 24 * 60 * 60 * 1000;
 /** The bounds of the random delay. Even the smallest must outweigh the differences between the callers' latencies. */

@@ -10,9 +10,7 @@ export function toHex(bytes: Uint8Array): string {
 
 /** Decodes an even number of hexadecimal digits. */
 export function fromHex(digits: string): Uint8Array {
-  return Uint8Array.from({ length: digits.length / 2 }, (_, index) =>
-    Number.parseInt(digits.slice(index * 2, index * 2 + 2), 16),
-  );
+  return Uint8Array.from(digits.match(/../g) ?? [], (pair) => Number.parseInt(pair, 16));
 }
 
 export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
@@ -25,16 +23,9 @@ export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
  */
 export function toWtf8(text: string): Uint8Array {
   if (isWellFormed(text)) return toUtf8(text);
-  const bytes: number[] = [];
-  for (const character of text) {
-    const code = character.codePointAt(0) as number;
-    if (code >= 0xd800 && code <= 0xdfff) {
-      bytes.push(0xe0 | (code >> 12), 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f));
-    } else {
-      bytes.push(...toUtf8(character));
-    }
-  }
-  return Uint8Array.from(bytes);
+  const encodeSurrogate = (code: number) => [0xe0 | (code >> 12), 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f)];
+  const encode = (one: string) => (isWellFormed(one) ? [...toUtf8(one)] : encodeSurrogate(one.charCodeAt(0)));
+  return Uint8Array.from([...text].flatMap(encode));
 }
 
 /** Returns a name as workerd reports it: each byte that is not valid UTF-8 becomes U+FFFD. */

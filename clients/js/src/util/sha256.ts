@@ -7,20 +7,17 @@
 
 const BLOCK_BYTES = 64;
 
-/** FIPS 180-4, 4.2.2: the fractional parts of the cube roots of the first 64 primes. */
-const K = new Uint32Array([
-  0x428a2f98, 0x71374491, 0xb5c0fbcf, 0xe9b5dba5, 0x3956c25b, 0x59f111f1, 0x923f82a4, 0xab1c5ed5, 0xd807aa98,
-  0x12835b01, 0x243185be, 0x550c7dc3, 0x72be5d74, 0x80deb1fe, 0x9bdc06a7, 0xc19bf174, 0xe49b69c1, 0xefbe4786,
-  0x0fc19dc6, 0x240ca1cc, 0x2de92c6f, 0x4a7484aa, 0x5cb0a9dc, 0x76f988da, 0x983e5152, 0xa831c66d, 0xb00327c8,
-  0xbf597fc7, 0xc6e00bf3, 0xd5a79147, 0x06ca6351, 0x14292967, 0x27b70a85, 0x2e1b2138, 0x4d2c6dfc, 0x53380d13,
-  0x650a7354, 0x766a0abb, 0x81c2c92e, 0x92722c85, 0xa2bfe8a1, 0xa81a664b, 0xc24b8b70, 0xc76c51a3, 0xd192e819,
-  0xd6990624, 0xf40e3585, 0x106aa070, 0x19a4c116, 0x1e376c08, 0x2748774c, 0x34b0bcb5, 0x391c0cb3, 0x4ed8aa4a,
-  0x5b9cca4f, 0x682e6ff3, 0x748f82ee, 0x78a5636f, 0x84c87814, 0x8cc70208, 0x90befffa, 0xa4506ceb, 0xbef9a3f7,
-  0xc67178f2,
-]);
+/** The first 64 primes, of which 311 is the last. */
+const PRIMES: number[] = [];
+for (let number = 2; number <= 311; number++) if (PRIMES.every((prime) => number % prime !== 0)) PRIMES.push(number);
 
-/** FIPS 180-4, 5.3.3: the fractional parts of the square roots of the first 8 primes. */
-const H0 = [0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19] as const;
+// The constants are the first 32 bits of the fractional parts of roots. The roots have 18 more bits, so the rounding
+// errors of a platform do not change them.
+
+/** FIPS 180-4, 4.2.2. */
+const K = Uint32Array.from(PRIMES, (prime) => (Math.cbrt(prime) % 1) * 2 ** 32);
+/** FIPS 180-4, 5.3.3. */
+const H0 = Uint32Array.from(PRIMES.slice(0, 8), (prime) => (Math.sqrt(prime) % 1) * 2 ** 32);
 
 /** Returns the 32-byte digest of `message`. */
 export function sha256(message: Uint8Array): Uint8Array<ArrayBuffer> {
@@ -29,8 +26,7 @@ export function sha256(message: Uint8Array): Uint8Array<ArrayBuffer> {
   padded.set(message);
   padded[message.length] = 0x80;
   const view = new DataView(padded.buffer);
-  view.setUint32(padded.length - 8, Math.floor(message.length / 2 ** 29));
-  view.setUint32(padded.length - 4, (message.length << 3) >>> 0);
+  view.setBigUint64(padded.length - 8, BigInt(message.length * 8));
 
   const state = Uint32Array.from(H0);
   const schedule = new Uint32Array(64);

@@ -1,0 +1,33 @@
+/** Validates arguments and options. Each error is a `TypeError` that names the invalid one. */
+
+import { isLongerThan } from "./bytes.js";
+import { isPrintable, NAME_BYTES_MAX } from "./name.js";
+
+export function validateChoice(name: string, value: string, choices: readonly string[]): void {
+  if (!choices.includes(value)) throw new TypeError(`${name} must be one of ${choices.join(", ")}`);
+}
+
+export function validateInteger(name: string, value: number, min: number, max = Number.MAX_SAFE_INTEGER): void {
+  if (!Number.isSafeInteger(value) || value < min || value > max) {
+    throw new TypeError(`${name} must be an integer from ${min} to ${max}`);
+  }
+}
+
+/** @throws {TypeError} unless the cluster accepts `name` as a `type` or a limit's name. */
+export function validateName(field: string, name: string, bytesMax = NAME_BYTES_MAX): void {
+  if (isValidName(name, bytesMax)) return;
+  throw new TypeError(`${field} must be a string of 1 to ${bytesMax} bytes without control characters`);
+}
+
+export function isValidName(name: unknown, bytesMax: number): boolean {
+  return typeof name === "string" && name !== "" && isPrintable(name) && !isLongerThan(name, bytesMax);
+}
+
+/** @throws {TypeError} if `options` is not an object, or contains a key that is in neither list. */
+export function rejectUnknownOptions(options: object, known: readonly string[], more?: readonly string[]): void {
+  if (typeof options !== "object" || options === null || Array.isArray(options)) {
+    throw new TypeError(`the argument must be an object with fields such as ${known[0]}`);
+  }
+  for (const name in options)
+    if (!known.includes(name) && !more?.includes(name)) throw new TypeError(`unknown option ${name}`);
+}
