@@ -11,19 +11,8 @@ const PAGES_MAX = 50;
 /** The names of the default bindings, which routes such as `/check` use. */
 const DEFAULT_BINDINGS = ["RATE_LIMITER", "AUDIT_LOGGER"];
 
-/** An error that a node reports (RFC 9457). Its status is 0 if the node does not respond. */
-export class Problem extends Error {
-  constructor({ status, code, title, detail }) {
-    super(detail ?? title);
-    Object.assign(this, { status, code, title, detail });
-  }
-
-  static async fromResponse(response) {
-    const { status, statusText } = response;
-    const body = await response.json().catch(() => ({}));
-    return new Problem({ status, code: body.code, title: body.title ?? statusText, detail: body.detail });
-  }
-}
+/** Creates an error from problem details (RFC 9457): `status`, `code`, `title` and `detail`. */
+export const toError = (problem) => Object.assign(new Error(problem.detail ?? problem.title), problem);
 
 async function send(path, { method = "GET", body, revision, key, signal, timeoutMs = TIMEOUT_MS } = {}, bearer) {
   const headers = bearer ? { Authorization: `Bearer ${bearer}` } : {};
@@ -41,20 +30,21 @@ async function send(path, { method = "GET", body, revision, key, signal, timeout
     if (signal?.aborted) throw error;
     const detail =
       error.name === "TimeoutError" ? "The node did not respond in time." : "The node could not be reached.";
-    throw new Problem({ status: 0, code: "unreachable", title: "No response", detail });
+    throw toError({ status: 0, code: "unreachable", title: "No response", detail });
   }
 }
 
 /**
  * Sends a request to the node, and asks the user for a token if one is needed. Returns the response.
- * @throws {Problem} if the status is not 2xx, or if no response arrives
+ * @throws {Error} with problem details if the status is not 2xx, or with the status 0 if no response arrives
  */
 export async function request(path, options) {
   for (;;) {
     const used = token.current();
     const response = await send(path, options, used);
     if (response.ok) return response;
-    const problem = await Problem.fromResponse(response);
+    const { code, title, detail } = await response.json().catch(() => ({}));
+    const problem = toError({ status: response.status, code, title: title ?? response.statusText, detail });
     if (response.status !== 401) throw problem;
     // The user may have entered a token for another request meanwhile.
     if (token.current() === used && !(await token.prompt(problem))) throw problem;
@@ -65,9 +55,13 @@ export async function getJson(path, options) {
   return (await request(path, options)).json();
 }
 
+export async function getText(path, options) {
+  return (await request(path, options)).text();
+}
+
 /** Fetches JSON and preserves the notation of its numbers, as audit entries require. */
 export async function getExactJson(path, options) {
-  return parseExact(await (await request(path, options)).text());
+  return parseExact(await getText(path, options));
 }
 
 export async function postJson(path, body, options) {

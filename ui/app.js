@@ -1,6 +1,6 @@
 /** The entry point of the page: its views, the navigation between them, and the parts that are always visible. */
 
-import { announce, fill, h } from "./dom.js";
+import { fill, h } from "./dom.js";
 import { escapeText, refreshTimes, timeOfDay } from "./format.js";
 import { problemBox } from "./problem.js";
 import * as recorder from "./recorder.js";
@@ -55,11 +55,10 @@ function showView(event) {
   window.scrollTo(0, 0);
 }
 
-function updateHeader(changes) {
+function updateHeader() {
   const { report, error } = watch.watched;
   fill(document.getElementById("whereabouts"), report && `Node ${report.id}`);
   fill(document.getElementById("trouble"), error && problemBox(error, undefined, report && otherNodeLinks()));
-  if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
 }
 
 function otherNodeLinks() {

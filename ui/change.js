@@ -1,6 +1,6 @@
 /** The confirmation dialog for changes. */
 
-import { actions, button, h } from "./dom.js";
+import { actions, button, h, showDialog } from "./dom.js";
 import { escapeText, safeText, toSentence } from "./format.js";
 import { rewordLimits } from "./limits.js";
 import { problemBox } from "./problem.js";
@@ -11,6 +11,7 @@ import { problemBox } from "./problem.js";
  * and then calls `apply(true)`.
  */
 export function confirmChange(title, verb, status, done, { intro, fields, apply, isDanger = false }) {
+  let dialog;
   const submit = async (event) => {
     event.preventDefault();
     dialog.close();
@@ -20,12 +21,8 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
       if (error.code === "confirmation_required") {
         // The message ends with instructions for the command line and the API.
         const reason = rewordLimits(error.detail).replace(/: --.*/, "");
-        const again = {
-          intro: toSentence(escapeText(reason)),
-          apply: () => apply(true),
-          isDanger: true,
-        };
-        return confirmChange(title, "Confirm", status, done, again);
+        const intro = toSentence(escapeText(reason));
+        return confirmChange(title, "Confirm", status, done, { intro, apply: () => apply(true), isDanger: true });
       }
       // Without a response, it is unknown whether the change was applied.
       if (error.status === 0) error.code = "unknown_outcome";
@@ -37,17 +34,8 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
   };
   const confirm = h("button", { type: "submit", class: isDanger ? "danger" : "main" }, verb);
   const cancel = button("Cancel", () => dialog.close());
-  const dialog = h(
-    "dialog",
-    { "aria-labelledby": "change-title", onclose: () => dialog.remove() },
-    h("h2", { id: "change-title" }, title),
-    h("p", {}, intro),
-    h("form", { onsubmit: submit }, fields, actions(confirm, cancel)),
-  );
-  const open = () => {
-    document.body.append(dialog);
-    dialog.showModal();
-  };
+  const form = h("form", { onsubmit: submit }, fields, actions(confirm, cancel));
+  const open = () => (dialog = showDialog(title, {}, h("p", {}, intro), form));
   open();
 }
 

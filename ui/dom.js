@@ -21,17 +21,15 @@ export function h(tag, attributes = {}, ...children) {
       element.setAttribute(name, value === true ? "" : value);
     }
   }
-  element.append(...compactChildren(children));
+  element.append(...toNodes(children));
   return element;
 }
 
-/** Flattens children, and removes the empty values that `condition && child` produces. */
-function compactChildren(children) {
-  return children.flat().filter((child) => child !== undefined && child !== null && child !== false);
+/** Flattens children to nodes, and removes the empty values that `condition && child` produces. */
+function toNodes(children) {
+  const present = children.flat().filter((child) => child !== undefined && child !== null && child !== false);
+  return present.map((child) => (child instanceof Node ? child : document.createTextNode(child)));
 }
-
-const toNodes = (children) =>
-  compactChildren(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
 
 /** Replaces the children of `element` unless they are unchanged, which preserves the focus and the selection. */
 export function fill(element, ...children) {
@@ -65,9 +63,9 @@ function patchElement(old, node) {
   patch(old, ...node.childNodes);
 }
 
-/** Renders `[name, value]` pairs as a description list. */
+/** Renders `[name, value]` pairs as a description list. A pair can be `condition && pair`. */
 export function factList(pairs, attributes = {}) {
-  const each = pairs.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)));
+  const each = pairs.filter(Boolean).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)));
   return h("dl", { class: "facts", ...attributes }, each);
 }
 
@@ -94,6 +92,15 @@ export function section(id, title, content) {
 /** Renders a row of buttons. */
 export function actions(...children) {
   return h("div", { class: "actions" }, ...children);
+}
+
+/** Opens a modal dialog, and returns it. The dialog leaves the page when it is closed. */
+export function showDialog(title, attributes, ...content) {
+  const onclose = () => dialog.remove();
+  const dialog = h("dialog", { ...attributes, "aria-label": title, onclose }, h("h2", {}, title), ...content);
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
 }
 
 /** Renders a search form with the button `verb`. Submitting it opens `view`, with the values as URL parameters. */

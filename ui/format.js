@@ -10,38 +10,32 @@ const NEAR_PERCENT = 80;
 /** The placeholder for a missing value. */
 export const NONE = "–";
 
-const isNumber = (number) => typeof number === "number" && Number.isFinite(number);
-
 /** Formats an integer with thousands separators: `1,234,567`. */
 export function formatCount(number) {
-  return isNumber(number) ? whole.format(number) : NONE;
+  return Number.isFinite(number) ? whole.format(number) : NONE;
 }
 
 /** Formats a measurement with about three significant digits: `12.3`, `0.04`, `1,240`. */
 function formatMeasure(number) {
-  if (!isNumber(number)) return NONE;
+  if (!Number.isFinite(number)) return NONE;
   return Math.abs(number) >= 100 ? whole.format(number) : figures.format(number);
 }
 
 export function formatRate(number) {
-  return isNumber(number) ? `${formatMeasure(number)}/s` : NONE;
+  return Number.isFinite(number) ? `${formatMeasure(number)}/s` : NONE;
 }
 
 /** Formats a number of bytes in binary units: `12.3 MiB`. */
 export function formatBytes(number) {
-  if (!isNumber(number)) return NONE;
+  if (!Number.isFinite(number)) return NONE;
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  let unit = 0;
-  while (Math.abs(number) >= 1024 && unit < units.length - 1) {
-    number /= 1024;
-    unit += 1;
-  }
-  return `${formatMeasure(number)} ${units[unit]}`;
+  const power = units.findLastIndex((_, power) => power === 0 || Math.abs(number) >= 1024 ** power);
+  return `${formatMeasure(number / 1024 ** power)} ${units[power]}`;
 }
 
 /** Formats a short duration, given in seconds: `640 µs`, `2.1 ms`, `1.4 s`. */
 export function formatLatency(seconds) {
-  if (!isNumber(seconds)) return NONE;
+  if (!Number.isFinite(seconds)) return NONE;
   if (seconds === 0) return "0 s";
   if (seconds < 0.001) return `${formatMeasure(seconds * 1e6)} µs`;
   if (seconds < 1) return `${formatMeasure(seconds * 1e3)} ms`;
@@ -77,11 +71,7 @@ export const utcSecond = (ms) => utcTime(ms).replace(/\.\d+/, "");
 
 /** Formats a timestamp as `05:22:12`, in the user's time zone. */
 export function timeOfDay(ms, withSeconds = true) {
-  return new Date(ms).toLocaleTimeString("en-GB", {
-    hour: "2-digit",
-    minute: "2-digit",
-    second: withSeconds ? "2-digit" : undefined,
-  });
+  return new Date(ms).toLocaleTimeString("en-GB", { timeStyle: withSeconds ? "medium" : "short" });
 }
 
 /** Formats a timestamp as `05:22:12.214`, in the user's time zone. */

@@ -2,17 +2,17 @@
 
 import { listBindings, readPages } from "./api.js";
 import { button, fill, h, select } from "./dom.js";
-import { emptyBox, loadingBox, problemBox } from "./problem.js";
+import { emptyBox, loadingBox, startLoading } from "./problem.js";
 import { Table } from "./table.js";
 
 /**
- * Returns an element with the first rows, and a button that loads more. `read(cursor)` fetches `{ rows, cursor }`,
- * `order` compares two rows, and `none` is the text for an empty list. The other options are passed to `Table`.
+ * Returns an element with the first rows, and a button that loads more. `read(cursor)` fetches a page, with its rows in
+ * `field`. `order` compares two rows, and `none` is the text for an empty list. `Table` gets the other options.
  */
-export function pagedList({ read, order, none, signal, ...options }) {
+export function pagedList({ read, field = "rows", order, none, signal, ...options }) {
   const table = new Table(options);
   const results = h("div", {}, loadingBox());
-  const more = button("Load more", load);
+  const more = button("Load more", () => load());
   const note = h(
     "span",
     { class: "muted" },
@@ -23,24 +23,16 @@ export function pagedList({ read, order, none, signal, ...options }) {
   let rows = [];
   let cursor;
 
-  async function load() {
+  const load = startLoading(results, signal, async () => {
     more.disabled = true;
-    try {
-      const found = await readPages("rows", cursor, read);
-      rows = [...rows, ...found.rows];
-      if (order) rows.sort(order);
-      cursor = found.cursor;
-      table.update(rows);
-      fill(results, rows.length ? table.element : emptyBox(cursor ? "No results have been found yet." : none));
-      rest.hidden = !cursor;
-    } catch (error) {
-      if (!signal.aborted) fill(results, problemBox(error, load));
-    } finally {
-      more.disabled = false;
-    }
-  }
-
-  load();
+    const found = await readPages(field, cursor, read).finally(() => (more.disabled = false));
+    rows = [...rows, ...found[field]];
+    if (order) rows.sort(order);
+    cursor = found.cursor;
+    table.update(rows);
+    fill(results, rows.length ? table.element : emptyBox(cursor ? "No results have been found yet." : none));
+    rest.hidden = !cursor;
+  });
   return h("div", { class: "list" }, results, rest);
 }
 

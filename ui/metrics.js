@@ -83,8 +83,4 @@ function parseLabels(text) {
   return labels;
 }
 
-function parseValue(text) {
-  if (text === "+Inf") return Infinity;
-  if (text === "-Inf") return -Infinity;
-  return Number(text);
-}
+const parseValue = (text) => Number(text.replace("Inf", "Infinity"));

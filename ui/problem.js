@@ -1,6 +1,6 @@
 /** Renders errors with advice, and placeholders for empty or loading content. */
 
-import { actions, button, h } from "./dom.js";
+import { actions, button, fill, h } from "./dom.js";
 import { toSentence, escapeText } from "./format.js";
 import * as token from "./token.js";
 
@@ -39,6 +39,22 @@ export function problemBox(error, onRetry, extra) {
     extra,
     actions(wantsToken && button(tokenLabel, () => token.open(error), "main"), onRetry && button("Try again", onRetry)),
   );
+}
+
+/**
+ * Calls `task(signal)`, and returns a function that calls it again. The signal is aborted by the next call, or with
+ * `until`. If the task fails, `element` shows the error, with a button to try again.
+ */
+export function startLoading(element, until, task) {
+  let latest;
+  function load() {
+    latest?.abort();
+    latest = new AbortController();
+    const signal = AbortSignal.any([latest.signal, until]);
+    task(signal).catch((error) => signal.aborted || fill(element, problemBox(error, load)));
+  }
+  load();
+  return load;
 }
 
 /** Renders a placeholder for missing content. */

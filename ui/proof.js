@@ -1,6 +1,6 @@
 /** Verifies the proof of an audit entry in the browser. docs/guide/evidence.md describes the formats. */
 
-import { request } from "./api.js";
+import { getText, toError } from "./api.js";
 import { parseExact } from "./exact.js";
 
 const utf8 = (text) => new TextEncoder().encode(text);
@@ -9,7 +9,7 @@ const toBase64 = (bytes) => btoa(String.fromCharCode(...bytes));
 const concatBytes = async (...parts) => new Uint8Array(await new Blob(parts).arrayBuffer());
 const sha256 = async (...parts) => new Uint8Array(await crypto.subtle.digest("SHA-256", await concatBytes(...parts)));
 
-const proofError = (message) => Object.assign(new Error(message), { title: "Verification failed" });
+const proofError = (detail) => toError({ title: "Verification failed", detail });
 
 /**
  * Verifies that the log contains this entry. Returns the log's name, size and root, the entry's position, the nodes
@@ -61,10 +61,6 @@ export async function verifyEntry(entry, proofPath) {
 function redactedJson({ id, timestamp, details }) {
   const { ledger, payload } = details ?? {};
   return JSON.stringify({ id, timestamp, type: "redacted", action: "redacted", details: { ledger, payload } });
-}
-
-async function getText(path) {
-  return (await request(path)).text();
 }
 
 /** Computes the Merkle root from a leaf and its inclusion proof (RFC 9162, section 2.1.3.2). */

@@ -1,6 +1,6 @@
 /** Records this node's `/metrics` since the page was opened. */
 
-import { request } from "./api.js";
+import { getText } from "./api.js";
 import { Snapshot } from "./metrics.js";
 import { poll } from "./poll.js";
 
@@ -17,26 +17,22 @@ const isFromClient = ({ binding }) => binding !== "";
 export const recorded = { points: [], latest: undefined, error: undefined };
 
 let window_ = [];
-const listeners = new Set();
 
-/** Calls `listener()` after each poll until `signal` is aborted, and immediately if a poll has finished. */
+/** Calls `listener` after each poll until `signal` is aborted, and immediately if a poll has finished. */
 export function listen(listener, signal) {
-  listeners.add(listener);
+  document.addEventListener("recorded", listener, { signal });
   if (recorded.latest || recorded.error) listener();
-  signal?.addEventListener("abort", () => listeners.delete(listener));
 }
 
 export function start() {
-  poll(INTERVAL_MS, async (signal) => {
+  poll(INTERVAL_MS, async () => {
     try {
-      const text = await (await request("metrics", { signal })).text();
-      record(new Snapshot(text, Date.now()));
+      record(new Snapshot(await getText("metrics"), Date.now()));
       recorded.error = undefined;
     } catch (error) {
-      if (signal.aborted) return;
       recorded.error = error;
     }
-    for (const listener of listeners) listener();
+    document.dispatchEvent(new Event("recorded"));
   });
 }
 

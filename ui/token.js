@@ -3,14 +3,13 @@
  * cookie, so other sites cannot make the browser send it.
  */
 
-import { actions, button, field, h } from "./dom.js";
+import { actions, button, field, h, showDialog, textInput } from "./dom.js";
 import { toSentence, escapeText } from "./format.js";
 
 const KEY = "tallykeep-token";
 
-let dialog;
-/** The callbacks that are waiting for the dialog to close. */
-let waiting = [];
+/** The outcome of the dialog, while it is open. */
+let outcome;
 /** The token that the user declined to replace. */
 let declined;
 
@@ -29,8 +28,7 @@ function store(token) {
 export async function prompt(problem) {
   const before = current() ?? "";
   if (declined === before) return false;
-  open(problem);
-  const isChanged = await new Promise((resolve) => waiting.push(resolve));
+  const isChanged = await open(problem);
   if (!isChanged) declined = before;
   return isChanged;
 }
@@ -42,57 +40,35 @@ function explainPrompt(problem) {
   return "This node requires an API token.";
 }
 
-/** Opens the token dialog. `problem`, if given, is the error that requires a token. */
+/**
+ * Opens the token dialog, unless it is open. `problem`, if given, is the error that requires a token. Resolves when the
+ * dialog closes, to true if the token has changed.
+ */
 export function open(problem) {
-  if (dialog) return;
-  const input = h("input", {
-    type: "password",
-    name: "token",
-    autocomplete: "off",
-    spellcheck: "false",
-    required: true,
-  });
-  const why = explainPrompt(problem);
-  const close = (isChanged) => {
-    dialog.close();
-    dialog.remove();
-    dialog = undefined;
-    const callbacks = waiting;
-    waiting = [];
-    for (const resolve of callbacks) resolve(isChanged);
-  };
-  const save = (event) => {
+  outcome ??= ask(problem).finally(() => (outcome = undefined));
+  return outcome;
+}
+
+async function ask(problem) {
+  const input = textInput("token", undefined, { type: "password", maxlength: undefined, required: true });
+  const replace = (event, token) => {
     event.preventDefault();
-    store(input.value.trim());
-    close(true);
+    store(token);
+    dialog.close("changed");
   };
-  const remove = () => {
-    store(undefined);
-    close(true);
-  };
-  const oncancel = (event) => {
-    event.preventDefault();
-    close(false);
-  };
-  dialog = h(
-    "dialog",
-    { "aria-labelledby": "token-title", oncancel },
-    h(
-      "form",
-      { onsubmit: save },
-      h("h2", { id: "token-title" }, "Token"),
-      h("p", {}, escapeText(why)),
-      field("API token", input),
-      h("p", { class: "note" }, 'The token is stored until you close this tab. Viewing requires the scope "read".'),
-      h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create".'),
-      actions(
-        h("button", { type: "submit", class: "main" }, "Use this token"),
-        current() && button("Remove the token", remove),
-        button("Cancel", () => close(false)),
-      ),
+  const form = h(
+    "form",
+    { onsubmit: (event) => replace(event, input.value.trim()) },
+    field("API token", input),
+    h("p", { class: "note" }, 'The token is stored until you close this tab. Viewing requires the scope "read".'),
+    h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create".'),
+    actions(
+      h("button", { type: "submit", class: "main" }, "Use this token"),
+      current() && button("Remove the token", (event) => replace(event, undefined)),
+      button("Cancel", () => dialog.close()),
     ),
   );
-  document.body.append(dialog);
-  dialog.showModal();
-  input.focus();
+  const dialog = showDialog("Token", {}, h("p", {}, escapeText(explainPrompt(problem))), form);
+  await new Promise((resolve) => dialog.addEventListener("close", resolve));
+  return dialog.returnValue === "changed";
 }

@@ -1,7 +1,7 @@
 /** Polls this node's view of the cluster, and records what has changed since the page was opened. */
 
 import { getJson } from "./api.js";
-import { banner, h, patch } from "./dom.js";
+import { announce, banner, h, patch } from "./dom.js";
 import { timeOfDay, toSentence } from "./format.js";
 import { poll } from "./poll.js";
 
@@ -11,35 +11,26 @@ const CHANGES_MAX = 50;
 /** The last report, its time, the last poll's error, and the changes as `{ atMs, text, state }`, newest first. */
 export const watched = { report: undefined, atMs: undefined, error: undefined, changes: [] };
 
-const listeners = new Set();
-
-/** Calls `listener(newChanges)` after each poll until `signal` is aborted, and immediately if a poll has finished. */
+/** Calls `listener` after each poll until `signal` is aborted, and immediately if a poll has finished. */
 export function listen(listener, signal) {
-  listeners.add(listener);
-  if (watched.report || watched.error) listener([]);
-  signal?.addEventListener("abort", () => listeners.delete(listener));
+  document.addEventListener("watched", listener, { signal });
+  if (watched.report || watched.error) listener();
 }
 
 export function start() {
-  poll(INTERVAL_MS, async (signal) => {
-    const before = watched.report;
-    const wasLost = watched.error !== undefined;
-    let changes = [];
+  poll(INTERVAL_MS, async () => {
+    const before = { ...watched };
     try {
-      watched.report = await getJson("admin/cluster", { signal, timeoutMs: 5_000 });
+      watched.report = await getJson("admin/cluster", { timeoutMs: 5_000 });
       watched.atMs = Date.now();
       watched.error = undefined;
-      if (wasLost)
-        changes.push({ text: `Node ${watched.report.id}, which serves this page, is reachable again`, state: "ok" });
-      if (before) changes.push(...diffReports(before, watched.report));
     } catch (error) {
-      if (signal.aborted) return;
       watched.error = error;
-      if (!wasLost) changes.push({ text: describeError(error), state: "bad" });
     }
-    changes = changes.map((change) => ({ atMs: Date.now(), ...change }));
+    const changes = [...listChanges(before, watched)].map(([state, text]) => ({ atMs: Date.now(), state, text }));
     watched.changes = [...changes.toReversed(), ...watched.changes].slice(0, CHANGES_MAX);
-    for (const listener of listeners) listener(changes);
+    if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
+    document.dispatchEvent(new Event("watched"));
   });
 }
 
@@ -48,32 +39,27 @@ function describeError({ status }) {
   return `The node that serves this page ${problem}`;
 }
 
-/** Lists the changes between two cluster reports. */
-function diffReports(before, now) {
-  const changes = [];
+/** Yields the changes between the results of two polls, each as `[state, text]`. */
+function* listChanges({ report: before, error: earlierError }, { report: now, error }) {
+  if (error && !earlierError) yield ["bad", describeError(error)];
+  if (earlierError && !error) yield ["ok", `Node ${now.id}, which serves this page, is reachable again`];
+  if (error || !before) return;
   if (now.leader !== before.leader) {
-    const text =
-      now.leader === null ? "No leader is known" : `Node ${now.leader} became the leader in term ${now.term}`;
-    changes.push({ text, state: now.leader === null ? "bad" : "ok" });
+    if (now.leader === null) yield ["bad", "No leader is known"];
+    else yield ["ok", `Node ${now.leader} became the leader in term ${now.term}`];
   } else if (now.term !== before.term && now.leader !== null) {
-    changes.push({ text: `Node ${now.leader} was elected again, in term ${now.term}`, state: "ok" });
+    yield ["ok", `Node ${now.leader} was elected again, in term ${now.term}`];
   }
-  const old = new Map(before.nodes.map((node) => [node.id, node]));
-  for (const node of now.nodes) {
-    const was = old.get(node.id);
-    old.delete(node.id);
-    if (!was) {
-      changes.push({ text: `Node ${node.id} was added`, state: "ok" });
-      continue;
-    }
-    const wasUp = was.role !== "unreachable";
-    const isUp = node.role !== "unreachable";
-    if (wasUp && !isUp) changes.push({ text: `Node ${node.id} is unreachable`, state: "bad" });
-    if (!wasUp && isUp) changes.push({ text: `Node ${node.id} is reachable again`, state: "ok" });
+  const [wasUp, isUp] = [before, now].map(mapReachability);
+  for (const [id, up] of isUp) {
+    if (!wasUp.has(id)) yield ["ok", `Node ${id} was added`];
+    else if (wasUp.get(id) && !up) yield ["bad", `Node ${id} is unreachable`];
+    else if (!wasUp.get(id) && up) yield ["ok", `Node ${id} is reachable again`];
   }
-  for (const id of old.keys()) changes.push({ text: `Node ${id} was removed`, state: "warn" });
-  return changes;
+  for (const id of wasUp.keys()) if (!isUp.has(id)) yield ["warn", `Node ${id} was removed`];
 }
+
+const mapReachability = ({ nodes }) => new Map(nodes.map(({ id, role }) => [id, role !== "unreachable"]));
 
 /** Renders this node's health findings, critical ones first, and updates them until `signal` is aborted. */
 export function healthFindings(signal) {

@@ -1,6 +1,6 @@
 /** The dialog that shows a complete audit entry. */
 
-import { actions, button, factList, fill, h } from "../dom.js";
+import { actions, button, factList, fill, h, showDialog } from "../dom.js";
 import { NONE, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
@@ -30,10 +30,9 @@ export function showEntry(entry, log) {
       fill(proof, problemBox(error));
     }
   };
-  const dialog = h(
-    "dialog",
-    { class: "wide", "aria-labelledby": "entry-title", onclose: () => dialog.remove() },
-    h("h2", { id: "entry-title" }, "Audit entry"),
+  const dialog = showDialog(
+    "Audit entry",
+    { class: "wide" },
     factList([
       ["Time", h("span", {}, utcTime(entry.timestamp), " (", timeTag(entry.timestamp), ")")],
       ["Id", h("code", {}, escapeText(entry.id))],
@@ -50,8 +49,6 @@ export function showEntry(entry, log) {
       status,
     ),
   );
-  document.body.append(dialog);
-  dialog.showModal();
 }
 
 /** Renders the result of a successful verification. */
@@ -62,10 +59,8 @@ function renderProof({ origin, position, size, root, signers, isRedacted, import
     factList([
       ["Log", h("code", {}, origin)],
       ["Entry", `${position} of ${size}`],
-      ...(importedMs ? [["Imported", `${utcTime(importedMs)}. The entry's own time is not proven.`]] : []),
-      ...(isRedacted
-        ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]]
-        : []),
+      importedMs && ["Imported", `${utcTime(importedMs)}. The entry's own time is not proven.`],
+      isRedacted && ["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."],
       ["Root hash", h("code", {}, root)],
       ["Signed by", h("div", {}, signed)],
     ]),

@@ -4,7 +4,7 @@ import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.
 import { field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeLines, safeText } from "../format.js";
 import { describeLimits, listTerms } from "../limits.js";
-import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { emptyBox, loadingBox, startLoading } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { customerCard, isDenied } from "./customer-card.js";
@@ -24,7 +24,6 @@ export function customerLink({ identifier, type, binding, name, id }) {
 export function mount(container, { query }, viewSignal) {
   const { identifier, type } = query;
   if (!identifier) return fill(container, emptyBox("Search for the identifier that the customer's checks contain."));
-  let search = new AbortController();
   const status = h("div", { role: "status" });
   const results = h("div", { class: "stack" }, loadingBox());
   const entries = (filter, text) =>
@@ -50,33 +49,24 @@ export function mount(container, { query }, viewSignal) {
     limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
     periods.length + credits.length + denials + softDenials > 0;
 
-  async function load() {
-    search.abort();
-    search = new AbortController();
-    const signal = AbortSignal.any([search.signal, viewSignal]);
-    try {
-      const bindings = await listBindings("RateLimiter", signal);
-      const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, signal)));
-      const found = searches.flatMap(({ found }) => found);
-      const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
-      const unused = found.filter((one) => !isShown(one) && one.policy);
-      // Cards that look unchanged must be replaced too, because their buttons hold the data that was loaded.
-      results.replaceChildren();
-      fill(
-        results,
-        shown.map((one) => customerCard(one, status, onChanged, signal)),
-        shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
-        searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
-        searches.some((one) => one.isSampled) && typeForm(query),
-        unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
-        termsHistory(identifier, signal),
-      );
-    } catch (error) {
-      if (!signal.aborted) results.replaceChildren(problemBox(error, load));
-    }
-  }
-
-  load();
+  const load = startLoading(results, viewSignal, async (signal) => {
+    const bindings = await listBindings("RateLimiter", signal);
+    const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, signal)));
+    const found = searches.flatMap(({ found }) => found);
+    const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
+    const unused = found.filter((one) => !isShown(one) && one.policy);
+    // Cards that look unchanged must be replaced too, because their buttons hold the data that was loaded.
+    results.replaceChildren();
+    fill(
+      results,
+      shown.map((one) => customerCard(one, status, onChanged, signal)),
+      shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
+      searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
+      searches.some((one) => one.isSampled) && typeForm(query),
+      unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
+      termsHistory(identifier, signal),
+    );
+  });
 }
 
 /**

@@ -6,6 +6,7 @@ import { field, numberInput, readTime, select, textInput, timeInput } from "../d
 import { escapeText, formatCount } from "../format.js";
 
 const amountInput = (value) => numberInput("amount", value, { required: true });
+const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, route)}`;
 
 /** Renders a choice among the names of `limits`, after the options `first`. */
 function limitSelect(limits, ...first) {
@@ -28,7 +29,7 @@ export function confirmRefund({ binding, id, type, limits }, identifier, status,
     ],
     fields: [field("Limit", limit), field("Amount", amount)],
     async apply() {
-      const path = `do/${encodePath(binding, "id", id)}/refund`;
+      const path = limiterPath(binding, id, "refund");
       const number = amount.valueAsNumber;
       const body = { type, identifier, amount: limit.value ? { [limit.value]: number } : number };
       const { refunded } = await postJson(path, body, { key: `${key}-${limit.selectedIndex}-${number}` });
@@ -45,11 +46,7 @@ export function confirmReset({ binding, id, type, limits }, identifier, status, 
     intro: ["The count of ", subject(identifier), " is cleared irreversibly. Metered limits do not change."],
     fields: field("Limit", limit),
     async apply() {
-      await postJson(`do/${encodePath(binding, "id", id)}/reset`, {
-        type,
-        identifier,
-        limit: limit.value || undefined,
-      });
+      await postJson(limiterPath(binding, id, "reset"), { type, identifier, limit: limit.value || undefined });
       return "The count was reset.";
     },
   });

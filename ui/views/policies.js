@@ -4,7 +4,7 @@ import { listBindings, getJson } from "../api.js";
 import { actions, button, fill, h } from "../dom.js";
 import { NONE, formatCount, safeLines, safeText, timeTag } from "../format.js";
 import { describeLimits } from "../limits.js";
-import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { emptyBox, loadingBox, startLoading } from "../problem.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
 import { mountPolicy } from "./policy.js";
@@ -16,8 +16,8 @@ const policyKey = ({ binding, type }) => JSON.stringify([binding, type]);
 const policyLink = ({ binding, type }, text) =>
   binding === null ? text : h("a", { href: link(["policies", binding, type]) }, text);
 
-export function mount(container, { rest: [binding, type] }, signal) {
-  if (type !== undefined) return mountPolicy(container, { binding, type }, signal);
+export function mount(container, { rest: [binding, type] }, viewSignal) {
+  if (type !== undefined) return mountPolicy(container, { binding, type }, viewSignal);
   let policies = [];
   let bindings = [];
 
@@ -49,18 +49,12 @@ export function mount(container, { rest: [binding, type] }, signal) {
     );
   }
 
-  async function load() {
-    try {
-      [{ policies }, bindings] = await Promise.all([
-        getJson("admin/policies", { signal }),
-        listBindings("RateLimiter", signal),
-      ]);
-      table.update(policies);
-      fill(results, policies.length ? table.element : emptyBox("There are no policies yet."));
-    } catch (error) {
-      if (!signal.aborted) fill(results, problemBox(error, load));
-    }
-  }
-
-  load();
+  const load = startLoading(results, viewSignal, async (signal) => {
+    [{ policies }, bindings] = await Promise.all([
+      getJson("admin/policies", { signal }),
+      listBindings("RateLimiter", signal),
+    ]);
+    table.update(policies);
+    fill(results, policies.length ? table.element : emptyBox("There are no policies yet."));
+  });
 }

@@ -5,7 +5,7 @@ import { factList, fill, h } from "../dom.js";
 import { formatCount, safeLines, safeText, timeTag } from "../format.js";
 import { describeLimits, describePlan, describeTerms } from "../limits.js";
 import { pagedList } from "../list.js";
-import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { emptyBox, loadingBox, startLoading } from "../problem.js";
 import { staticTable } from "../table.js";
 import { customerLink } from "./customer.js";
 import { policyPath } from "./policy-change.js";
@@ -17,42 +17,36 @@ export function mountPolicy(container, { binding, type }, signal) {
   const summary = h("div", { class: "stack" }, loadingBox());
   fill(container, summary, policyHistory({ binding, type }, signal));
 
-  async function load() {
-    try {
-      const policy = await getJson(policyPath({ binding, type }), { signal });
-      const pairs = [
-        ["Type", safeText(type, 512)],
-        ["Binding", h("code", {}, binding)],
-        ["Limits", safeLines(describeLimits(policy))],
-        ["Updated", timeTag(policy.updatedTime)],
-      ];
-      fill(summary, factList(pairs, { class: "facts card" }), plansTable(policy.plans), termsList());
-    } catch (error) {
-      if (signal.aborted) return;
-      // A deleted policy still has its history.
-      fill(summary, error.status === 404 ? emptyBox("This type has no policy.") : problemBox(error, load));
-    }
-  }
-
-  function termsList() {
-    return pagedList({
-      signal,
-      async read(cursor) {
-        const path = `admin/policies/${encodeURIComponent(type)}/terms`;
-        const found = await getJson(withQuery(path, { binding, limit: PAGE_IDENTIFIERS, cursor }), { signal });
-        return { rows: found.identifiers, cursor: found.cursor };
-      },
-      none: "No customer has terms under this policy.",
-      caption: "Customers with terms",
-      key: ({ identifier }) => identifier,
-      columns: [
-        { title: "Identifier", cell: customerLink },
-        { title: "Terms", cell: (row) => safeLines(describeTerms(row)) },
-      ],
+  startLoading(summary, signal, async () => {
+    const policy = await getJson(policyPath({ binding, type }), { signal }).catch((error) => {
+      if (error.status !== 404) throw error;
     });
-  }
+    // A deleted policy still has its history.
+    if (!policy) return fill(summary, emptyBox("This type has no policy."));
+    const pairs = [
+      ["Type", safeText(type, 512)],
+      ["Binding", h("code", {}, binding)],
+      ["Limits", safeLines(describeLimits(policy))],
+      ["Updated", timeTag(policy.updatedTime)],
+    ];
+    fill(summary, factList(pairs, { class: "facts card" }), plansTable(policy.plans), termsList(binding, type, signal));
+  });
+}
 
-  load();
+function termsList(binding, type, signal) {
+  const path = `admin/policies/${encodeURIComponent(type)}/terms`;
+  return pagedList({
+    signal,
+    read: (cursor) => getJson(withQuery(path, { binding, limit: PAGE_IDENTIFIERS, cursor }), { signal }),
+    field: "identifiers",
+    none: "No customer has terms under this policy.",
+    caption: "Customers with terms",
+    key: ({ identifier }) => identifier,
+    columns: [
+      { title: "Identifier", cell: customerLink },
+      { title: "Terms", cell: (row) => safeLines(describeTerms(row)) },
+    ],
+  });
 }
 
 function plansTable(plans) {

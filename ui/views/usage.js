@@ -17,12 +17,8 @@ export function mount(container, { query: { binding, percent } }, signal) {
   ]);
   const list = pagedList({
     signal,
-    async read(cursor) {
-      const found = await getJson(withQuery("usage", { binding, status: "open", minPercent: percent, cursor }), {
-        signal,
-      });
-      return { rows: found.periods, cursor: found.cursor };
-    },
+    read: (cursor) => getJson(withQuery("usage", { binding, status: "open", minPercent: percent, cursor }), { signal }),
+    field: "periods",
     order: (one, other) => usedShare(other) - usedShare(one),
     none: "No metered usage matches in the current period. Search for a customer to see all of their limits.",
     caption: "Metered usage in the current period",
