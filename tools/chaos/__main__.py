@@ -5,7 +5,6 @@ tools/chaos.sh builds the program, and runs this."""
 import argparse
 import asyncio
 import dataclasses
-import datetime
 import random
 import shlex
 import shutil
@@ -18,16 +17,15 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "compare"))
 
 import machine
-import run
 from faults import corruption, data_directory, disk, lasting, partition, process, settings
 from faults.base import Fault
 from harness import preload, results
 from harness.cluster import Cluster
-from harness.log import say
 from harness.rounds import QUICK, Rounds, Timing
 from net import isolation
 from net.topology import NODES, Loopback, Namespaces
 from processes import Failure
+from run import execute, save, say
 
 FAULTS = {
     fault.name: fault
@@ -168,7 +166,6 @@ async def _run(options, seed, described, cluster, unavailable):
     # The first four arguments are the paths that tools/chaos.sh adds.
     repeated = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
     say(f"seed {seed}; to repeat: {repeated}")
-    started, began = datetime.datetime.now(datetime.UTC), time.monotonic()
     rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())
     failed = []
     try:
@@ -182,12 +179,8 @@ async def _run(options, seed, described, cluster, unavailable):
         say(f"error: {failure}")
     finally:
         # Report the results so far, even if the run was interrupted.
-        minutes = (time.monotonic() - began) / 60
-        text = results.table(rounds.done, skipped, failed)
-        print(text, flush=True)
+        print(results.table(rounds.done, skipped, failed), flush=True)
         content = {
-            "started": started.isoformat(timespec="seconds"),
-            "minutes": round(minutes, 2),
             "seed": seed,
             "command": repeated,
             "machine": described,
@@ -195,7 +188,7 @@ async def _run(options, seed, described, cluster, unavailable):
             "skipped": skipped,
             "failed": failed,
         }
-        run.save(options.output, "chaos", started, content)
+        save(options.output, "chaos", content)
     is_good = not failed and all(result.is_good for result in rounds.done)
     if not is_good:
         say(f"FAILED. Seed {seed}; again: {repeated}")
@@ -203,4 +196,4 @@ async def _run(options, seed, described, cluster, unavailable):
 
 
 if __name__ == "__main__":
-    run.execute(main)
+    execute(main)

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import datetime
 import tempfile
 from pathlib import Path
 
@@ -51,16 +50,15 @@ def measure(scenario, options, directory):
 
 def main():
     options = arguments()
-    started = datetime.datetime.now(datetime.UTC)
     # Not in /tmp, which may be in memory: a sync must reach a disk.
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
         described = machine.describe(data, options) | versions(options)
         rows = {name: measure(name, options, Path(data, name)) for name in options.only}
 
     content = {name: [dataclasses.asdict(row) for row in some] for name, some in rows.items()}
-    run.save(options.output, "peers", started, {"machine": described} | content)
+    run.save(options.output, "peers", {"machine": described} | content)
     results = summary.Results(rows)
-    text = report.section(started, described, options, summary.tables(results))
+    text = report.section(described, options, summary.tables(results))
     print(text)
     if options.write:
         report.write(ROOT / "docs/reference/benchmarks.md", text)

@@ -3,9 +3,8 @@
 import random
 import shutil
 import statistics
-import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
@@ -65,6 +64,8 @@ class Decade:
         self.first_s = today - DAYS * DAY_S
         self.hours = max(1, min(HOURS, count // DAYS // HOUR_ENTRIES))
         self.figures = {}
+        # For what runs beside a measurement. It fails, and so ends, when the nodes are killed.
+        self.threads = ThreadPoolExecutor()
 
     def run(self):
         """Fills in `figures`. Always kills the nodes and removes their data."""
@@ -143,12 +144,11 @@ class Decade:
             for generator, samples in runs.values():
                 samples.append(generator.at_peak(seconds))
         for name, (_, samples) in runs.items():
-            for figure in ("rate", "p99_ms", "cpu_per_1000_s"):
-                median = statistics.median(getattr(one, figure) for one in samples)
-                self._record(**{f"{name}_{figure}": median})
+            for figure in ("rate_per_s", "p99_ms", "cpu_per_1000_s"):
+                self._record(**{f"{name}_{figure}": _median(samples, figure)})
         self._record(
             counts_memory_mib=self.nodes.counts_bytes() / MIB,
-            others_share=max(one.others_share for _, samples in runs.values() for one in samples),
+            others_share=max(one["others_share"] for _, some in runs.values() for one in some),
         )
 
     def _half_the_peak(self):
@@ -156,10 +156,7 @@ class Decade:
         self._say(f"checks at half the peak: {rate:,} a second, by Zipf's law")
         self.generator.at_rate(self.options.warm_up, rate)
         samples = self._sample_at_rate(rate)
-        self._record(
-            half_p50_ms=statistics.median(one.p50_ms for one in samples),
-            half_p99_ms=statistics.median(one.p99_ms for one in samples),
-        )
+        self._record(half_p50_ms=_median(samples, "p50_ms"), half_p99_ms=_median(samples, "p99_ms"))
 
     def _queries(self):
         """Queries random pages from the nodes in turn, and then repeats them with a warm cache."""
@@ -204,10 +201,10 @@ class Decade:
         node = self.nodes.leader() % len(NODES) + 1
         self._say(f"export from node {node}")
         rates, memory = [], [self.nodes.memory_bytes(node)]
-        with ThreadPoolExecutor(1) as thread, closing(Connection(NODES[node])) as connection:
+        with closing(Connection(NODES[node])) as connection:
             # The rate is that of the first export, which reads the node's files into memory.
             for _ in range(self._repetitions() + 1):
-                export = thread.submit(connection.download, "/export?format=ndjson")
+                export = self.threads.submit(connection.download, "/export?format=ndjson")
                 while not export.done():
                     time.sleep(SAMPLE_S)
                     memory.append(self.nodes.memory_bytes(node))
@@ -250,8 +247,8 @@ class Decade:
         if not built:
             raise Failure("no snapshot was built")
         self._record(
-            snapshot_ms=statistics.median(one["elapsed_ms"] for one in built),
-            building_p99_ms=statistics.median(one.p99_ms for one in samples),
+            snapshot_ms=_median(built, "elapsed_ms"),
+            building_p99_ms=_median(samples, "p99_ms"),
         )
 
     def _rejoin(self):
@@ -269,7 +266,7 @@ class Decade:
                 # The load is there before it.
                 before.append(self.generator.at_rate(PIECE_S, rate, others))
                 self.nodes.launch(node)
-                ready = _time_until(
+                ready = self._time_until(
                     partial(self.nodes.is_ready, node), READY_TIMEOUT_S, "it rejoins"
                 )
                 while True:
@@ -280,9 +277,9 @@ class Decade:
             self._record(
                 **{
                     f"{name}_s": statistics.median(seconds),
-                    f"{name}_p99_ms": statistics.median(one.p99_ms for one in during),
-                    f"{name}_worst_p99_ms": max(one.p99_ms for one in during),
-                    f"{name}_errors": sum(one.errors for one in before + during),
+                    f"{name}_p99_ms": _median(during, "p99_ms"),
+                    f"{name}_worst_p99_ms": max(one["p99_ms"] for one in during),
+                    f"{name}_errors": sum(one["errors"] for one in before + during),
                 }
             )
 
@@ -308,19 +305,21 @@ class Decade:
 
         if not is_stored(0):
             raise Failure("the first day is not there")
-        with ThreadPoolExecutor(1) as thread, closing(Connection(leader)) as admin:
-            load = thread.submit(self.generator.at_rate, 5 * PIECE_S, MODERATE_RATE)
+        with closing(Connection(leader)) as admin:
+            load = self.threads.submit(self.generator.at_rate, 5 * PIECE_S, MODERATE_RATE)
             time.sleep(PIECE_S / 2)
             self.clock.jump(DAY_S + HOUR_S / 2)
-            expired = _time_until(lambda: not is_stored(0), EXPIRY_TIMEOUT_S, "the day expires")
+            expired = self._time_until(
+                lambda: not is_stored(0), EXPIRY_TIMEOUT_S, "the day expires"
+            )
             follow_clocks(admin)
-            seconds, samples = expired.result(), load.result()
+            seconds, sample = expired.result(), load.result()
         self.nodes.wait_until_quiet()
         if not is_stored(1):
             raise Failure("the second day has gone with the first")
         connection.close()
         self._record_memory()
-        self._record(expiry_s=seconds, expiry_p99_ms=samples.p99_ms)
+        self._record(expiry_s=seconds, expiry_p99_ms=sample["p99_ms"])
 
     # --- the rest -----------------------------------------------------------------------------
 
@@ -331,8 +330,18 @@ class Decade:
             for _ in range(PIECES_A_ROUND * self.options.rounds)
         ]
 
+    def _time_until(self, condition, timeout_s, what):
+        """Polls `condition` in a thread. Returns a future of the seconds until it was true."""
+        began = time.monotonic()
+
+        def poll():
+            self.nodes.wait_until(condition, timeout_s, what)
+            return time.monotonic() - began
+
+        return self.threads.submit(poll)
+
     def _half_peak_rate(self):
-        return int(self.figures["check_rate"] / 2)
+        return int(self.figures["check_rate_per_s"] / 2)
 
     def _repetitions(self):
         """Returns the number of repetitions for measurements that are slow with much data."""
@@ -364,20 +373,8 @@ class Decade:
         self._say(f"  {output}")
 
     def _say(self, text):
-        say(f"{self.count:>10,}  {time.strftime('%H:%M:%S')}  {text}")
+        say(f"{self.count:>10,}  {text}")
 
 
-def _time_until(condition, timeout_s, what):
-    """Polls `condition` in a thread. Returns a future of the seconds until it was true."""
-    began, seconds = time.monotonic(), Future()
-
-    def poll():
-        try:
-            wait_until(condition, timeout_s, what)
-            seconds.set_result(time.monotonic() - began)
-        except Exception as error:
-            seconds.set_exception(error)
-
-    # A daemon, so that Ctrl-C need not wait for the timeout.
-    threading.Thread(target=poll, daemon=True).start()
-    return seconds
+def _median(samples, name):
+    return statistics.median(one[name] for one in samples)

@@ -1,6 +1,5 @@
 """Generates load with `tallykeep bench`, and measures the nodes' CPU time."""
 
-import dataclasses
 import json
 import os
 import time
@@ -17,23 +16,10 @@ WINDOW_MS = 60 * 24 * 60 * 60 * 1000
 GRACE_S = 60
 
 
-@dataclasses.dataclass(frozen=True)
-class Sample:
-    """The result of one run of `tallykeep bench`."""
-
-    rate: float
-    p50_ms: float
-    p99_ms: float
-    # Number of requests that were rejected or lost.
-    errors: int
-    # Of all nodes, in seconds per 1,000 answers.
-    cpu_per_1000_s: float
-    # The share of all cores' time that other processes used or the host stole.
-    others_share: float
-
-
 class Generator:
-    """Runs `tallykeep bench` against a cluster that contains `keys` identifiers."""
+    """Runs `tallykeep bench` against a cluster that contains `keys` identifiers.
+
+    A run returns a sample: what `tallykeep bench --json` reports of the checks, and the CPU use."""
 
     def __init__(self, nodes, keys):
         self.nodes = nodes
@@ -64,11 +50,9 @@ class Generator:
         servers_s, own_s, machine_s = meter.elapsed_s()
         available_s = os.cpu_count() * (time.monotonic() - began)
         checks = summary["operations"]["check"]
-        return Sample(
-            rate=checks["rate_per_s"],
-            p50_ms=checks["p50_ms"],
-            p99_ms=checks["p99_ms"],
-            errors=checks["errors"],
-            cpu_per_1000_s=servers_s * 1000 / checks["responses"],
-            others_share=max(0.0, machine_s - servers_s - own_s) / available_s,
-        )
+        return checks | {
+            # Of all nodes, in seconds per 1,000 responses.
+            "cpu_per_1000_s": servers_s * 1000 / checks["responses"],
+            # The share of all cores' time that other processes used or the host stole.
+            "others_share": max(0.0, machine_s - servers_s - own_s) / available_s,
+        }

@@ -1,6 +1,6 @@
 """Tables, for the terminal and for docs/reference/benchmarks.md alike: Markdown that reads well as it is."""
 
-from run import say
+from run import STARTED, say
 
 BEGIN = "<!-- tools/compare.sh writes from here -->"
 END = "<!-- to here -->"
@@ -43,13 +43,13 @@ def table(header, rows, left):
     return "\n".join([joined(header), joined(rule), *map(joined, rows)])
 
 
-def section(started, described, options, text):
+def section(described, options, text):
     """Returns the section for the manual: the date, the machine and the tables."""
     machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
     rounds = "one round" if options.rounds == 1 else f"the median of {options.rounds} rounds"
     return (
         f"Each throughput figure is {rounds} of {options.seconds} seconds. "
-        f"The benchmark ran on {started:%-d %B %Y} with this setup:\n\n"
+        f"The benchmark ran on {STARTED:%-d %B %Y} with this setup:\n\n"
         f"{machine}\n\n{text}"
     )
 

@@ -1,6 +1,7 @@
-"""What all runs of tools/compare.sh have in common."""
+"""What all runs of tools/compare.sh and tools/chaos.sh have in common."""
 
 import argparse
+import datetime
 import json
 import signal
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 from processes import Failure
 
 ROOT = Path(__file__).resolve().parents[2]
+STARTED = datetime.datetime.now(datetime.UTC)
 
 EPILOG = """Without options, writes its tables into the manual and README.md. Exits 1 if a request
 fails or a client's fallback decides a check. The servers' data and the single measurements are
@@ -17,7 +19,9 @@ building one."""
 
 
 def say(text):
-    print(text, file=sys.stderr, flush=True)
+    # The time is formatted as in the nodes' logs, so that they can be compared.
+    now = datetime.datetime.now(datetime.UTC)
+    print(f"{now:%H:%M:%S.%f}"[:-3], text, file=sys.stderr, flush=True)
 
 
 def execute(main):
@@ -30,9 +34,11 @@ def execute(main):
         sys.exit(f"error: {failure}")
 
 
-def save(directory, name, started, content):
+def save(directory, name, content):
     """Writes the measurements of a run to a JSON file, and prints its path."""
-    file = directory / f"{name}-{started:%Y%m%dT%H%M%SZ}.json"
+    minutes = (datetime.datetime.now(datetime.UTC) - STARTED).total_seconds() / 60
+    content = {"started": STARTED.isoformat(timespec="seconds"), "minutes": minutes} | content
+    file = directory / f"{name}-{STARTED:%Y%m%dT%H%M%SZ}.json"
     file.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
     say(f"All measurements: {file}")
 

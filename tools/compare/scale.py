@@ -1,9 +1,7 @@
 """Measures how tallykeep bears many identifiers and entries. tools/compare.sh --scale runs it."""
 
-import datetime
 import shutil
 import tempfile
-import time
 from pathlib import Path
 
 import machine
@@ -49,8 +47,6 @@ def main():
     if free < needed:
         raise Failure("too little disk space; fewer --rows need less")
 
-    started = datetime.datetime.now(datetime.UTC)
-    began = time.monotonic()
     found, failures = {}, []
     # Not in /tmp, which may be in memory: a sync must reach a disk.
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
@@ -68,20 +64,18 @@ def main():
             found[count] = decade.figures
 
     content = {
-        "started": started.isoformat(timespec="seconds"),
-        "minutes": (time.monotonic() - began) / 60,
         "machine": described,
         "rounds": options.rounds,
         "seconds": options.seconds,
         "figures": found,
         "failures": failures,
     }
-    run.save(options.output, "scale", started, content)
+    run.save(options.output, "scale", content)
     text = scale_report.tables(found, failures)
     print(text)
     if options.write:
         document = ROOT / "docs/reference/benchmarks-scale.md"
-        section = report.section(started, described, options, text)
+        section = report.section(described, options, text)
         report.write(document, section, scale_report.BEGIN, scale_report.END)
     return 1 if failures else 0
 

@@ -9,7 +9,7 @@ END = "<!-- to here: scale -->"
 LINES = [
     ("entries written per second, in batches", "entries_fill_per_s"),
     ("identifiers created per second, in batches", "identifiers_fill_per_s"),
-    ("checks per second at full load", "check_rate"),
+    ("checks per second at full load", "check_rate_per_s"),
     ("check at full load, p99 ms", "check_p99_ms"),
     ("check at half load, p50 ms", "half_p50_ms"),
     ("check at half load, p99 ms", "half_p99_ms"),

@@ -98,22 +98,16 @@ def _check_presence(logs, entries, closed_is_unchanged):
 
 def _check_real_time_order(logs, entries):
     """Finds entries that precede one that was acknowledged before they were sent."""
-    places = {entry.own_id: place for place, entry in enumerate(entries)}
-    sent = sorted((call for call in logs if call.own_id in places), key=lambda call: call.began)
-    ended = sorted(
-        (call for call in sent if call.outcome is Outcome.DONE), key=lambda call: call.ended
-    )
-    found, last, next_ended = [], None, 0
-    for call in sent:
-        while next_ended < len(ended) and ended[next_ended].ended < call.began:
-            before = ended[next_ended]
-            if last is None or places[last.own_id] < places[before.own_id]:
-                last = before
-            next_ended += 1
-        if last is not None and places[call.own_id] < places[last.own_id]:
+    sent = {call.own_id: call for call in logs}
+    # `latest` is the call that was sent last, of those whose entries have been passed.
+    found, latest = [], None
+    for call in (sent[entry.own_id] for entry in entries if entry.own_id in sent):
+        if latest is None or call.began > latest.began:
+            latest = call
+        elif call.outcome is Outcome.DONE and call.ended < latest.began:
             found.append(
-                f"entry {call.own_id}, sent at {call.began:.4f}, stands before {last.own_id},"
-                f" acknowledged at {last.ended:.4f}"
+                f"entry {latest.own_id}, sent at {latest.began:.4f}, stands before {call.own_id},"
+                f" acknowledged at {call.ended:.4f}"
             )
     return _truncate(found)
 
@@ -140,10 +134,8 @@ def _queries(logs, queries, entries):
     by_user = {}
     for call in logs:
         by_user.setdefault(call.key, []).append(call)
-    found, longest = [], {}
-    by_end = iter(sorted(queries, key=lambda query: query.ended))
-    ended = next(by_end, None)
-    for query in sorted(queries, key=lambda query: query.began):
+    found = []
+    for query in queries:
         description = (
             f"query of {query.key} at node {query.node}, {query.began:.4f} to {query.ended:.4f},"
         )
@@ -161,11 +153,8 @@ def _queries(logs, queries, entries):
                 found.append(f"{description} lacks {call.own_id}, acknowledged at {call.ended:.4f}")
             elif call.began > query.ended and call.own_id in seen:
                 found.append(f"{description} has {call.own_id}, sent at {call.began:.4f}")
-        while ended is not None and ended.ended < query.began:
-            longest[ended.key] = max(longest.get(ended.key, 0), len(ended.response))
-            ended = next(by_end, None)
-        if len(part) < longest.get(query.key, 0):
-            found.append(
-                f"{description} has {len(part)} entries, one before it had {longest[query.key]}"
-            )
+        earlier = (one for one in queries if one.key == query.key and one.ended < query.began)
+        longest = max((len(one.response) for one in earlier), default=0)
+        if len(part) < longest:
+            found.append(f"{description} has {len(part)} entries, one before it had {longest}")
     return _truncate(found)

@@ -26,10 +26,7 @@ async def follow(network, type_, is_over, may_start_over):
                 if time.monotonic() > give_up_at:
                     return ids
             body = {"type": type_, "cursor": cursor, "waitMs": WAIT_MS, "limit": 1000}
-            try:
-                status, text = await client.post(node, "/feed", json.dumps(body).encode())
-            except (wire.NotSent, wire.Lost):
-                status = None
+            status, text = await client.request("POST", node, "/feed", body)
             if status == 200:
                 page = json.loads(text)
                 ids += [item["entry"]["id"] for item in page["entries"]]

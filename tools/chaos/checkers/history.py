@@ -43,7 +43,12 @@ class Limiter:
     requests: int
     window_ms: int
 
+    def check_body(self, identifier):
+        config = {"requests": self.requests, "windowMs": self.window_ms}
+        return {"identifier": identifier, "type": "chaos", "config": config}
 
+
+# The reasons why a request has no response.
 # The connection was closed cleanly before the first byte of the response.
 CLOSED = "closed"
 # The connection could not be opened, so the request was not sent.
@@ -51,15 +56,6 @@ NOT_CONNECTED = "not connected"
 TIMED_OUT = "no response in time"
 BROKEN = "broken connection"
 
-# Error codes that guarantee that nothing changed (docs/architecture.md). After any other 5xx
-# response, the outcome is unknown.
-UNCHANGED_CODES = ("no_leader", "overloaded")
-
-
-def classify_response(status, code):
-    """Returns the outcome for an HTTP status and an error code. A 429 is a denied check."""
-    if status in (200, 429):
-        return Outcome.DONE
-    if 400 <= status < 500 or (status == 503 and code in UNCHANGED_CODES):
-        return Outcome.FAILED
-    return Outcome.UNKNOWN
+# The reasons and error codes that guarantee that nothing changed (docs/architecture.md), with their
+# statuses. After any other, the outcome is unknown.
+UNCHANGED = ((None, NOT_CONNECTED), (503, "no_leader"), (503, "overloaded"))

@@ -16,14 +16,7 @@ ENDED_S = 8.0
 
 
 def body(identifier):
-    config = {"requests": LIMITER.requests, "windowMs": LIMITER.window_ms}
-    return {
-        "identifier": identifier,
-        "type": "chaos",
-        "config": config,
-        "cost": RESERVED,
-        "ttlMs": TTL_MS,
-    }
+    return LIMITER.check_body(identifier) | {"cost": RESERVED, "ttlMs": TTL_MS}
 
 
 def expected(calls):

@@ -128,17 +128,13 @@ class Customers:
 
     async def _retry(self, client, number, method, path, content=None, key=None):
         """Tries the nodes in turn, and returns the status and JSON of the first 200 or 429."""
-        body = json.dumps(content).encode() if content else b""
         while self.until is None or time.monotonic() < self.until:
             node = NODES[number % len(NODES)]
-            try:
-                status, text = await client.request(method, node, path, body, key=key)
-                if status in (200, 429):
-                    return status, json.loads(text)
-                if status < 500:
-                    raise Failure(f"node {node} answers {path} with {status}: {text[:300]}")
-            except (wire.NotSent, wire.Lost):
-                pass
+            status, text = await client.request(method, node, path, content, key=key)
+            if status in (200, 429):
+                return status, json.loads(text)
+            if status is not None and status < 500:
+                raise Failure(f"node {node} answers {path} with {status}: {text[:300]}")
             number += 1
             await asyncio.sleep(RETRY_S)
         raise Failure(f"{path} was not decided, or a period did not end, in {ENDED_S} s")

@@ -1,11 +1,13 @@
 """The base classes of faults."""
 
-from harness.log import say
+import asyncio
+
 from net.topology import NODES
+from run import say
 
 
 class Fault:
-    """A fault. A round calls `inject`, waits, and calls `heal`. All nodes must then recover."""
+    """A fault. A round calls `inject`, `sustain` and `heal`. All nodes must then recover."""
 
     name = ""
     # For --list.
@@ -20,8 +22,8 @@ class Fault:
     loses_entries = False
     # The nodes that have to take writes from the end of `inject` until `heal`: a majority is healthy and connected.
     healthy = ()
-    # Whether `pick_victim` returns the leader instead of a follower.
-    targets_leader = False
+    # The role of its victim, which is `node` from `inject` on. None if it chooses its nodes itself.
+    target = None
 
     def __init__(self, cluster, randomness, result):
         self.cluster = cluster
@@ -34,7 +36,10 @@ class Fault:
 
     async def inject(self):
         """The fault begins."""
-        raise NotImplementedError
+
+    async def sustain(self):
+        """Runs until it is cancelled, when the fault's time is over."""
+        await asyncio.Future()
 
     async def heal(self):
         """The fault ends."""
@@ -47,15 +52,18 @@ class Fault:
     def shuffle_nodes(self):
         return self.random.sample(NODES, len(NODES))
 
-    async def pick_follower(self):
-        return self.random.choice(self.others(await self.cluster.leader()))
+    async def pick(self, role):
+        """Returns a node whose role is "leader", "follower" or "any"."""
+        leader = await self.cluster.leader()
+        # Half of the time, because most can go wrong there.
+        if role == "leader" or (role == "any" and self.random.random() < 0.5):
+            return leader
+        return self.random.choice(self.others(leader))
 
     async def pick_victim(self):
-        return await (self.cluster.leader() if self.targets_leader else self.pick_follower())
-
-    async def pick_node(self):
-        """Returns the leader half of the time, because most can go wrong there, else a follower."""
-        return await (self.cluster.leader() if self.random.random() < 0.5 else self.pick_follower())
+        if self.target:
+            self.node = await self.pick(self.target)
+            say(f"  the victim is {await self.describe(self.node)}")
 
     def others(self, victim):
         return tuple(node for node in NODES if node != victim)
@@ -80,3 +88,13 @@ class NetworkFault(Fault):
 
     async def heal(self):
         self.network.heal()
+
+
+class IsolatingFault(NetworkFault):
+    """A fault of one node's connections. The other nodes must keep taking writes."""
+
+    target = "any"
+
+    @property
+    def healthy(self):
+        return self.others(self.node)

@@ -9,8 +9,8 @@ import time
 
 from faults import wal
 from faults.base import Fault
-from harness.log import say
 from processes import Failure
+from run import say
 
 FILL_TIMEOUT_S = 60
 # From a read of corrupt bytes until the node stops serving.
@@ -42,8 +42,8 @@ class CorruptTable(Fault):
         return [path for pattern in self.patterns for path in data.glob(pattern) if path.is_file()]
 
     async def inject(self):
-        for pick in (self.cluster.leader, self.pick_follower):
-            node = await pick()
+        for role in ("leader", "follower"):
+            node = await self.pick(role)
             behind = self.random.choice(self.others(node))
             say(f"  {await self.describe(node)} is damaged while node {behind} is away")
             await self._play(node, behind)

@@ -9,9 +9,9 @@ import re
 import shutil
 
 from faults.base import Fault
-from harness.log import say
 from net.topology import NODES
 from processes import Failure
+from run import say
 
 # The time within which each node reports its log position to all others.
 HEARD_S = 2.0

@@ -7,10 +7,9 @@ import shutil
 from faults import wal
 from faults.base import Fault
 from faults.corruption import flip_bit
-from harness.cluster import polling
-from harness.log import say
 from net import isolation
 from processes import Failure
+from run import say
 
 # Free space on the small file system: twice the node's disk reserve.
 FREE_BYTES = 128 * 1024 * 1024
@@ -31,7 +30,7 @@ class DiskFull(Fault):
 
     async def prepare(self):
         """The node's data moves to a small file system of its own."""
-        self.node = await self.pick_node()
+        self.node = await self.pick("any")
         self.directory = self.cluster.data(self.node)
         self.aside = self.directory.with_name(f"{self.directory.name}-aside")
         await self.cluster.stop(self.node)
@@ -48,9 +47,8 @@ class DiskFull(Fault):
     async def inject(self):
         say(f"  the disk of {await self.describe(self.node)} is full")
         self.ballast = self.directory / "ballast"
-        self.task = asyncio.create_task(self._fill())
 
-    async def _fill(self):
+    async def sustain(self):
         """Keeps filling the disk up to `LEFT_BYTES`, because the node may free space."""
         piece = bytes(FILL_BYTES)
         with open(self.ballast, "ab", buffering=0) as file:
@@ -60,27 +58,15 @@ class DiskFull(Fault):
                 await asyncio.sleep(FILL_PAUSE_S)
 
     async def heal(self):
-        self.task.cancel()
-        await asyncio.wait([self.task])
         self.ballast.unlink()
         try:
             await self.cluster.wait_ready(self.node, timeout_s=RECOVERY_TIMEOUT_S)
             # Ready is not yet taking writes.
-            await self._takes_writes()
+            await self.cluster.wait_caught_up(self.node, timeout_s=RECOVERY_TIMEOUT_S)
             self.note("recovered without a restart")
         except Failure as failure:
             self.fail(f"node {self.node} had a full disk and needed a restart: {failure}")
             self.cluster.restart(self.node)
-
-    async def _takes_writes(self):
-        """Waits until the node applies what the others do: its log is written again."""
-        reports = [await self.cluster.report(other) for other in self.others(self.node)]
-        wanted = max(report["stateHash"]["applied"] for report in reports if report)
-        async for _ in polling(RECOVERY_TIMEOUT_S):
-            report = await self.cluster.report(self.node)
-            if report and report["stateHash"]["applied"] > wanted:
-                return
-        raise Failure(f"it does not get beyond index {wanted} in {RECOVERY_TIMEOUT_S} s")
 
     async def restore(self):
         """Moves the node's data back to the real disk."""
@@ -104,7 +90,7 @@ class DiskSlow(Fault):
     needs = ("preload",)
 
     async def inject(self):
-        self.node = await self.pick_node()
+        self.node = await self.pick("any")
         delay_ms = self.random.uniform(20, 250)
         say(f"  each sync of {await self.describe(self.node)} takes {delay_ms:.0f} ms longer")
         self.cluster.preloads[self.node].delay_syncs(delay_ms)
@@ -117,10 +103,9 @@ class LostTail(Fault):
     name = "lost-tail"
     what = "kill -9 of a node, and its log loses what it synced last; the others hold it all"
     lasts_s = (0.0, 1.0)
+    target = "any"
 
     async def inject(self):
-        self.node = await self.pick_node()
-        say(f"  kill -9 of {await self.describe(self.node)}")
         self.cluster.kill(self.node)
         # Whatever is corrupted was acknowledged by a majority without this node, or by nobody.
         await self.cluster.wait_replicated(*self.others(self.node))

@@ -1,46 +1,43 @@
 """Faults of the network that last, and leave a majority connected. It has to serve meanwhile (liveness.py)."""
 
 from checkers.liveness import WRITE_PAUSE_S_MAX
-from faults.base import Fault, NetworkFault
-from harness.log import say
+from faults.base import IsolatingFault, NetworkFault
 from net import dns
 from net.topology import NODES
+from run import say
 
 # So long that a cluster fails if it only waits for the end.
 LASTING_S = (WRITE_PAUSE_S_MAX + 8, WRITE_PAUSE_S_MAX + 15)
 
 
-class RejectFollower(NetworkFault):
+class RejectFollower(IsolatingFault):
     name = "reject-follower"
     what = "a firewall answers the connections of one follower with a reset, as if the others were dead"
     lasts_s = LASTING_S
+    target = "follower"
 
     async def inject(self):
-        node = await self.pick_follower()
-        self.healthy = self.others(node)
-        say(f"  the connections of node {node} are rejected")
         for other in self.healthy:
-            self.network.set([(node, other)], port=self.cluster.peer_ports[other], reset=True)
+            self.network.set([(self.node, other)], port=self.cluster.peer_ports[other], reset=True)
 
 
 class DropInbound(RejectFollower):
     name = "drop-inbound"
     what = "a firewall drops all that comes to the leader's peer port; its own connections work"
+    target = "leader"
 
     async def inject(self):
-        node = await self.cluster.leader()
-        self.healthy = self.others(node)
-        say(f"  nothing reaches the peer port of node {node}")
-        pairs = [(other, node) for other in self.healthy]
-        self.network.set(pairs, port=self.cluster.peer_ports[node], loss=1)
+        pairs = [(other, self.node) for other in self.healthy]
+        self.network.set(pairs, port=self.cluster.peer_ports[self.node], loss=1)
 
 
-class OneWay(RejectFollower):
+class OneWay(NetworkFault):
     name = "one-way"
     what = "the packets between the leader and one follower are lost in one direction"
+    lasts_s = LASTING_S
 
     async def inject(self):
-        pair = [await self.cluster.leader(), await self.pick_follower()]
+        pair = [await self.cluster.leader(), await self.pick("follower")]
         self.random.shuffle(pair)
         # Either of the two makes a majority with the third.
         self.healthy = tuple(node for node in NODES if node not in pair)
@@ -51,23 +48,22 @@ class OneWay(RejectFollower):
 class LargePackets(RejectFollower):
     name = "large-packets"
     what = "the leader's large packets are lost, as with a wrong MTU: heartbeats arrive, entries do not"
+    target = "leader"
 
     async def inject(self):
-        node = await self.cluster.leader()
-        self.healthy = self.others(node)
-        say(f"  packets of node {node} with more than 1,000 bytes are lost")
-        self.network.set([(node, other) for other in self.healthy], above_bytes=1000, loss=1)
+        self.network.set([(self.node, other) for other in self.healthy], above_bytes=1000, loss=1)
         entry = {
             "type": "large",
             "action": "entry",
             "details": {"text": self.random.randbytes(1500).hex()},
         }
-        await self.cluster.post(node, "/log", entry, timeout_s=0.5)
+        await self.cluster.post(self.node, "/log", entry, timeout_s=0.5)
 
 
-class RoundTrip(RejectFollower):
+class RoundTrip(NetworkFault):
     name = "round-trip"
     what = "100 ms of round trip between the nodes, which start anew and have to elect a leader"
+    lasts_s = LASTING_S
     healthy = NODES
 
     async def inject(self):
@@ -75,11 +71,12 @@ class RoundTrip(RejectFollower):
         self.cluster.restart()
 
 
-class SilentNames(Fault):
+class SilentNames(IsolatingFault):
     name = "silent-names"
     what = "the nodes have host names, the name server falls silent, and the leader is killed"
     lasts_s = LASTING_S
     needs = ("network", "mount")
+    target = "leader"
 
     async def prepare(self):
         self.server = dns.NameServer()
@@ -95,11 +92,8 @@ class SilentNames(Fault):
         await self.cluster.wait_addresses()
 
     async def inject(self):
-        node = await self.cluster.leader()
-        self.healthy = self.others(node)
         self.server.is_silent = True
-        say(f"  the name server is silent; kill -9 of node {node}, which starts again")
-        self.cluster.restart(node)
+        self.cluster.restart(self.node)
 
     async def heal(self):
         self.server.is_silent = False

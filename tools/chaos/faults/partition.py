@@ -2,80 +2,62 @@
 off too: what such a node answers has to be true."""
 
 import asyncio
-from itertools import permutations
+from itertools import permutations, product
 
-from faults.base import NetworkFault
-from harness.log import say
+from faults.base import IsolatingFault, NetworkFault
 from net.topology import EVERYBODY, NODES
+from run import say
 
 
 def _between(some, others):
     """All ways from and to."""
-    return [(a, b) for a in some for b in others] + [(b, a) for a in some for b in others]
+    return [*product(some, others), *product(others, some)]
 
 
-class PartitionLeader(NetworkFault):
+class PartitionLeader(IsolatingFault):
     name = "partition-leader"
     what = "the leader is cut off from the others, both ways"
-    targets_leader = True
+    target = "leader"
 
     async def inject(self):
-        node = await self.pick_victim()
-        self.healthy = self.others(node)
-        say(f"  node {node} is cut off from the other nodes")
-        self.network.set(_between([node], self.others(node)), loss=1)
+        self.network.set(_between([self.node], self.healthy), loss=1)
 
 
 class PartitionFollower(PartitionLeader):
     name = "partition-follower"
     what = "a follower is cut off from the others, both ways"
-    targets_leader = False
+    target = "follower"
 
 
-class CutIn(NetworkFault):
+class CutIn(IsolatingFault):
     name = "cut-in"
     what = "one node no longer hears the others, which hear it"
 
     async def inject(self):
-        node = await self.pick_node()
-        say(f"  {await self.describe(node)} no longer hears the others")
-        self.healthy = self.others(node)
-        self.network.set([(other, node) for other in self.others(node)], loss=1)
+        self.network.set(product(self.healthy, [self.node]), loss=1)
 
 
-class CutOut(NetworkFault):
+class CutOut(IsolatingFault):
     name = "cut-out"
     what = "the others no longer hear one node, which hears them"
 
     async def inject(self):
-        node = await self.pick_node()
-        say(f"  {await self.describe(node)} is no longer heard by the others")
-        self.healthy = self.others(node)
-        self.network.set([(node, other) for other in self.others(node)], loss=1)
+        self.network.set(product([self.node], self.healthy), loss=1)
 
 
 class Flapping(NetworkFault):
     name = "flapping"
     what = "one node is cut off and back again several times a second or so"
     lasts_s = (4.0, 8.0)
+    target = "any"
 
-    async def inject(self):
-        node = await self.pick_node()
-        say(f"  {await self.describe(node)} is cut off now and then")
-        self.task = asyncio.create_task(self._flap(node))
-
-    async def _flap(self, node):
-        pairs = _between([node], self.others(node))
+    async def sustain(self):
+        pairs = _between([self.node], self.others(self.node))
         while True:
             self.network.set(pairs, loss=1)
             await asyncio.sleep(self.random.uniform(0.1, 1.0))
             self.network.heal()
             await asyncio.sleep(self.random.uniform(0.1, 1.0))
-
-    async def heal(self):
-        self.task.cancel()
-        await asyncio.wait([self.task])
-        self.network.heal()
 
 
 class Loss(NetworkFault):

@@ -5,9 +5,9 @@ import signal
 
 from faults.base import Fault
 from harness.clients import CLIENTS
-from harness.log import say
 from net.topology import NODES
 from processes import Failure
+from run import say
 
 HOUR_S = 3600
 
@@ -16,10 +16,9 @@ class KillFollower(Fault):
     name = "kill-follower"
     what = "kill -9 of a follower, started again after a while"
     lasts_s = (1.0, 4.0)
+    target = "follower"
 
     async def inject(self):
-        self.node = await self.pick_victim()
-        say(f"  kill -9 of node {self.node}")
         self.cluster.kill(self.node)
 
     async def heal(self):
@@ -29,7 +28,7 @@ class KillFollower(Fault):
 class KillLeader(KillFollower):
     name = "kill-leader"
     what = "kill -9 of the leader, started again after a while"
-    targets_leader = True
+    target = "leader"
 
 
 class KillAll(Fault):
@@ -48,10 +47,9 @@ class PauseFollower(Fault):
     name = "pause-follower"
     what = "SIGSTOP of a follower for longer than an election, then SIGCONT"
     lasts_s = (2.5, 6.0)
+    target = "follower"
 
     async def inject(self):
-        self.node = await self.pick_victim()
-        say(f"  SIGSTOP of node {self.node}")
         self.cluster.signal(self.node, signal.SIGSTOP)
 
     async def heal(self):
@@ -61,17 +59,16 @@ class PauseFollower(Fault):
 class PauseLeader(PauseFollower):
     name = "pause-leader"
     what = "SIGSTOP of the leader, which still considers itself the leader when it resumes"
-    targets_leader = True
+    target = "leader"
 
 
 class Wipe(KillFollower):
     name = "wipe"
     what = "a node is killed, loses all its data and rejoins"
     lasts_s = (1.0, 3.0)
+    target = "any"
 
     async def inject(self):
-        self.node = await self.pick_node()
-        say(f"  {await self.describe(self.node)} loses its data")
         self.cluster.kill(self.node)
         self.cluster.wipe(self.node)
 
@@ -104,7 +101,7 @@ class ClockAhead(Fault):
     sign = 1
 
     async def inject(self):
-        node = await self.pick_node()
+        node = await self.pick("any")
         hours = self.sign * self.random.uniform(1, 12)
         say(f"  the clock of {await self.describe(node)} jumps by {hours:+.1f} h")
         self.nodes, self.jump_s = [node], hours * HOUR_S

@@ -3,9 +3,9 @@
 import time
 
 from faults.base import Fault
-from harness.log import say
 from net.topology import NODES
 from processes import Failure
+from run import say
 
 ENTRIES = 20
 AGE_MS = 20 * 24 * 3_600_000
@@ -22,7 +22,7 @@ class OtherSettings(Fault):
     healthy = NODES
 
     async def prepare(self):
-        self.node = await self.pick_follower()
+        self.node = await self.pick("follower")
         self.type = f"aged-{self.random.getrandbits(32)}"
         at_ms = int(time.time() * 1000) - AGE_MS
         entry = {"timestamp": at_ms, "type": self.type, "action": "entry"}

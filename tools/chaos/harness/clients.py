@@ -10,7 +10,7 @@ import re
 import time
 
 from checkers import reservations
-from checkers.history import NOT_CONNECTED, Call, Limiter, Outcome, classify_response
+from checkers.history import NOT_CONNECTED, UNCHANGED, Call, Limiter, Outcome
 from harness import wire
 from net.topology import NODES
 from processes import Failure
@@ -119,7 +119,7 @@ class Clients:
         self.limiters[identifier] = LIMITERS[slot]
         if number < LOGS + QUERIES + RESERVATIONS + RESETS:
             return "reset", identifier, "/reset", {"identifier": identifier, "type": "chaos"}, ""
-        return "check", identifier, "/check", check_body(identifier, LIMITERS[slot]), ""
+        return "check", identifier, "/check", LIMITERS[slot].check_body(identifier), ""
 
     async def _call_somewhere(self, client, node, kind, key, path, body, own_id):
         """Calls `node` or, if the connection fails before anything is sent, the next node."""
@@ -152,14 +152,9 @@ class Clients:
         with wire.Client(self.network) as client:
             for position, (identifier, limiter) in enumerate(self.limiters.items()):
                 node = NODES[position % len(NODES)]
-                body = check_body(identifier, limiter)
+                body = limiter.check_body(identifier)
                 call = await send_call(client, node, "check", identifier, "/check", body)
                 self.calls.append(call)
-
-
-def check_body(identifier, limiter):
-    config = {"requests": limiter.requests, "windowMs": limiter.window_ms}
-    return {"identifier": identifier, "type": "chaos", "config": config}
 
 
 def _next(node):
@@ -168,26 +163,18 @@ def _next(node):
 
 async def send_call(client, node, kind, key, path, body, own_id=""):
     """Sends one request, and returns its record. The call ends when the response is read."""
-    text = json.dumps(body).encode()
-    call = Call(kind, key, node, time.monotonic(), 0.0, Outcome.UNKNOWN, own_id=own_id)
-    try:
-        status, response = await client.post(node, path, text)
-    except wire.NotSent:
-        call.outcome, call.why = Outcome.FAILED, NOT_CONNECTED
-    except wire.Lost as lost:
-        call.why = str(lost)
+    began = time.monotonic()
+    status, response = await client.request("POST", node, path, body)
+    call = Call(kind, key, node, began, time.monotonic(), Outcome.DONE, own_id=own_id)
+    # A 429 is a denied check.
+    if status in (200, 429):
+        call.response = _read(kind, response)
+    elif status is not None and 400 <= status < 500:
+        # The clients send only valid requests.
+        raise Failure(f"node {node} answers {path} with {status}: {response[:300]}")
     else:
-        call.ended = time.monotonic()
-        code = wire.error_code(response) if status not in (200, 429) else ""
-        call.outcome = classify_response(status, code)
-        if call.outcome is Outcome.DONE:
-            call.response = _read(kind, response)
-        else:
-            call.why = code or str(status)
-            if 400 <= status < 500:
-                # The clients send only valid requests.
-                raise Failure(f"node {node} answers {path} with {status}: {response[:300]}")
-    call.ended = call.ended or time.monotonic()
+        call.why = response if status is None else wire.error_code(response) or str(status)
+        call.outcome = Outcome.FAILED if (status, call.why) in UNCHANGED else Outcome.UNKNOWN
     return call
 
 

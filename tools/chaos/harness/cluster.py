@@ -7,7 +7,7 @@ import shutil
 import signal
 import time
 
-from harness.wire import Client, Lost, NotSent
+from harness.wire import Client
 from net.topology import NODES
 from processes import POLL_S, Failure, Servers, free_port, run_program
 
@@ -108,7 +108,7 @@ class Cluster(Servers):
         for node in nodes or NODES:
             command = [self.binary, "serve", "--config", self.config_file(node)]
             environment = self.preloads[node].environment if self.preloads else {}
-            self.spawn(node, command, environment, self.network.before_exec(node))
+            self.spawn(node, command, environment, lambda node=node: self.network.before_exec(node))
 
     def restart(self, *nodes):
         """Kills the nodes with SIGKILL, and starts them again."""
@@ -187,17 +187,14 @@ class Cluster(Servers):
 
     async def get(self, node, path, timeout_s=5.0):
         """Returns the JSON of the response, or None unless the node responds with 200."""
-        return await self._request("GET", node, path, b"", timeout_s)
+        return await self._request("GET", node, path, None, timeout_s)
 
     async def post(self, node, path, body, timeout_s=5.5):
         """Posts JSON. Returns the JSON of the response, or None unless the status is 200."""
-        return await self._request("POST", node, path, json.dumps(body).encode(), timeout_s)
+        return await self._request("POST", node, path, body, timeout_s)
 
     async def _request(self, *request):
-        try:
-            status, body = await self.client.request(*request)
-        except (NotSent, Lost):
-            return None
+        status, body = await self.client.request(*request)
         return json.loads(body) if status == 200 else None
 
     async def count(self, node, type_):
@@ -207,11 +204,8 @@ class Cluster(Servers):
 
     async def metric(self, node, name):
         """Returns the value of a metric without labels, or None if it is unavailable."""
-        try:
-            _, text = await self.client.get(node, "/metrics")
-        except (NotSent, Lost):
-            return None
-        found = re.search(rf"^{name} (\S+)$", text.decode(), re.MULTILINE)
+        status, text = await self.client.request("GET", node, "/metrics")
+        found = status and re.search(rf"^{name} (\S+)$", text.decode(), re.MULTILINE)
         return found and float(found[1])
 
     async def term(self):
@@ -288,12 +282,12 @@ class Cluster(Servers):
                     return
         raise Failure(f"nodes {nodes} do not hold the same after {READY_TIMEOUT_S} s")
 
-    async def wait_caught_up(self, *nodes):
+    async def wait_caught_up(self, *nodes, timeout_s=CAUGHT_UP_TIMEOUT_S):
         """Waits until the nodes have applied every entry that is now in any node's log."""
         reports = await self._reports()
         last = max((n["lastLog"] or 0 for report in reports for n in report["nodes"]), default=0)
         lagging = dict.fromkeys(nodes or NODES)
-        async for _ in polling(CAUGHT_UP_TIMEOUT_S):
+        async for _ in polling(timeout_s):
             for node in list(lagging):
                 report = await self.report(node)
                 lagging[node] = report["stateHash"]["applied"] if report else None
@@ -332,10 +326,7 @@ class Cluster(Servers):
     async def export(self, node, type_):
         """Returns all entries of a type as NDJSON, oldest first."""
         path = f"/export?format=ndjson&order=asc&type={type_}"
-        try:
-            status, body = await self.client.get(node, path, READ_TIMEOUT_S)
-        except (NotSent, Lost) as error:
-            raise Failure(f"node {node} does not export: {error}") from error
+        status, body = await self.client.request("GET", node, path, None, READ_TIMEOUT_S)
         if status != 200:
             raise Failure(f"node {node} does not export: {status} {body[:200]}")
         return body

@@ -1,6 +1,7 @@
 """Runs rounds. A round starts clients, injects and heals a fault, and checks the history."""
 
 import asyncio
+import contextlib
 import dataclasses
 import gc
 import hashlib
@@ -14,9 +15,9 @@ from checkers.history import CLOSED, Outcome
 from checkers.usage import Customers
 from harness.clients import Clients
 from harness.cluster import LeftBehind
-from harness.log import say
 from net.topology import NODES
 from processes import Failure
+from run import say
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,7 +91,7 @@ class Rounds:
         name = f"{fault_type.name}-{times + 1}"
         randomness = random.Random(f"{self.seed}/{name}")
         result = Round(number, name, fault_type.name)
-        say(f"round {number}: {fault_type.name}")
+        say(f"round {number}: {fault_type.name}: {fault_type.what}")
         log_sizes = self.cluster.log_sizes()
         fault = fault_type(self.cluster, randomness, result)
         is_over = asyncio.Event()
@@ -133,10 +134,13 @@ class Rounds:
             clients.check_alive()
             term = await self.cluster.term()
             began = time.monotonic()
+            await fault.pick_victim()
             await fault.inject()
             injected = time.monotonic()
             longest = min(fault.lasts_s[1], self.timing.lasts_s)
-            await asyncio.sleep(fault.random.uniform(min(fault.lasts_s[0], longest), longest))
+            lasts_s = fault.random.uniform(min(fault.lasts_s[0], longest), longest)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(fault.sustain(), lasts_s)
             healed = time.monotonic()
             say(f"  healed after {healed - began:.1f} s")
             await fault.heal()

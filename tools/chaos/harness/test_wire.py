@@ -50,40 +50,37 @@ class Responses(unittest.IsolatedAsyncioTestCase):
 
     async def test_a_response(self):
         client = await self.serve(b"HTTP/1.1 429 No\r\nContent-Length: 2\r\n\r\n{}")
-        self.assertEqual(await client.post(1, "/", b"body"), (429, b"{}"))
+        self.assertEqual(await client.request("POST", 1, "/", {"a": 1}), (429, b"{}"))
 
     async def test_a_response_in_chunks_and_one_after_it(self):
         client = await self.serve(
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n",
             b"HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\nx",
         )
-        self.assertEqual(await client.get(1, "/"), (200, b"abcde"))
-        self.assertEqual(await client.get(1, "/"), (200, b"x"))
+        self.assertEqual(await client.request("GET", 1, "/"), (200, b"abcde"))
+        self.assertEqual(await client.request("GET", 1, "/"), (200, b"x"))
 
     async def test_a_connection_that_ends_with_its_response_is_not_used_again(self):
         response = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
         client = await self.serve(response, response)
-        await client.get(1, "/")
+        await client.request("GET", 1, "/")
         self.assertEqual(client.connections, {})
 
     async def test_a_connection_that_is_closed_instead_of_a_response(self):
         client = await self.serve(None)
-        with self.assertRaisesRegex(wire.Lost, history.CLOSED):
-            await client.post(1, "/", b"")
+        self.assertEqual(await client.request("POST", 1, "/"), (None, history.CLOSED))
 
     async def test_a_response_that_is_cut(self):
         for cut in (b"HTTP/1.1 2", b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc"):
             client = await self.serve(cut)
-            with self.assertRaisesRegex(wire.Lost, history.BROKEN):
-                await client.post(1, "/", b"")
+            self.assertEqual(await client.request("POST", 1, "/"), (None, history.BROKEN))
 
     async def test_nobody_listens(self):
         client = await self.serve()
         client.network.port = 1
-        with self.assertRaises(wire.NotSent):
-            await client.post(1, "/", b"")
+        self.assertEqual(await client.request("POST", 1, "/"), (None, history.NOT_CONNECTED))
 
     async def test_no_response_in_time(self):
         client = await self.serve(b"", b"")
-        with self.assertRaisesRegex(wire.Lost, history.TIMED_OUT):
-            await client.get(1, "/", timeout_s=0.05)
+        response = await client.request("GET", 1, "/", timeout_s=0.05)
+        self.assertEqual(response, (None, history.TIMED_OUT))

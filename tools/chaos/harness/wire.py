@@ -8,15 +8,6 @@ from checkers import history
 # Longer than a node's own deadline of 5 s, so that its error response arrives.
 CALL_TIMEOUT_S = 5.5
 CONNECT_TIMEOUT_S = 1.0
-HEAD_BYTES_MAX = 64 * 1024
-
-
-class NotSent(Exception):
-    """The connection could not be opened, so the request was not sent."""
-
-
-class Lost(Exception):
-    """The request may have been sent, but no response arrived. The message is from `history`."""
 
 
 class Client:
@@ -32,15 +23,14 @@ class Client:
     def __exit__(self, *_):
         self.close()
 
-    async def post(self, node, path, body):
-        return await self.request("POST", node, path, body)
-
-    async def get(self, node, path, timeout_s=CALL_TIMEOUT_S):
-        return await self.request("GET", node, path, b"", timeout_s)
-
-    async def request(self, method, node, path, body, timeout_s=CALL_TIMEOUT_S, key=None):
-        """The status and the body of the response. Fails with `NotSent` or `Lost`."""
-        reader, writer = await self._connection(node)
+    async def request(self, method, node, path, content=None, timeout_s=CALL_TIMEOUT_S, key=None):
+        """Sends `content` as JSON. Returns the status and the body of the response or, if there is
+        none, None and one of the reasons in `history`."""
+        try:
+            reader, writer = await self._connection(node)
+        except OSError:
+            return None, history.NOT_CONNECTED
+        body = json.dumps(content).encode() if content else b""
         host = "%s:%d" % self.network.http(node)
         head = f"{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n"
         head += f"idempotency-key: {key}\r\n" if key else ""
@@ -51,12 +41,12 @@ class Client:
             async with asyncio.timeout(timeout_s):
                 writer.write(head.encode() + body)
                 status, text, is_last = await _read_response(reader)
-        except TimeoutError as error:
-            raise Lost(history.TIMED_OUT) from error
+        except TimeoutError:
+            return None, history.TIMED_OUT
         except asyncio.IncompleteReadError as error:
-            raise Lost(history.BROKEN if error.partial else history.CLOSED) from error
-        except (OSError, ValueError, asyncio.LimitOverrunError) as error:
-            raise Lost(history.BROKEN) from error
+            return None, history.BROKEN if error.partial else history.CLOSED
+        except (OSError, ValueError, asyncio.LimitOverrunError):
+            return None, history.BROKEN
         finally:
             if is_last:
                 self.close(node)
@@ -64,13 +54,9 @@ class Client:
 
     async def _connection(self, node):
         if node not in self.connections:
-            try:
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    self.connections[node] = await asyncio.open_connection(
-                        *self.network.http(node), limit=HEAD_BYTES_MAX
-                    )
-            except (OSError, TimeoutError) as error:
-                raise NotSent(str(error)) from error
+            # 64 KiB, the default limit of a stream, is enough for the head of a response.
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                self.connections[node] = await asyncio.open_connection(*self.network.http(node))
         return self.connections[node]
 
     def close(self, *nodes):

@@ -15,7 +15,6 @@ import signal
 import socket
 import struct
 from pathlib import Path
-from typing import NamedTuple
 
 from processes import Failure
 
@@ -65,7 +64,7 @@ def enter():
     if child == 0:
         try:
             _enter()
-            os.close(_tun(DEVICE))
+            attach(1)
             os.write(writer, b"+")
         except OSError as error:
             os.write(writer, str(error).encode()[:500] or b"?")
@@ -94,42 +93,14 @@ def _enter():
     _call("mount", b"none", b"/", None, MS_REC | MS_PRIVATE, None)
 
 
-class Attachment(NamedTuple):
-    """The file descriptors of a network namespace and of its TUN device."""
+def attach(host):
+    """Moves the main thread into a new network namespace, whose TUN device has the host's address.
 
-    namespace: int
-    device: int
-
-
-def attach(host, here=False):
-    """Creates a TUN device with the host's address, in a new namespace unless `here` is set.
-
-    Must be called on the main thread."""
-    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    if here:
-        return Attachment(home, _device(host))
-    try:
-        _call("unshare", CLONE_NEWNET)
-        namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        device = _device(host)
-    finally:
-        _call("setns", home, CLONE_NEWNET)
-        os.close(home)
-    return Attachment(namespace, device)
-
-
-def _tun(name):
+    Returns the file descriptors of the namespace and of the device."""
+    _call("unshare", CLONE_NEWNET)
+    namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-    try:
-        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name, IFF_TUN | IFF_NO_PI))
-    except OSError:
-        os.close(device)
-        raise
-    return device
-
-
-def _device(host):
-    device = _tun(DEVICE)
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE, IFF_TUN | IFF_NO_PI))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
 
         def configure(name, request, form, *values):
@@ -144,20 +115,14 @@ def _device(host):
         configure(DEVICE, SIOCSIFMTU, "i20x", MTU_BYTES)
         configure(DEVICE, SIOCSIFTXQLEN, "i20x", QUEUE_PACKETS)
         configure(DEVICE, SIOCSIFFLAGS, "H22x", IFF_UP)
-    return device
+    return namespace, device
 
 
-def before_exec(attachment=None):
-    """Returns a `preexec_fn` that enters the namespace, and makes the child die with this process.
-
-    The child must be started on the main thread."""
-
-    def run():
-        _call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if attachment is not None:
-            _call("setns", attachment.namespace, CLONE_NEWNET)
-
-    return run
+def bind_child(namespace=None):
+    """Enters `namespace`, and dies with the parent. Call it in a child of the main thread."""
+    _call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if namespace is not None:
+        _call("setns", namespace, CLONE_NEWNET)
 
 
 def mount_memory(directory, size_bytes):

@@ -1,24 +1,20 @@
-"""The network: a program that carries packets from host to host, or does not, as it is told.
+"""The network: carries packets from host to host, or does not, as it is told.
 
-    python3 -m net.switch CONTROL SEED HOST=DEVICE...
-
-CONTROL is a socket, each DEVICE the TUN of a host whose address ends in HOST; all are open files of
-this process. A line on the socket is a JSON list of rules, [source, destination, rule], which takes
-the place of all rules before and is answered with a line. A rule is {"loss": 0 to 1, "delay_ms": n,
-"jitter_ms": n}, all of them 0 by default: a loss of 1 is a cut. Jitter, at random up to its bound,
-also changes the order of packets. With "reset": true, packets are answered as by a closed TCP port.
-With "port": n or "above_bytes": n, the rule is only for packets to that TCP port, or for larger ones.
-The switch ends when the socket is closed.
+`control` is the file descriptor of a socket, and `devices` has that of each host's TUN, by the last
+byte of its address. A line on the socket is a JSON list of rules, [source, destination, rule],
+which takes the place of all rules before and is answered with a line. A rule is {"loss": 0 to 1,
+"delay_ms": n, "jitter_ms": n}, all of them 0 by default: a loss of 1 is a cut. Jitter, at random up
+to its bound, also changes the order of packets. With "reset": true, packets are answered as by a
+closed TCP port. With "port": n or "above_bytes": n, the rule is only for packets to that TCP port,
+or for larger ones. The switch ends when the socket is closed.
 """
 
 import contextlib
-import heapq
 import json
 import os
 import random
+import sched
 import select
-import sys
-import time
 
 from net import packets
 from net.packets import DESTINATION
@@ -36,9 +32,8 @@ class Switch:
         self.devices = devices
         self.random = random.Random(seed)
         self.rules = {}
-        # (due, number, device, packet); the number keeps the order of what is due at once.
-        self.delayed = []
-        self.number = 0
+        # The deliveries of delayed packets. It must not sleep between them.
+        self.delayed = sched.scheduler(delayfunc=lambda _: None)
 
     def run(self):
         poll = select.epoll()
@@ -46,23 +41,18 @@ class Switch:
         for file in [self.control, *sources]:
             poll.register(file, select.EPOLLIN)
         while True:
-            for file, _ in poll.poll(self._poll_timeout_s()):
+            until_next_s = self.delayed.run(blocking=False)
+            for file, _ in poll.poll(until_next_s):
                 if file != self.control:
                     self._forward(sources[file], file)
                 elif not self._read_rules():
                     return
-            self._deliver_delayed()
-
-    def _poll_timeout_s(self):
-        return max(0.0, self.delayed[0][0] - time.monotonic()) if self.delayed else None
 
     def _read_rules(self):
-        text = b""
-        while not text.endswith(b"\n"):
-            piece = os.read(self.control, 65_536)
-            if not piece:
+        # No further line is sent before the response, so the buffer can be dropped.
+        with open(self.control, "rb", closefd=False) as file:
+            if not (text := file.readline()):
                 return False
-            text += piece
         self.rules = {(source, to): rule for source, to, rule in json.loads(text)}
         os.write(self.control, b"done\n")
         return True
@@ -89,17 +79,9 @@ class Switch:
             elif self.random.random() >= rule.get("loss", 0):
                 late_ms = rule.get("delay_ms", 0) + self.random.random() * rule.get("jitter_ms", 0)
                 if late_ms:
-                    self.number += 1
-                    due = time.monotonic() + late_ms / 1000
-                    heapq.heappush(self.delayed, (due, self.number, device, packet))
+                    self.delayed.enter(late_ms / 1000, 0, self._write, (device, packet))
                 else:
                     self._write(device, packet)
-
-    def _deliver_delayed(self):
-        now = time.monotonic()
-        while self.delayed and self.delayed[0][0] <= now:
-            _, _, device, packet = heapq.heappop(self.delayed)
-            self._write(device, packet)
 
     def _write(self, device, packet):
         # A full queue drops packets, as in any network.
@@ -110,13 +92,3 @@ class Switch:
 def _matches(rule, packet):
     is_large = len(packet) > rule.get("above_bytes", 0)
     return is_large and ("port" not in rule or rule["port"] == packets.port(packet))
-
-
-def main():
-    control, seed, *pairs = sys.argv[1:]
-    devices = {int(host): int(device) for host, device in (pair.split("=") for pair in pairs)}
-    Switch(int(control), int(seed), devices).run()
-
-
-if __name__ == "__main__":
-    main()

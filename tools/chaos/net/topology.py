@@ -2,13 +2,12 @@
 
 import contextlib
 import json
+import multiprocessing
 import os
 import socket
-import subprocess
-import sys
-from pathlib import Path
 
 from net import isolation
+from net.switch import Switch
 from processes import Failure, free_port
 
 NODES = (1, 2, 3)
@@ -25,28 +24,26 @@ class Namespaces:
     name = "each node in its own network namespace"
 
     def __init__(self, seed):
-        self.attachments = {
-            host: isolation.attach(host, here=host == CLIENTS) for host in EVERYBODY
-        }
-        ours, theirs = socket.socketpair()
-        devices = {host: self.attachments[host].device for host in EVERYBODY}
-        command = [sys.executable, "-B", "-m", "net.switch", str(theirs.fileno()), str(seed)]
-        command += [f"{host}={device}" for host, device in devices.items()]
-        self.switch = subprocess.Popen(
-            command,
-            cwd=Path(__file__).parents[1],
-            stdin=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno(), *devices.values()],
-            preexec_fn=isolation.before_exec(),
-            start_new_session=True,
-        )
-        theirs.close()
+        self.namespaces, devices = {}, {}
+        # This process stays in the last namespace, which is that of the clients.
+        for host in EVERYBODY:
+            self.namespaces[host], devices[host] = isolation.attach(host)
+        self.control, theirs = socket.socketpair()
+
+        def run_switch():
+            isolation.bind_child()
+            # Ctrl-C must not end it before the clients.
+            os.setsid()
+            with contextlib.suppress(PermissionError):
+                os.setpriority(os.PRIO_PROCESS, 0, SWITCH_NICENESS)
+            Switch(theirs.fileno(), seed, devices).run()
+
+        self.switch = multiprocessing.get_context("fork").Process(target=run_switch, daemon=True)
+        self.switch.start()
         # The switch alone reads and writes from now on.
+        theirs.close()
         for device in devices.values():
             os.close(device)
-        with contextlib.suppress(PermissionError):
-            os.setpriority(os.PRIO_PROCESS, self.switch.pid, SWITCH_NICENESS)
-        self.control = ours
         self.control.settimeout(10)
         self.heal()
 
@@ -54,7 +51,7 @@ class Namespaces:
         return isolation.address(node), 7001
 
     def before_exec(self, node):
-        return isolation.before_exec(self.attachments[node])
+        isolation.bind_child(self.namespaces[node])
 
     def set(self, pairs, **rule):
         """Sets the switch's rule for each (source, destination) pair. See switch.py."""
@@ -79,7 +76,7 @@ class Namespaces:
     def close(self):
         self.control.close()
         self.switch.kill()
-        self.switch.wait()
+        self.switch.join()
 
 
 class Loopback:
@@ -94,7 +91,7 @@ class Loopback:
         return "127.0.0.1", self.ports[node]
 
     def before_exec(self, _node):
-        return isolation.before_exec()
+        isolation.bind_child()
 
     def heal(self):
         """There are no rules."""
