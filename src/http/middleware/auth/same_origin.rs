@@ -217,7 +217,7 @@ mod tests {
     fn with_tokens_only_posts_without_a_preflight_are_rejected() {
         let (evil, cross) = (("origin", "https://evil.example"), ("sec-fetch-site", "cross-site"));
         let (plain, json) = (("content-type", "text/plain"), ("content-type", "application/json"));
-        let cases: [(&str, &[(&str, &str)], bool); 9] = [
+        let cases: [(_, &[_], _); 9] = [
             ("POST", &[evil, cross, plain], false),
             ("POST", &[evil, ("content-type", "text/plain;application/json")], false),
             ("POST", &[("origin", "null")], false),
