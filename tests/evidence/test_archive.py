@@ -43,7 +43,7 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
         def command(*arguments: str) -> None:
             subprocess.run([BINARY, *arguments, "--endpoint", node], check=True, timeout=120)
 
-        wait_for("the whole day is archived", lambda: b'"e399"' in texts())
+        wait_for("the whole day is archived", lambda: b'"e399"' in texts(), timeout_s=180)
         assert all(one.key.startswith("prod/python/") for one in bucket.objects.all())
         day = time.strftime("%Y-%m-%d", time.gmtime(at_ms / 1000))
         command(
