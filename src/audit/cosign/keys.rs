@@ -152,6 +152,10 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
         let enroll = Enroll { node: id, key, log: public, replaces: None, incarnation };
         return propose_enrollment(proposer, enroll).await;
     }
+    // A node that is catching up may see an old membership, such as the first node alone, and conclude that the key is lost.
+    if log.is_some() && !node.has_joined() {
+        return Ok(false);
+    }
     let peers: Vec<_> = node.voters().into_iter().filter(|peer| *peer != id).collect();
     let own = keys.seeds.lock().log.clone();
     let replies =
