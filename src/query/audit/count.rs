@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroU64;
 
-use foldhash::fast::RandomState;
-use indexmap::IndexMap;
+use foldhash::HashMap;
 
 use tallykeep_machine::Field;
 use tallykeep_machine::audit::EntryReader;
@@ -124,8 +123,8 @@ pub(crate) fn count_with_budget(
     budget: Budget,
 ) -> io::Result<Counts> {
     let mut walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
-    let (groups, key) = Default::default();
-    let mut counter = Counter { grouping, budget, groups, bytes: 0, key, by_code: [0; _] };
+    let (groups, time_ms, values, bytes) = Default::default();
+    let mut counter = Counter { grouping, budget, groups, time_ms, values, bytes, by_code: [0; _] };
     // A value at a path can be large, so the page must be able to end after any entry.
     let batch_max = if let Some(GroupBy::Details(_)) = grouping.by { 1 } else { usize::MAX };
     let position = loop {
@@ -147,28 +146,30 @@ pub(crate) fn count_with_budget(
         }
     };
     let cursor = position.map(|at| Cursor::new(scope, filter, Some(grouping), at).to_text());
-    Ok(Counts { groups: counter.into_groups(), cursor })
+    counter.finish_interval();
+    Ok(Counts { groups: counter.groups, cursor })
 }
-
-/// A [`Group`] whose value is the text of a field, or the JSON of a scalar.
-type GroupKey = (Option<u64>, Option<String>);
 
 /// The counts of one page.
 struct Counter<'a> {
     grouping: &'a Grouping,
     budget: Budget,
-    groups: IndexMap<GroupKey, u64, RandomState>,
+    groups: BTreeMap<Group, u64>,
+    /// The start of the current interval.
+    time_ms: Option<u64>,
+    /// The counts of the current interval that are not yet in `groups`, by the text of a field or the JSON of a scalar. With
+    /// many values, cache misses in this table dominate the time of a count, so its entries are as small as possible.
+    values: HashMap<Box<str>, u64>,
     /// The total size of the groups' values.
     bytes: usize,
-    /// A buffer, so that only a new group allocates memory.
-    key: GroupKey,
     /// A buffer for the number of a block's entries with each [code](EntryReader::term_code). All are 0 between blocks.
     by_code: [u64; 256],
 }
 
 impl Counter<'_> {
     fn is_full(&self) -> bool {
-        self.groups.len() >= self.budget.groups || self.bytes >= self.budget.bytes
+        self.groups.len() + self.values.len() >= self.budget.groups
+            || self.bytes >= self.budget.bytes
     }
 
     /// Counts entries of one block. Adds the cost of parsing them to `rows_read`.
@@ -211,25 +212,29 @@ impl Counter<'_> {
     }
 
     fn add(&mut self, at_ms: u64, value: Option<&str>, count: u64) {
-        self.key.0 = self.grouping.interval_start_ms(at_ms);
-        match value {
-            Some(value) => value.clone_into(self.key.1.get_or_insert_default()),
-            None => self.key.1 = None,
+        let time_ms = self.grouping.interval_start_ms(at_ms);
+        if time_ms != self.time_ms {
+            self.finish_interval();
+            self.time_ms = time_ms;
         }
-        if let Some(total) = self.groups.get_mut(&self.key) {
-            *total += count;
-        } else {
-            self.bytes += value.map_or(0, str::len);
-            self.groups.insert(self.key.clone(), count);
+        match value {
+            None => *self.groups.entry(Group { time_ms, value: None }).or_default() += count,
+            Some(value) if let Some(total) = self.values.get_mut(value) => *total += count,
+            Some(value) => {
+                self.bytes += value.len();
+                self.values.insert(value.into(), count);
+            }
         }
     }
 
-    fn into_groups(self) -> BTreeMap<Group, u64> {
-        let to_scalar = |value: String| match self.grouping.by {
-            Some(GroupBy::Field(_)) => Scalar::from_string(&value),
-            _ => Scalar(value),
-        };
-        let to_group = |(time_ms, value): GroupKey| Group { time_ms, value: value.map(to_scalar) };
-        self.groups.into_iter().map(|(key, count)| (to_group(key), count)).collect()
+    /// Moves `values` to `groups`, which already contains the interval if the cluster's clock was set back.
+    fn finish_interval(&mut self) {
+        for (value, count) in std::mem::take(&mut self.values) {
+            let value = Some(match self.grouping.by {
+                Some(GroupBy::Field(_)) => Scalar::from_string(&value),
+                _ => Scalar(value.into()),
+            });
+            *self.groups.entry(Group { time_ms: self.time_ms, value }).or_default() += count;
+        }
     }
 }

@@ -128,7 +128,7 @@ pub(crate) struct Text<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Converts an entry's body to text.
 pub(crate) fn to_str(body: &[u8]) -> io::Result<&str> {
-    str::from_utf8(body).map_err(io::Error::other)
+    simdutf8::basic::from_utf8(body).map_err(io::Error::other)
 }
 
 impl Scalar {
