@@ -193,17 +193,15 @@ pub fn write<R: Read>(
     mut open: impl FnMut(&File) -> io::Result<R>,
     mut writer: impl Write,
 ) -> io::Result<()> {
-    let mut sums = Sums::default();
     let json = manifest.to_json();
     let sum = write_file(manifest, MANIFEST, json.len() as u64, &json[..], &mut writer)?;
-    sums.add(MANIFEST.to_owned(), 0, sum);
+    let mut sums = checksum_line(MANIFEST, sum);
     for file in manifest.inline_files() {
         let name = format!("{STATE_DIR}{}", file.name);
         let sum = write_file(manifest, &name, file.bytes, open(file)?, &mut writer)?;
-        sums.add(name, 0, sum);
+        sums += &checksum_line(&name, sum);
     }
-    let text = sums.to_text();
-    write_file(manifest, SUMS, text.len() as u64, text.as_bytes(), &mut writer)?;
+    write_file(manifest, SUMS, sums.len() as u64, sums.as_bytes(), &mut writer)?;
     for _ in 0..END_BLOCKS {
         writer.write_all(&ZEROS)?;
     }
@@ -235,27 +233,18 @@ fn write_file(
     Ok(hash)
 }
 
-/// The lines of `SHA256SUMS`.
-#[derive(Default)]
-struct Sums {
-    lines: Vec<Sum>,
+/// Formats the line of `SHA256SUMS` for the file `name`.
+fn checksum_line(name: &str, hash: Sha256) -> String {
+    format!("{}  {name}\n", hex::encode(hash.finalize()))
 }
 
+/// The checksum of a file that was read.
 struct Sum {
     name: String,
-    /// The offset of the file's content in the tar file. Only set when reading.
+    /// The offset of the file's content in the tar file.
     position: u64,
-    hex: String,
-}
-
-impl Sums {
-    fn add(&mut self, name: String, position: u64, hash: Sha256) {
-        self.lines.push(Sum { name, position, hex: hex::encode(hash.finalize()) });
-    }
-
-    fn to_text(&self) -> String {
-        self.lines.iter().map(|Sum { name, hex, .. }| format!("{hex}  {name}\n")).collect()
-    }
+    /// The line that `SHA256SUMS` must contain.
+    line: String,
 }
 
 /// Reads and verifies a whole backup file. Returns its manifest and its id. Does not read shared copies.
@@ -272,7 +261,7 @@ pub fn verify(input: impl Read) -> io::Result<(BackupManifest, String)> {
 pub struct Reader<R> {
     blocks: OffsetReader<R>,
     contents: BackupManifest,
-    sums: Sums,
+    manifest_hash: Sha256,
 }
 
 impl<R: Read> Reader<R> {
@@ -302,9 +291,7 @@ impl<R: Read> Reader<R> {
             return Err(corruption_error(0, MANIFEST, "invalid header"));
         }
         blocks.expect_bytes(tar_padding(bytes), MANIFEST)?;
-        let mut sums = Sums::default();
-        sums.add(MANIFEST.to_owned(), BLOCK as u64, Sha256::new_with_prefix(&json));
-        Ok(Self { blocks, contents, sums })
+        Ok(Self { blocks, contents, manifest_hash: Sha256::new_with_prefix(&json) })
     }
 
     /// Returns the backup's manifest.
@@ -322,7 +309,9 @@ impl<R: Read> Reader<R> {
         self,
         mut on_chunk: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<String> {
-        let Self { mut blocks, contents, mut sums } = self;
+        let Self { mut blocks, contents, manifest_hash } = self;
+        let line = checksum_line(MANIFEST, manifest_hash);
+        let mut sums = vec![Sum { name: MANIFEST.to_owned(), position: BLOCK as u64, line }];
         let mut piece = vec![0; BACKUP_CHUNK_BYTES];
         for file in contents.inline_files() {
             let name = format!("{STATE_DIR}{}", file.name);
@@ -339,15 +328,15 @@ impl<R: Read> Reader<R> {
                 offset += piece.len() as u64;
             }
             blocks.expect_bytes(tar_padding(file.bytes), &name)?;
-            sums.add(name, position, hash);
+            sums.push(Sum { line: checksum_line(&name, hash), name, position });
         }
-        let text = sums.to_text();
+        let text: String = sums.iter().map(|sum| sum.line.as_str()).collect();
         let mut found = vec![0; text.len()];
         blocks.expect_bytes(contents.tar_header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
         blocks.read(&mut found, SUMS)?;
         let mut found = found.split_inclusive(|byte| *byte == b'\n');
-        for Sum { name, position, hex } in &sums.lines {
-            if found.next() != Some(format!("{hex}  {name}\n").as_bytes()) {
+        for Sum { name, position, line } in &sums {
+            if found.next() != Some(line.as_bytes()) {
                 return Err(corruption_error(*position, name, "checksum mismatch"));
             }
         }
