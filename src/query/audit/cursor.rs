@@ -1,16 +1,15 @@
 //! Cursors: where a query continues.
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use tallykeep_primitives::bounds::CURSOR_CHARS_MAX;
-use tallykeep_primitives::codec::{self, Format};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::codec::Format;
+use tallykeep_primitives::error::Result;
 
 use super::count::Grouping;
 use super::details::Scalar;
 use super::filter::{Filter, Scope};
-use crate::opaque;
+use crate::opaque::{self, bad_cursor};
 
 /// The position between two entries at which a query resumes. A cursor is valid only for the query that returned it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,20 +88,14 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
             .map(|(path, all)| (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))),
     );
     let times = (filter.start_ms, filter.end_ms, filter.order);
-    let bytes = codec::encode_versioned(
-        1,
-        &(location, times, texts, details, &filter.contains, grouping.map(Grouping::name)),
-    );
-    *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
-}
-
-fn bad_cursor(message: &str) -> Error {
-    Error::new(Code::BadCursor, message)
+    let grouping = grouping.map(Grouping::name);
+    opaque::fingerprint(&(location, times, texts, details, &filter.contains, grouping))
 }
 
 #[cfg(test)]
 mod tests {
     use tallykeep_machine::{Field, NamespaceId, ObjectId, ObjectRef};
+    use tallykeep_primitives::error::Code;
 
     use super::*;
     use crate::Order;

@@ -72,8 +72,7 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor`.
     pub fn parse(text: &str) -> Result<Self> {
-        let invalid =
-            || Error::new(Code::BadCursor, "invalid cursor: use one that the feed returned");
+        let invalid = || opaque::bad_cursor("invalid cursor: use one that the feed returned");
         opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
     }
 
@@ -100,7 +99,7 @@ impl Cursor {
         filter: &Filter,
     ) -> Result<()> {
         if self.feed.namespace != feed.namespace {
-            return Err(Error::new(Code::BadCursor, "the cursor belongs to another binding"));
+            return Err(opaque::bad_cursor("the cursor belongs to another binding"));
         }
         // A cluster that restarts from a disk snapshot keeps its incarnation, and reassigns lost offsets to other
         // entries.

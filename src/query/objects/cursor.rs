@@ -1,13 +1,12 @@
 //! Cursors: where a list of objects, or of an object's storage, continues.
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{NamespaceId, ObjectId};
-use tallykeep_primitives::codec::{self, Format};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::codec::Format;
+use tallykeep_primitives::error::Result;
 
-use super::super::opaque;
+use super::super::opaque::{self, bad_cursor, fingerprint};
 use crate::bounds::OBJECT_CURSOR_CHARS_MAX;
 
 /// The key after which a list continues.
@@ -32,7 +31,7 @@ tallykeep_primitives::records! { Cursor = Format::new("a cursor of objects"); }
 
 impl Cursor {
     pub(super) fn new(of: ListScope<'_>, last: Vec<u8>) -> Self {
-        Self { of: fingerprint(of), last }
+        Self { of: fingerprint(&of), last }
     }
 
     /// Parses a text from [`Self::to_text`].
@@ -46,7 +45,7 @@ impl Cursor {
 
     /// Returns the key after which the list continues. Fails if the cursor belongs to a different list.
     pub(super) fn last_key(&self, scope: ListScope<'_>) -> Result<&[u8]> {
-        match self.of == fingerprint(scope) {
+        match self.of == fingerprint(&scope) {
             true => Ok(&self.last),
             false => Err(bad_cursor(
                 "cursor belongs to a list with a different binding, prefix or object",
@@ -58,14 +57,4 @@ impl Cursor {
     pub fn to_text(&self) -> String {
         opaque::to_text(self)
     }
-}
-
-fn fingerprint(scope: ListScope<'_>) -> [u8; 8] {
-    *Sha256::digest(codec::encode_versioned(1, &scope))
-        .first_chunk()
-        .expect("a digest has 32 bytes")
-}
-
-fn bad_cursor(message: &str) -> Error {
-    Error::new(Code::BadCursor, message)
 }
