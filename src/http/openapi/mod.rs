@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use tallykeep_primitives::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
 use tallykeep_primitives::error::Code;
 
-use self::names::{ClassNames, Names};
+use self::names::Names;
 use self::operation::{Operation, Schemas};
 use crate::base::tagged::StaticBody;
 use crate::bindings::{Bindings, Class};
@@ -67,13 +67,12 @@ pub(super) fn build_document<'a>(
     bindings: &Bindings,
     needs_tokens: bool,
 ) -> StaticBody {
-    let names = Names::new(bindings);
     let mut schemas = Schemas::new();
     let (mut paths, mut bodies) = (json!({}), Map::new());
     for (route, doc) in routes {
         for (path, by) in route.paths() {
             let mut operation =
-                build_operation(route, doc, by, Operation::new(&names, &mut schemas));
+                build_operation(route, doc, by, Operation::new(bindings, &mut schemas));
             add_security(&mut operation, route.access, needs_tokens);
             bodies.extend(portable::extract_body_schema(&mut operation, doc.id));
             paths[path][route.method.as_str().to_ascii_lowercase()] = operation;
@@ -126,7 +125,7 @@ fn build_operation(
     by: Option<AddressedBy>,
     operation: Operation<'_>,
 ) -> Value {
-    let names = operation.names;
+    let bindings = operation.bindings;
     let mut operation = (doc.describe)((doc.describe_query)(operation));
     let mut statuses = match route.access {
         Access::Open => vec![503],
@@ -134,13 +133,11 @@ fn build_operation(
     };
     statuses.append(&mut operation.problems);
     if let Some(by) = by {
-        let any = names.all_classes();
-        let named = route.class.map_or(&any, |class| names.for_class(class));
-        operation = add_object_parameters(operation, by, named);
+        operation = add_object_parameters(operation, by, &Names::new(bindings, route.class));
     } else if let Some(class) = route.object_class() {
         let description = "The binding to use instead of the default binding.";
-        operation =
-            operation.query_param("binding", description, names.for_class(class).binding_schema());
+        let schema = Names::new(bindings, Some(class)).binding_schema();
+        operation = operation.query_param("binding", description, schema);
     }
     if by.is_some() || route.class.is_some() || route.admin_resource().is_some() {
         // A binding, an object, a policy or a node may not exist.
@@ -181,7 +178,7 @@ fn build_operation(
 fn add_object_parameters<'a>(
     operation: Operation<'a>,
     by: AddressedBy,
-    names: &ClassNames,
+    names: &Names,
 ) -> Operation<'a> {
     let binding = names.bindings.first().map_or("", String::as_str);
     let description = "A binding of this node's configuration.";

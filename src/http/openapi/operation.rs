@@ -6,12 +6,12 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use super::names::Names;
-use crate::bindings::Class;
+use crate::bindings::{Bindings, Class};
 
 /// Builds the route-specific part of an OpenAPI operation. [`super::build_document`] adds the parts that all routes
 /// share.
 pub(crate) struct Operation<'a> {
-    pub(crate) names: &'a Names,
+    pub(super) bindings: &'a Bindings,
     schemas: &'a mut Schemas,
     pub(super) json: Value,
     /// The error statuses that are specific to this operation.
@@ -19,9 +19,9 @@ pub(crate) struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    pub(super) fn new(names: &'a Names, schemas: &'a mut Schemas) -> Self {
+    pub(super) fn new(bindings: &'a Bindings, schemas: &'a mut Schemas) -> Self {
         Self {
-            names,
+            bindings,
             schemas,
             json: json!({"parameters": [], "responses": {}}),
             problems: Vec::new(),
@@ -53,8 +53,10 @@ impl<'a> Operation<'a> {
         let all = T::json_schema(&mut settings.into_generator()).to_value();
         for (name, field) in all["properties"].as_object().into_iter().flatten() {
             let schema = match (name.as_str(), field.get("anyClass")) {
-                ("binding", Some(_)) => self.names.all_classes().binding_schema(),
-                ("binding", None) => self.names.for_class(Class::RateLimiter).binding_schema(),
+                ("binding", Some(_)) => Names::new(self.bindings, None).binding_schema(),
+                ("binding", None) => {
+                    Names::new(self.bindings, Some(Class::RateLimiter)).binding_schema()
+                }
                 _ => parameter_schema(field),
             };
             let required =
