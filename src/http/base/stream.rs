@@ -52,15 +52,11 @@ enum StreamMessage {
 /// Sends chunks from the writing thread to the response body.
 pub(crate) struct ChunkSender {
     sender: mpsc::Sender<StreamMessage>,
-    pace: WaitBudget,
-}
-
-/// Limits how long the thread that writes a streamed body waits for a slow client. Waiting uses up the time, and every
-/// [`STREAM_BYTES_PER_SECOND_MIN`] bytes sent add one second, up to [`STREAM_STALL_TIMEOUT`].
-struct WaitBudget {
-    max: Duration,
-    left: Duration,
-    bytes_per_second: f64,
+    /// How long the thread may still wait for a slow client. Waiting uses up the time, and every `bytes_per_second`
+    /// bytes sent add one second, up to `wait_max`.
+    wait_left: Duration,
+    wait_max: Duration,
+    bytes_per_second: u32,
 }
 
 /// Runs `write` on a new thread, and returns the body that it streams. If `write` returns before calling
@@ -76,7 +72,7 @@ pub(crate) fn spawn_body(write: impl FnOnce(ChunkSender) + Send + 'static) -> Bo
 }
 
 /// Creates a bounded queue, and returns its sender and the body that reads from it.
-fn body_channel(most: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
+fn body_channel(wait_max: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     let pieces = stream::unfold(Some(receiver), |receiver| async {
         let mut receiver = receiver?;
@@ -86,9 +82,9 @@ fn body_channel(most: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
             None => Some((Err(io::Error::other("the body was cut off")), None)),
         }
     });
+    let sender = ChunkSender { sender, wait_left: wait_max, wait_max, bytes_per_second };
     // Compression polls once more after the end, which not every stream supports.
-    let pace = WaitBudget { max: most, left: most, bytes_per_second: bytes_per_second.into() };
-    (ChunkSender { sender, pace }, Body::from_stream(pieces.fuse()))
+    (sender, Body::from_stream(pieces.fuse()))
 }
 
 impl ChunkSender {
@@ -119,10 +115,11 @@ impl ChunkSender {
     fn push(&mut self, bytes: usize, piece: StreamMessage) -> io::Result<()> {
         let began = Instant::now();
         let sent = Handle::current()
-            .block_on(async { timeout(self.pace.left, self.sender.send(piece)).await });
+            .block_on(async { timeout(self.wait_left, self.sender.send(piece)).await });
         let sent = sent.map_err(|_| io::Error::other(ClientError::TooSlow))?;
         sent.map_err(|_| io::Error::other(ClientError::Disconnected))?;
-        self.pace.record_send(bytes, began.elapsed());
+        let earned = Duration::from_secs_f64(bytes as f64 / f64::from(self.bytes_per_second));
+        self.wait_left = self.wait_max.min(self.wait_left.saturating_sub(began.elapsed()) + earned);
         Ok(())
     }
 }
@@ -140,13 +137,6 @@ impl ClientError {
     /// Returns the `ClientError` inside `error`, or `None` if the client did not cause the error.
     pub(crate) fn from_io(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
-    }
-}
-
-impl WaitBudget {
-    fn record_send(&mut self, bytes: usize, waited: Duration) {
-        let earned = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
-        self.left = (self.left.saturating_sub(waited) + earned).min(self.max);
     }
 }
 

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -19,9 +20,10 @@ use tallykeep_tls::Reloadable;
 
 use super::standard_headers::StandardHeaders;
 use super::trees::TreeCache;
-use crate::base::budget::{Budget, Client};
+use crate::base::budget::{Budget, Client, Permit};
 use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
 use crate::base::tagged::StaticBody;
 use crate::bindings::Bindings;
 use crate::bounds::{
@@ -53,7 +55,7 @@ pub struct Api {
     /// The response body of `/openapi.json`.
     pub(crate) description: StaticBody,
     /// Publishes requests to the clients of `/admin/tail`.
-    pub(crate) tail: Tail,
+    pub(crate) tail: Arc<Tail>,
     /// The budget for the memory of requests, in bytes.
     pub(crate) memory: Arc<Budget>,
     /// The budgets for concurrent work.
@@ -129,15 +131,35 @@ impl WorkBudgets {
     }
 }
 
-impl Api {
+/// The [`Api`] as one client uses it. A handler extracts this instead of [`ApiState`] if it charges work or memory to
+/// the request's client.
+#[derive(derive_more::Deref)]
+pub(crate) struct ClientApi {
+    #[deref]
+    api: Arc<Api>,
+    /// See [`ClientBudget::client`].
+    pub(crate) client: Client,
+    /// See [`ClientBudget::memory`].
+    pub(crate) request_memory: Arc<Permit>,
+}
+
+impl FromRequestParts<Arc<Api>> for ClientApi {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Problem> {
+        let ClientBudget { client, memory } = ClientBudget::from_request_parts(parts, api).await?;
+        Ok(Self { api: api.clone(), client, request_memory: memory })
+    }
+}
+
+impl ClientApi {
     /// Waits for a query slot, and calls `read` on a blocking thread with a linearizable snapshot. Reads from the
     /// snapshot fail once the client has disconnected.
     pub(crate) async fn run_query<T: Send + 'static>(
         &self,
-        client: Client,
         read: impl FnOnce(&dyn Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let slot = self.work.queries.acquire(client).await?;
+        let slot = self.work.queries.acquire(self.client).await?;
         let reads = self.cluster.reads().clone();
         let work = |cancellation: CancellationToken| async move {
             let snapshot = Cancellable::new(reads.snapshot().await?, cancellation);
@@ -152,10 +174,9 @@ impl Api {
     /// too many reads of object listings or contents are running.
     pub(crate) async fn run_inspection<T: Send + 'static>(
         &self,
-        client_budget: &ClientBudget,
         read: impl FnOnce(&dyn SnapshotSource, u64) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let slot = self.work.inspections.acquire(client_budget.client).await?;
+        let slot = self.work.inspections.acquire(self.client).await?;
         let reads = self.cluster.reads().clone();
         let work = |cancellation: CancellationToken| async move {
             let (now_ms, source) = reads.time_and_snapshot_source().await?;

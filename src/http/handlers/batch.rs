@@ -24,13 +24,12 @@ use tallykeep_primitives::error::{Error, Result};
 use super::audit::entries;
 use super::limits::{check, reserve};
 use crate::base::body::{Payload, too_large};
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
 use crate::base::parameters::LogBatchParameters;
 use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::middleware::tail;
@@ -96,10 +95,9 @@ pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) ->
 /// or an exceeded quota fails the whole request. These formats also allow larger requests, because a shipper's batch
 /// size cannot be controlled. The response is kept short, because some shippers reject long ones.
 pub(crate) async fn append_batch(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
     header: KeyHeader,
-    client_budget: ClientBudget,
     rules: LogBatchParameters,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> HttpResult {
@@ -117,13 +115,12 @@ pub(crate) async fn append_batch(
             let entry = entry.map(|entry| entry.into_command(shard.clone()));
             // A mapping can expand a short event into a long entry.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
-            client_budget.memory.grow(bytes.saturating_sub(item.len()))?;
+            api.request_memory.grow(bytes.saturating_sub(item.len()))?;
             Ok(entry)
         };
         Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
     };
-    let (items, is_batch) =
-        body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
+    let (items, is_batch) = body.parse_entries(api.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
         require_all_ok(&items)?;
         append_in_chunks(&api, key, items.into_iter().flatten()).await?;

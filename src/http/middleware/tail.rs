@@ -25,13 +25,8 @@ use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 use crate::routing::target::Target;
 
-/// A cheap handle that publishes completed requests to the clients of `/admin/tail`.
-#[derive(Clone)]
+/// Publishes completed requests to the clients of `/admin/tail`.
 pub(crate) struct Tail {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     /// The number of connected `/admin/tail` clients.
     watchers: AtomicUsize,
     slots: Arc<Budget>,
@@ -63,37 +58,36 @@ pub(crate) struct Subject {
 
 /// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
-    pub(crate) tail: Tail,
+    pub(crate) tail: Arc<Tail>,
     pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
     _slot: Arc<Permit>,
 }
 
 impl Tail {
     /// Creates the publisher for the node with the id `node`. `now_ms` reads the cluster's clock.
-    pub(crate) fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        let shared = Shared {
+    pub(crate) fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
             watchers: AtomicUsize::new(0),
             slots: Budget::new("tails", TAILS_MAX),
             events: broadcast::Sender::new(TAIL_QUEUE_MAX),
             ended: CancellationToken::new(),
             node,
             now_ms: Box::new(now_ms),
-        };
-        Self { shared: Arc::new(shared) }
+        })
     }
 
     /// Ends the streamed responses of all `/admin/tail` clients.
     pub(crate) fn close(&self) {
-        self.shared.ended.cancel();
+        self.ended.cancel();
     }
 
     /// Completes when the node starts to shut down.
     pub(crate) async fn wait_for_shutdown(&self) {
-        self.shared.ended.cancelled().await;
+        self.ended.cancelled().await;
     }
 
     fn has_subscribers(&self) -> bool {
-        self.shared.watchers.load(Ordering::Relaxed) > 0
+        self.watchers.load(Ordering::Relaxed) > 0
     }
 
     /// Captures a request's details if there are tail clients. Requests for `/admin/tail` itself are skipped.
@@ -144,8 +138,8 @@ impl Tail {
         let [binding, class, endpoint] = labels;
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let request = TailedRequest {
-            time: (self.shared.now_ms)(),
-            node: self.shared.node,
+            time: (self.now_ms)(),
+            node: self.node,
             // Clients can send methods of any length.
             method: method.as_str().chars().take(32).collect(),
             endpoint: endpoint.to_owned(),
@@ -170,15 +164,15 @@ impl Tail {
                 ..request.clone()
             };
             // The last tail client may have disconnected.
-            let _ = self.shared.events.send(Arc::new(event));
+            let _ = self.events.send(Arc::new(event));
         }
     }
 
     /// Subscribes a client of `/admin/tail`. Fails if the client exceeds its share of subscriptions.
-    pub(crate) fn subscribe(&self, client: Client) -> Result<Watcher> {
-        let slot = self.shared.slots.try_acquire(client, 1)?;
-        let events = self.shared.events.subscribe();
-        self.shared.watchers.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn subscribe(self: &Arc<Self>, client: Client) -> Result<Watcher> {
+        let slot = self.slots.try_acquire(client, 1)?;
+        let events = self.events.subscribe();
+        self.watchers.fetch_add(1, Ordering::Relaxed);
         metrics().tail_clients.inc();
         Ok(Watcher { tail: self.clone(), events, _slot: slot })
     }
@@ -196,7 +190,7 @@ impl Subject {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.tail.shared.watchers.fetch_sub(1, Ordering::Relaxed);
+        self.tail.watchers.fetch_sub(1, Ordering::Relaxed);
         metrics().tail_clients.dec();
     }
 }

@@ -4,6 +4,7 @@
 //! Requests without a route are counted as `other`.
 
 use std::ptr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
@@ -39,7 +40,7 @@ pub(crate) struct Traffic {
     routes: Vec<Vec<Endpoint>>,
     /// The metrics of requests that match no route.
     other: Endpoint,
-    pub(crate) tail: Tail,
+    pub(crate) tail: Arc<Tail>,
     tracer: Tracer,
     request_log: RequestLog,
 }
@@ -73,7 +74,7 @@ impl Traffic {
     pub(crate) fn new(
         routes: impl Iterator<Item = &'static Route>,
         bindings: &Bindings,
-        tail: Tail,
+        tail: Arc<Tail>,
         telemetry: Telemetry,
     ) -> Self {
         let routes = routes.map(|route| match route.object_class() {

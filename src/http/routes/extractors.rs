@@ -5,10 +5,9 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, Uri};
 
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
 use crate::base::parameters::Parameters;
 use crate::base::stream::DetectsTruncation;
-use crate::context::api::ApiState;
+use crate::context::api::{ApiState, ClientApi};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::audit::proof::TargetLog;
@@ -38,7 +37,7 @@ impl<T: Parameters> Extractor for T {
 impl<const MAX: usize> Extractor for Payload<MAX> {}
 impl Extractor for ApiState {}
 impl Extractor for Call {}
-impl Extractor for ClientBudget {}
+impl Extractor for ClientApi {}
 impl Extractor for DetectsTruncation {}
 impl Extractor for HeaderMap {}
 impl Extractor for KeyHeader {}

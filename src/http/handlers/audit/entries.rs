@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::{Body, HttpBody};
-use axum::extract::State;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
@@ -14,32 +13,30 @@ use uuid::Uuid;
 
 use tallykeep_api_types::LogResponse;
 use tallykeep_machine::{Operation, OperationResult, Outcome, Snapshot};
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::Error;
 use tallykeep_query::page;
-use tallykeep_query::{Cursor, Page, Scope, archived_until};
+use tallykeep_query::{Cursor, Page, archived_until};
 
 use crate::base::body::Payload;
 use crate::base::budget::Permit;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
 use crate::base::parameters::LogParameters;
 use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
-use crate::context::api::{Api, ApiState};
+use crate::context::api::ClientApi;
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
-use crate::middleware::auth::{describe_filter, with_audit_details};
+use crate::middleware::auth::{describe_filter, set_audit_details};
 
 /// `POST /log`: appends an entry to the shard named in the URL path. If the path names no shard, uses the daily shard
 /// for the timestamp that the leader assigns.
 ///
 /// In that case, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
 pub(crate) async fn append_entry(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
     header: KeyHeader,
-    client_budget: ClientBudget,
     rules: LogParameters,
     body: Payload,
 ) -> HttpResult {
@@ -48,7 +45,7 @@ pub(crate) async fn append_entry(
     let mapping = json::Mapping::for_entry(rules)?;
     let tenants = scope.tenant_rule();
     let read = |body: &[u8]| mapping.map_event(body, tenants, scope.restrictions.token_id());
-    let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
+    let entry = body.parse_entries(api.client, &api.work.long_bodies, read).await?;
     let operation = Operation::Log(entry.into_command(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {
@@ -58,33 +55,12 @@ pub(crate) async fn append_entry(
 }
 
 /// `POST /query`: returns matching entries from the shard named in the URL path, or from all shards in the time range.
-pub(crate) async fn query_entries(
-    State(api): ApiState,
-    scope: ObjectScope,
-    client_budget: ClientBudget,
-    body: Payload,
-) -> HttpResult {
-    let mut query = body.parse(json::parse_query_body)?;
-    let scope = scope.query_scope(&mut query.filter)?;
-    let what = describe_filter(&query.filter);
-    let page = read_page(&api, client_budget, scope, query).await;
-    Ok(with_audit_details(page, what))
-}
-
-/// Builds the response for a stored entry with this id.
-pub(crate) fn to_log_response(id: [u8; 16]) -> LogResponse {
-    LogResponse { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
-}
-
-async fn read_page(
-    api: &Api,
-    ClientBudget { client, memory }: ClientBudget,
-    scope: Scope,
-    body: json::QueryBody,
-) -> Result<Response> {
-    let json::QueryBody { filter, limit, cursor } = body;
+pub(crate) async fn query_entries(api: ClientApi, scope: ObjectScope, body: Payload) -> HttpResult {
+    let json::QueryBody { mut filter, limit, cursor } = body.parse(json::parse_query_body)?;
+    let scope = scope.query_scope(&mut filter)?;
+    set_audit_details(describe_filter(&filter));
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, None)).transpose()?;
-    let (node, mut budget) = (api.cluster.clone(), PageBudget::new(memory));
+    let (node, mut budget) = (api.cluster.clone(), PageBudget::new(&api));
     let read = move |snapshot: &dyn Snapshot| {
         let mut reserve = |bytes| budget.try_reserve(bytes);
         let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut reserve);
@@ -96,8 +72,13 @@ async fn read_page(
             None => Ok((page, archived_ms)),
         }
     };
-    let (page, archived_ms) = api.run_query(client, read).await?;
+    let (page, archived_ms) = api.run_query(read).await?;
     Ok(page_response(page, archived_ms))
+}
+
+/// Builds the response for a stored entry with this id.
+pub(crate) fn to_log_response(id: [u8; 16]) -> LogResponse {
+    LogResponse { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
 }
 
 /// The memory budget of a page of results. When the budget cannot grow, the page ends early and returns a cursor.
@@ -110,8 +91,8 @@ pub(super) struct PageBudget {
 }
 
 impl PageBudget {
-    pub(super) fn new(memory: Arc<Permit>) -> Self {
-        Self { memory, bytes: RESPONSE_BYTES_FREE, error: None }
+    pub(super) fn new(api: &ClientApi) -> Self {
+        Self { memory: api.request_memory.clone(), bytes: RESPONSE_BYTES_FREE, error: None }
     }
 
     /// Reserves memory for a page of `bytes` in total. Returns false if the memory is not available.
@@ -170,7 +151,7 @@ impl HttpBody for PageBody {
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if self.left == 0 {
             return Poll::Ready(None);
         }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
@@ -24,12 +23,11 @@ use tallykeep_runtime::background;
 
 use super::proof::{self, TargetLog};
 use crate::base::budget::Permit;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::parameters::{ExportParameters, Format, parse_export};
 use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::ClientApi;
 use crate::context::scope::ObjectScope;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
@@ -42,26 +40,21 @@ type Chunk = io::Result<Option<Vec<Bytes>>>;
 
 /// `GET /export`: exports the shard named in the URL path, or all shards in the time range.
 pub(crate) async fn export_entries(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
-    client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
 ) -> HttpResult {
     let mut parameters = parse_export(uri.query().unwrap_or_default())?;
     let scope = scope.query_scope(&mut parameters.filter)?;
-    start_export(&api, &client_budget, scope, parameters).await
+    start_export(&api, scope, parameters).await
 }
 
 /// `GET /ledger`: exports the whole ledger, oldest entry first.
-pub(crate) async fn export_ledger(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    _: DetectsTruncation,
-) -> HttpResult {
+pub(crate) async fn export_ledger(api: ClientApi, _: DetectsTruncation) -> HttpResult {
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let parameters = ExportParameters { format: Format::Ndjson, filter };
-    start_export(&api, &client_budget, Scope::Object(ledger::object_ref()), parameters).await
+    start_export(&api, Scope::Object(ledger::object_ref()), parameters).await
 }
 
 /// Returns a layer that compresses exports for clients that accept gzip. Uses the fastest level, to leave CPU time for
@@ -71,13 +64,8 @@ pub(crate) fn gzip_layer() -> CompressionLayer {
 }
 
 /// Opens a snapshot and starts to stream its entries.
-async fn start_export(
-    api: &Api,
-    client_budget: &ClientBudget,
-    scope: Scope,
-    parameters: ExportParameters,
-) -> HttpResult {
-    let claim = api.work.exports.try_acquire(client_budget.client, 1)?;
+async fn start_export(api: &ClientApi, scope: Scope, parameters: ExportParameters) -> HttpResult {
+    let claim = api.work.exports.try_acquire(api.client, 1)?;
     let snapshot = api.cluster.reads().snapshot().await?;
     let ExportParameters { format, filter } = parameters;
     let archived_ms = tallykeep_query::archived_until(api.cluster.state(), &scope, &filter);
@@ -117,12 +105,11 @@ fn prefetch<T: Send + 'static>(
 
 /// `…/tlog/bundle`: exports a whole log, with everything that is needed to verify it offline.
 pub(crate) async fn export_bundle(
-    State(api): ApiState,
+    api: ClientApi,
     TargetLog(object): TargetLog,
-    client_budget: ClientBudget,
     _: DetectsTruncation,
 ) -> HttpResult {
-    let claim = api.work.exports.try_acquire(client_budget.client, 1)?;
+    let claim = api.work.exports.try_acquire(api.client, 1)?;
     let bundle = api.cosign.open_bundle(&object, 0).await?;
     let mut bundle = bundle.ok_or_else(proof::shard_not_found)?;
     Ok(stream_response(claim, Format::Ndjson, move || bundle.next_lines()))

@@ -3,9 +3,8 @@
 //! A request reads a page, like a query. If the page is empty, the request releases its query slot, waits for new
 //! entries on this node, and reads again.
 
-use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::select;
@@ -19,13 +18,12 @@ use tallykeep_runtime::deadline;
 
 use super::entries::{PageBudget, entries_response};
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
-use crate::base::error::HttpResult;
+use crate::base::error::{HttpResult, Problem};
 use crate::base::json::{self, FeedBody};
 use crate::bounds::FEED_PAUSE;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ClientApi};
 use crate::context::scope::ObjectScope;
-use crate::middleware::auth::{VisibleLogs, describe_filter, with_audit_details};
+use crate::middleware::auth::{VisibleLogs, describe_filter, set_audit_details};
 use crate::middleware::traffic::LongPollTime;
 
 /// The `action` of the admin audit log entries that record feed requests.
@@ -33,20 +31,19 @@ const FEED_ACTION: &str = "feed.post";
 
 /// `POST /feed`: returns the next page of the feed, optionally waiting for new entries.
 pub(crate) async fn read_feed(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
-    client_budget: ClientBudget,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
     let mut body = body.parse(json::parse_feed_body)?;
     let namespace = scope.namespace.clone();
     scope.query_scope(&mut body.filter)?;
-    let what = describe_filter(&body.filter);
+    set_audit_details(describe_filter(&body.filter));
     let began = Instant::now();
     let mut read_at = began;
-    let page = long_poll(&api, &namespace, &client_budget, &headers, body, &mut read_at).await;
-    let mut response = with_audit_details(page, what);
+    let page = long_poll(&api, &namespace, &headers, body, &mut read_at).await;
+    let mut response = page.map_err(Problem).into_response();
     response.extensions_mut().insert(LongPollTime(read_at - began));
     Ok(response)
 }
@@ -54,9 +51,8 @@ pub(crate) async fn read_feed(
 /// Reads the feed until there are entries to send, or the wait times out. Sets `wait_ended_at` each time a wait for new
 /// entries ends.
 async fn long_poll(
-    api: &Api,
+    api: &ClientApi,
     namespace: &Namespace,
-    client_budget: &ClientBudget,
     headers: &HeaderMap,
     mut body: FeedBody,
     wait_ended_at: &mut Instant,
@@ -65,10 +61,10 @@ async fn long_poll(
     loop {
         // Checked on each iteration, because a token may expire or be revoked while its request waits.
         let logs = api.guard.visible_logs(headers)?;
-        let page = deadline::scope(read_page(api, namespace, client_budget, logs, &body));
+        let page = deadline::scope(read_page(api, namespace, logs, &body));
         let Page { items, cursor, more } = page.await?;
         if items.is_empty() && !more && Instant::now() < until {
-            let _waiting = api.work.feeds.try_acquire(client_budget.client, 1)?;
+            let _waiting = api.work.feeds.try_acquire(api.client, 1)?;
             let has_grown = select! {
                 biased;
                 () = api.tail.wait_for_shutdown() => false,
@@ -109,14 +105,13 @@ struct Page {
 }
 
 async fn read_page(
-    api: &Api,
+    api: &ClientApi,
     namespace: &Namespace,
-    ClientBudget { client, memory }: &ClientBudget,
     logs: VisibleLogs,
     body: &FeedBody,
 ) -> Result<Page> {
     let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
-    let (namespace, budget) = (namespace.clone(), PageBudget::new(memory.clone()));
+    let (namespace, budget) = (namespace.clone(), PageBudget::new(api));
     let mut sink = PageBuilder { namespace, logs, limit, budget, items: Vec::new(), bytes: 0 };
     let read = move |snapshot: &dyn Snapshot| {
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
@@ -128,7 +123,7 @@ async fn read_page(
             None => Ok(Page { items: sink.items, cursor, more }),
         }
     };
-    api.run_query(*client, read).await
+    api.run_query(read).await
 }
 
 /// Collects the items of a feed page, up to the limits on count, size and memory.

@@ -5,8 +5,6 @@
 
 use std::io;
 
-use axum::extract::State;
-
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
 use tallykeep_machine::{
@@ -14,22 +12,20 @@ use tallykeep_machine::{
     daily_shard,
 };
 use tallykeep_primitives::bounds::IMPORT_CURSOR_CHARS_MAX;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::opaque;
 
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult};
 use crate::base::json;
 use crate::base::parameters::ImportParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ClientApi};
 
 /// `POST /admin/import[?binding=NAME][&keepExpired=true][&dryRun=true]`: imports a batch of entries.
 pub(crate) async fn import_entries(
-    State(api): ApiState,
-    client_budget: ClientBudget,
+    api: ClientApi,
     ImportParameters { binding, keep_expired, dry_run }: ImportParameters,
     body: Payload,
 ) -> HttpResult {
@@ -53,7 +49,7 @@ pub(crate) async fn import_entries(
         0 => (Vec::new(), progress),
         _ if dry_run => {
             let (node, namespace) = (api.cluster.clone(), namespace.clone());
-            api.run_inspection(&client_budget, move |source, now_ms| {
+            api.run_inspection(move |source, now_ms| {
                 let view =
                     DryRunView { snapshot: &*source.snapshot_without_cells(), state: node.state() };
                 dry_run::simulate_import(&view, now_ms, &namespace, &import, progress)
@@ -75,7 +71,7 @@ pub(crate) async fn import_entries(
 fn parse_cursor(cursor: &str, dry_run: bool) -> Result<DryRunCursor> {
     let progress = opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run);
     let message = "cursor must come from a dry run, and is only allowed in a dry run";
-    progress.ok_or_else(|| Error::new(Code::BadCursor, message))
+    progress.ok_or_else(|| opaque::bad_cursor(message))
 }
 
 /// Assigns an entry to the daily shard for its timestamp.

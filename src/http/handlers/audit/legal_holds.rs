@@ -18,7 +18,7 @@ use crate::base::parameters::check_name;
 use crate::base::percent::percent_decode;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::with_audit_details;
+use crate::middleware::auth::set_audit_details;
 
 /// `GET /admin/legal-holds`: lists the active legal holds.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
@@ -33,16 +33,16 @@ pub(crate) async fn list(State(api): ApiState) -> HttpResult {
 /// `PUT /admin/legal-holds/{name}`: creates or replaces a legal hold.
 pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
     let new: NewLegalHold = body.parse_strict()?;
-    let what = json!(&new);
     let start_ms = new.start_time.map_or(0, TimeMs::get);
     let end_ms = new.end_time.map_or(TIME_MS_MAX, TimeMs::get);
     if end_ms < start_ms {
         let why = format!("startTime {start_ms} is after endTime {end_ms}");
         return Err(Problem(Error::invalid_field(why)));
     }
+    set_audit_details(json!(&new));
     let hold = LegalHold { start_ms, end_ms, reason: new.reason.into() };
-    let set = set_hold(&api, &uri, Some(hold)).await;
-    Ok(with_audit_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
+    set_hold(&api, &uri, Some(hold)).await?;
+    Ok(json_response(&SuccessResponse { success: true }))
 }
 
 /// `DELETE /admin/legal-holds/{name}`: ends a legal hold.

@@ -22,11 +22,10 @@ use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH, Tile};
 
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
 use crate::base::parameters::{ProofParameters, invalid_parameter};
 use crate::base::response::json_response;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::scope::ObjectScope;
 use crate::routing::target::Target;
 
@@ -36,34 +35,27 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// `GET /proof`: returns an inclusion proof for the entry with the given id.
 pub(crate) async fn get_entry_proof(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
-    client_budget: ClientBudget,
     entry: ProofParameters,
 ) -> HttpResult {
     let mut filter = Filter::default();
     let scope = scope.query_scope(&mut filter)?;
-    prove(&api, &client_budget, scope, filter, entry).await
+    prove(&api, scope, filter, entry).await
 }
 
 /// `GET /ledger/proof`: returns an inclusion proof for an event of the ledger.
-pub(crate) async fn get_ledger_proof(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    entry: ProofParameters,
-) -> HttpResult {
-    prove(&api, &client_budget, Scope::Object(ledger::object_ref()), Filter::default(), entry).await
+pub(crate) async fn get_ledger_proof(api: ClientApi, entry: ProofParameters) -> HttpResult {
+    prove(&api, Scope::Object(ledger::object_ref()), Filter::default(), entry).await
 }
 
 async fn prove(
-    api: &Api,
-    client_budget: &ClientBudget,
+    api: &ClientApi,
     scope: Scope,
     filter: Filter,
     ProofParameters { id, timestamp }: ProofParameters,
 ) -> HttpResult {
-    let found =
-        find_entry(api, client_budget, scope, filter, &id, timestamp.map(TimeMs::get)).await?;
+    let found = find_entry(api, scope, filter, &id, timestamp.map(TimeMs::get)).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file_response(TEXT, proof.to_text().into()))
 }
@@ -71,8 +63,7 @@ async fn prove(
 /// Finds the entry with this id. `at_ms` is its timestamp, required if the id does not encode one. An entry that does
 /// not match the text fields of `filter` gets the same error as one that does not exist.
 pub(crate) async fn find_entry(
-    api: &Api,
-    client_budget: &ClientBudget,
+    api: &ClientApi,
     scope: Scope,
     filter: Filter,
     id: &str,
@@ -100,7 +91,7 @@ pub(crate) async fn find_entry(
         };
         Err(Error::new(Code::UnknownEntry, message))
     };
-    api.run_inspection(client_budget, find).await
+    api.run_inspection(find).await
 }
 
 /// Extracts the timestamp from a UUIDv7, in ms since the Unix epoch.
@@ -110,12 +101,8 @@ fn uuid_time_ms(id: &str) -> Option<u64> {
 }
 
 /// `…/tlog/checkpoint`: returns the signed size and root hash of a shard's Merkle tree.
-pub(crate) async fn get_checkpoint(
-    State(api): ApiState,
-    TargetLog(object): TargetLog,
-    client_budget: ClientBudget,
-) -> HttpResult {
-    let shard = read_shard(&api, object.clone(), &client_budget).await?;
+pub(crate) async fn get_checkpoint(api: ClientApi, TargetLog(object): TargetLog) -> HttpResult {
+    let shard = read_shard(&api, object.clone()).await?;
     let request = SignRequest::at_least(&object, shard.number, shard.next_sequence);
     let signed = api.cosign.checkpoint(request).await?;
     let signed = match shard.number {
@@ -133,12 +120,8 @@ pub(crate) async fn get_witnessed_checkpoint(State(api): ApiState) -> HttpResult
 }
 
 /// `…/tlog/policy`: returns the trust policy, which lists the keys that verify a shard's checkpoints.
-pub(crate) async fn get_trust_policy(
-    State(api): ApiState,
-    TargetLog(object): TargetLog,
-    client_budget: ClientBudget,
-) -> HttpResult {
-    let shard = read_shard(&api, object, &client_budget).await?;
+pub(crate) async fn get_trust_policy(api: ClientApi, TargetLog(object): TargetLog) -> HttpResult {
+    let shard = read_shard(&api, object).await?;
     Ok(file_response(TEXT, api.cosign.trust_policy(&shard).await?.to_text().into()))
 }
 
@@ -153,12 +136,7 @@ pub(crate) async fn endorse_keys(State(api): ApiState, body: Payload) -> HttpRes
 
 /// `…/tlog/tile/…`: returns a tile of hashes or leaves of a shard's Merkle tree. A complete tile never changes, so it
 /// may be cached until the log's last entry expires. After that, a new log may reuse the URL.
-pub(crate) async fn get_tile(
-    State(api): ApiState,
-    TargetLog(object): TargetLog,
-    client_budget: ClientBudget,
-    uri: Uri,
-) -> HttpResult {
+pub(crate) async fn get_tile(api: ClientApi, TargetLog(object): TargetLog, uri: Uri) -> HttpResult {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
     let tile = tile.ok_or_else(|| Error::not_found("invalid tile path"))?;
     let namespace = object.namespace;
@@ -169,7 +147,7 @@ pub(crate) async fn get_tile(
         let bytes = tree::tile(&*snapshot, &shard, tile).map_err(Error::read_failed)?;
         Ok(bytes.map(|bytes| (bytes, shard)))
     };
-    let found = api.run_inspection(&client_budget, read_tile).await?;
+    let found = api.run_inspection(read_tile).await?;
     let (bytes, shard) =
         found.ok_or_else(|| Error::not_found("the tree does not have this tile yet"))?;
     let mut response = file_response("application/octet-stream", bytes);
@@ -202,8 +180,8 @@ impl FromRequestParts<Arc<Api>> for TargetLog {
 }
 
 /// Reads the metadata of an audit shard. Fails if the shard does not exist.
-async fn read_shard(api: &Api, object: ObjectRef, client_budget: &ClientBudget) -> Result<Shard> {
-    api.run_inspection(client_budget, move |source, _| {
+async fn read_shard(api: &ClientApi, object: ObjectRef) -> Result<Shard> {
+    api.run_inspection(move |source, _| {
         let shard = tree::load_shard(&*source.snapshot_without_cells(), &object);
         shard.map_err(Error::read_failed)?.ok_or_else(shard_not_found)
     })

@@ -5,7 +5,6 @@
 //! nodes then erase the text from their files, and clients poll for completion with a request that is not recorded.
 
 use axum::extract::State;
-use axum::response::Response;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::Instant;
@@ -32,70 +31,60 @@ use tallykeep_tlog::RedactedEntry;
 
 use super::proof::{TargetLog, find_entry};
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
 use crate::base::parameters::ErasureParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::calls::{COPIES, report_copies};
-use crate::middleware::auth::{describe_filter, with_audit_details};
+use crate::middleware::auth::{describe_filter, set_audit_details};
 
 /// `POST /admin/redactions/{object}`: redacts one entry. If the entry is already redacted, the request starts another
 /// erasure, in case the text has reappeared in a node's files.
 pub(crate) async fn redact(
-    State(api): ApiState,
+    api: ClientApi,
     TargetLog(object): TargetLog,
-    client_budget: ClientBudget,
     body: Payload,
 ) -> HttpResult {
     api.guard.record.check_writable(None, Some(&object))?;
     let new: NewRedaction = body.parse_strict()?;
-    let what = json!(&new);
-    let redaction = async {
-        let at_ms = new.timestamp.map(TimeMs::get);
-        let (scope, filter) = (Scope::Object(object.clone()), Filter::default());
-        let (namespace, mut tally) = (object.namespace, Summary::default());
-        let found = find_entry(&api, &client_budget, scope, filter, &new.id, at_ms).await;
-        let index = match found {
-            Err(error) if error.code == Code::UnknownEntry => None,
-            found => Some(found?.sequence),
-        };
-        let entry = index.map(|index| RedactedEntry { index, id: new.id.to_string() });
-        redact_entries(&api, &object, entry.as_slice(), &mut tally).await?;
-        let filter = Filter { start_ms: at_ms, end_ms: at_ms, ..Filter::default() };
-        let id = Some(new.id.to_string());
-        let criteria = Criteria { filter, log: Some(object), id, index, is_dry_run: false };
-        let done = redact_archived(&api, &client_budget, namespace, criteria, None, &mut tally);
-        done.await.map_err(partial_redaction_error)?;
-        let archive_errors = tally.total.archive_errors;
-        let ledger = match tally.status.unwrap_or(RedactStatus::Rejected(Rejection::UnknownEntry)) {
-            RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
-            RedactStatus::Rejected(rejection) => {
-                let mut error = error::from_rejection(rejection);
-                error.message.extend(archive_errors.iter().map(|file| format!("; {file}")));
-                return Err(error);
-            }
-        };
-        let erasure = start_erasure(&api).await.map_err(partial_redaction_error)?;
-        let is_erasing = deadline::scope(is_archive_pending(&api)).await;
-        let pending_archive = is_erasing.map_err(partial_redaction_error)?;
-        let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
-        let done =
-            api::Redaction { ledger, erasure, pending_nodes, pending_archive, archive_errors };
-        Ok(json_response(&done))
+    set_audit_details(json!(&new));
+    let at_ms = new.timestamp.map(TimeMs::get);
+    let (scope, filter) = (Scope::Object(object.clone()), Filter::default());
+    let (namespace, mut tally) = (object.namespace, Summary::default());
+    let found = find_entry(&api, scope, filter, &new.id, at_ms).await;
+    let index = match found {
+        Err(error) if error.code == Code::UnknownEntry => None,
+        found => Some(found?.sequence),
     };
-    Ok(with_audit_details(redaction.await, what))
+    let entry = index.map(|index| RedactedEntry { index, id: new.id.to_string() });
+    redact_entries(&api, &object, entry.as_slice(), &mut tally).await?;
+    let filter = Filter { start_ms: at_ms, end_ms: at_ms, ..Filter::default() };
+    let id = Some(new.id.to_string());
+    let criteria = Criteria { filter, log: Some(object), id, index, is_dry_run: false };
+    let done = redact_archived(&api, namespace, criteria, None, &mut tally);
+    done.await.map_err(partial_redaction_error)?;
+    let archive_errors = tally.total.archive_errors;
+    let ledger = match tally.status.unwrap_or(RedactStatus::Rejected(Rejection::UnknownEntry)) {
+        RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
+        RedactStatus::Rejected(rejection) => {
+            let mut error = error::from_rejection(rejection);
+            error.message.extend(archive_errors.iter().map(|file| format!("; {file}")));
+            return Err(Problem(error));
+        }
+    };
+    let erasure = start_erasure(&api).await.map_err(partial_redaction_error)?;
+    let is_erasing = deadline::scope(is_archive_pending(&api)).await;
+    let pending_archive = is_erasing.map_err(partial_redaction_error)?;
+    let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
+    let done = api::Redaction { ledger, erasure, pending_nodes, pending_archive, archive_errors };
+    Ok(json_response(&done))
 }
 
 /// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
-pub(crate) async fn redact_matching(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    body: Payload,
-) -> HttpResult {
+pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult {
     let source = Source::new(body.bytes());
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::build_filter(&source, new.filter())?;
@@ -119,15 +108,15 @@ pub(crate) async fn redact_matching(
     let redaction = async {
         // The cluster comes first, so that an entry that expires meanwhile is found in the archive.
         if from.is_none() {
-            redact_selected(&api, &client_budget, selection, &mut tally).await?;
+            redact_selected(&api, selection, &mut tally).await?;
         }
         let criteria = Criteria { filter, log, is_dry_run: new.dry_run, ..Criteria::default() };
         let (namespace, from) = (binding.namespace.id(), from.or(Some((0, 0))));
-        redact_archived(&api, &client_budget, namespace, criteria, from, &mut tally).await?;
+        redact_archived(&api, namespace, criteria, from, &mut tally).await?;
         if new.dry_run { Ok(None) } else { start_erasure(&api).await.map(Some) }
     };
     let done = redaction.await;
-    Ok(tally.into_response(done, what))
+    tally.into_response(done, what)
 }
 
 /// Parses the shard number and the index at which the search of the archive resumes.
@@ -164,7 +153,7 @@ pub(crate) async fn repeat_redactions(State(api): ApiState, body: Payload) -> Ht
         start_erasure(&api).await.map(Some)
     };
     let done = redaction.await;
-    Ok(tally.into_response(done, json!({"reason": reason})))
+    tally.into_response(done, json!({"reason": reason}))
 }
 
 /// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest, and
@@ -232,13 +221,12 @@ fn validate_filter(filter: &Filter) -> Result<()> {
 
 /// Redacts the selected entries of the cluster. A dry run only counts them.
 async fn redact_selected(
-    api: &Api,
-    client_budget: &ClientBudget,
+    api: &ClientApi,
     mut selection: Selection,
     tally: &mut Summary,
 ) -> Result<()> {
     while !selection.is_done() {
-        let step = api.run_inspection(client_budget, move |source, _| {
+        let step = api.run_inspection(move |source, _| {
             let selected = selection.step(&*source.snapshot_without_cells());
             Ok((selected.map_err(Error::read_failed)?, selection))
         });
@@ -262,8 +250,7 @@ async fn redact_selected(
 /// Redacts the matching entries that only the archive has. A dry run only counts them. If `from` is given, the search
 /// begins at that position, and may end with a cursor.
 async fn redact_archived(
-    api: &Api,
-    client_budget: &ClientBudget,
+    api: &ClientApi,
     namespace: NamespaceId,
     criteria: Criteria,
     from: Option<(u64, u64)>,
@@ -271,7 +258,7 @@ async fn redact_archived(
 ) -> Result<()> {
     let settings = deadline::scope(api.cluster.read(Settings::load)).await?;
     let Some(url) = settings.archive else { return Ok(()) };
-    let _slot = deadline::scope(api.work.exports.acquire(client_budget.client)).await?;
+    let _slot = deadline::scope(api.work.exports.acquire(api.client)).await?;
     let opened = Search::open(&api.cosign, &url, criteria).await;
     let report = |error| tally.total.archive_errors.push(format!("cannot search {url}: {error}"));
     let Ok(mut search) = opened.map_err(report) else { return Ok(()) };
@@ -395,15 +382,17 @@ impl Summary {
         self,
         result: Result<Option<u64>>,
         mut details: serde_json::Value,
-    ) -> Response {
+    ) -> HttpResult {
         let Self { total, is_dry_run, .. } = self;
         details["redacted"] = json!(total.redacted);
         details["held"] = json!(total.held);
-        let response = match result {
+        set_audit_details(details);
+        match result {
             Ok(erasure) => Ok(json_response(&Redactions { erasure, ..total })),
-            Err(error) if !is_dry_run && total.redacted > 0 => Err(partial_redaction_error(error)),
-            Err(error) => Err(error),
-        };
-        with_audit_details(response, details)
+            Err(error) if !is_dry_run && total.redacted > 0 => {
+                Err(Problem(partial_redaction_error(error)))
+            }
+            Err(error) => Err(Problem(error)),
+        }
     }
 }

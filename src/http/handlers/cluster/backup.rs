@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 
-use axum::extract::State;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::IntoResponse;
 
@@ -10,15 +9,14 @@ use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
 use tallykeep_api_types::cluster::backup;
 use tallykeep_raft::Backup;
 
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::stream::{self, ChunkSender, ClientError};
-use crate::context::api::ApiState;
+use crate::context::api::ClientApi;
 
 /// Creates a backup and starts streaming it. The backup's temporary files are deleted when the transfer ends or the
 /// client disconnects.
-pub(crate) async fn get_backup(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
-    let claim = api.work.backups.try_acquire(client_budget.client, 1)?;
+pub(crate) async fn get_backup(api: ClientApi) -> HttpResult {
+    let claim = api.work.backups.try_acquire(api.client, 1)?;
     let cluster = api.cluster.clone();
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;
     let contents = backup.manifest();

@@ -13,13 +13,12 @@ use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
 
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
 use crate::base::parameters::{ObjectParameters, ObjectsParameters, invalid_parameter};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
@@ -43,11 +42,7 @@ pub(crate) async fn list_bindings(State(api): ApiState) -> HttpResult {
 }
 
 /// `GET /admin/objects`: lists the objects of a binding, ordered by id.
-pub(crate) async fn list_objects(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    query: ObjectsParameters,
-) -> HttpResult {
+pub(crate) async fn list_objects(api: ClientApi, query: ObjectsParameters) -> HttpResult {
     let binding = api.bindings.find(&query.binding)?;
     let prefix = query.prefix.unwrap_or_default();
     if prefix.len() > OBJECT_NAME_BYTES_MAX {
@@ -59,7 +54,7 @@ pub(crate) async fn list_objects(
     let namespace = binding.namespace.id();
     let (retention_ms, quota) = retention_and_quota(&api, namespace).await?;
     let ObjectPage { objects, cursor } = api
-        .run_inspection(&client_budget, move |source, _| {
+        .run_inspection(move |source, _| {
             objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
         })
         .await?;
@@ -81,8 +76,7 @@ async fn retention_and_quota(
 
 /// `GET /admin/objects/{binding}/…`: returns one object, with a page of its storage.
 pub(crate) async fn show_object(
-    State(api): ApiState,
-    client_budget: ClientBudget,
+    api: ClientApi,
     target: Target,
     query: ObjectParameters,
 ) -> HttpResult {
@@ -93,7 +87,7 @@ pub(crate) async fn show_object(
     let asked = object.name.clone();
     let (retention_ms, quota) = retention_and_quota(&api, object.namespace).await?;
     let shown = api
-        .run_inspection(&client_budget, move |source, _| {
+        .run_inspection(move |source, _| {
             objects::show(source, &object, most, cursor.as_ref(), retention_ms)
         })
         .await?;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::response::Response;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -28,10 +27,10 @@ use tallykeep_tls::{Authority, Files, Fingerprint};
 
 use super::tokens;
 use crate::base::body::Payload;
-use crate::base::error;
+use crate::base::error::{self, HttpResult};
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::{SharedFiles, with_audit_details};
+use crate::middleware::auth::{SharedFiles, add_audit_detail, set_audit_details};
 
 /// Timeout for a connection to a joining machine, including the DNS lookup.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,96 +40,88 @@ pub(crate) async fn create_token(
     State(api): ApiState,
     headers: HeaderMap,
     body: Payload,
-) -> Response {
-    let mut what = json!({});
-    let created = async {
-        let NewJoinToken { replaces, ttl_ms } = body.parse_strict()?;
-        let ca_sha256 = read_ca_fingerprint(&api).await?;
-        // A joining machine receives the CA's key, which grants more than the scope `admin`.
-        if !api.guard.is_operator(&headers) {
-            let message = "only the operator's token can create a join token";
-            return Err(Error::new(Code::OperatorRequired, message));
-        }
-        let members = current_members(&api).await?;
-        require_member(&members, replaces)?;
-        // The replaced node stops responding before the new node has received its last response.
-        let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
-        let address = members.into_iter().min_by_key(rank).map(|member| member.http);
+) -> HttpResult {
+    set_audit_details(json!({}));
+    let NewJoinToken { replaces, ttl_ms } = body.parse_strict()?;
+    let ca_sha256 = read_ca_fingerprint(&api).await?;
+    // A joining machine receives the CA's key, which grants more than the scope `admin`.
+    if !api.guard.is_operator(&headers) {
+        let message = "only the operator's token can create a join token";
+        return Err(Error::new(Code::OperatorRequired, message).into());
+    }
+    let members = current_members(&api).await?;
+    require_member(&members, replaces)?;
+    // The replaced node stops responding before the new node has received its last response.
+    let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
+    let address = members.into_iter().min_by_key(rank).map(|member| member.http);
 
-        let ttl_ms = ttl_ms.map_or(JOIN_TOKEN_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get());
-        let expires_time = api.cluster.now_ms().saturating_add(ttl_ms);
-        let id = tokens::new_id()?;
-        let token = Token {
-            name: format!("join-{}", hex::encode(id.0)),
-            scopes: Scopes::JOIN,
-            expires_ms: Some(expires_time),
-            purpose: TokenPurpose::Join(Box::new(JoinScope {
-                incarnation: incarnation(&api),
-                ca_sha256,
-                replaces,
-                holder: None,
-            })),
-            ..Token::default()
-        };
-        what = json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time});
-        let (_, secret) = tokens::store(&api, id, token).await?;
-        let token = JoinToken { secret: secret.text().to_owned(), ca_sha256 }.to_string();
-        let address = address.unwrap_or_default();
-        Ok(tokens::secret_response(&JoinTokenResponse { address, token, expires_time }))
+    let ttl_ms = ttl_ms.map_or(JOIN_TOKEN_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get());
+    let expires_time = api.cluster.now_ms().saturating_add(ttl_ms);
+    let id = tokens::new_id()?;
+    let token = Token {
+        name: format!("join-{}", hex::encode(id.0)),
+        scopes: Scopes::JOIN,
+        expires_ms: Some(expires_time),
+        purpose: TokenPurpose::Join(Box::new(JoinScope {
+            incarnation: incarnation(&api),
+            ca_sha256,
+            replaces,
+            holder: None,
+        })),
+        ..Token::default()
     };
-    with_audit_details(created.await, what)
+    set_audit_details(
+        json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time}),
+    );
+    let (_, secret) = tokens::store(&api, id, token).await?;
+    let token = JoinToken { secret: secret.text().to_owned(), ca_sha256 }.to_string();
+    let address = address.unwrap_or_default();
+    Ok(tokens::secret_response(&JoinTokenResponse { address, token, expires_time }))
 }
 
 /// `POST /admin/join`: binds the join token to the requesting machine, and returns the new node's id, settings and
 /// files. The membership does not change.
-pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
-    let mut what = json!({});
-    let admitted = async {
-        let request: JoinRequest = body.parse_strict()?;
-        what = json!({"http": request.http, "peer": request.peer});
-        let (shared, _) = shared_files(&api)?;
-        // Read before the token is checked against the CA, so that a token of the old CA never obtains the new key.
-        let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
-        let JoinGrant { id, replaces, mut members } =
-            redeem_token(&api, &headers, &request).await?;
-        what["id"] = id.into();
-        members.retain(|member| member.id != id && Some(member.id) != replaces);
-        let settings = shared.settings.clone();
-        let assignment = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
-        Ok(tokens::secret_response(&JoinResponse { assignment, members, settings, files }))
-    };
-    with_audit_details(admitted.await, what)
+pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> HttpResult {
+    set_audit_details(json!({}));
+    let request: JoinRequest = body.parse_strict()?;
+    set_audit_details(json!({"http": request.http, "peer": request.peer}));
+    let (shared, _) = shared_files(&api)?;
+    // Read before the token is checked against the CA, so that a token of the old CA never obtains the new key.
+    let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
+    let JoinGrant { id, replaces, mut members } = redeem_token(&api, &headers, &request).await?;
+    add_audit_detail("id", id.into());
+    members.retain(|member| member.id != id && Some(member.id) != replaces);
+    let settings = shared.settings.clone();
+    let assignment = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
+    Ok(tokens::secret_response(&JoinResponse { assignment, members, settings, files }))
 }
 
 /// `POST /admin/join/promote`: adds the joining node to the cluster, makes it a voter, and removes the node that it
 /// replaces, if any.
-pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
-    let mut what = json!({});
-    let promoted = async {
-        let request: JoinRequest = body.parse_strict()?;
-        let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &request).await?;
-        what = json!({"id": id, "replaces": replaces});
-        let remove = replaces.map(|id| Change::Remove { id, force: false });
-        // No address may occur twice.
-        let has_address =
-            members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &request));
-        let JoinRequest { http, peer, .. } = request;
-        tokio::try_join!(check_port(&http), check_port(&peer))?;
-        if let Some(remove) = remove.clone().filter(|_| has_address) {
-            api.cluster.change_membership(remove).await?;
-        }
-        api.cluster.change_membership(Change::Add { id, http, peer }).await?;
-        check_links(&api.cluster.cluster_report().await.nodes, id, replaces)?;
-        let promote = Change::Promote { id, instead_of: replaces, force: false };
-        let mut changed = api.cluster.change_membership(promote).await?;
-        // The replaced node is still a member if it had no vote.
-        let is_left = changed.members.iter().any(|member| Some(member.id) == replaces);
-        if let Some(remove) = remove.filter(|_| is_left) {
-            changed = api.cluster.change_membership(remove).await?;
-        }
-        Ok(json_response(&changed))
-    };
-    with_audit_details(promoted.await, what)
+pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> HttpResult {
+    set_audit_details(json!({}));
+    let request: JoinRequest = body.parse_strict()?;
+    let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &request).await?;
+    set_audit_details(json!({"id": id, "replaces": replaces}));
+    let remove = replaces.map(|id| Change::Remove { id, force: false });
+    // No address may occur twice.
+    let has_address =
+        members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &request));
+    let JoinRequest { http, peer, .. } = request;
+    tokio::try_join!(check_port(&http), check_port(&peer))?;
+    if let Some(remove) = remove.clone().filter(|_| has_address) {
+        api.cluster.change_membership(remove).await?;
+    }
+    api.cluster.change_membership(Change::Add { id, http, peer }).await?;
+    check_links(&api.cluster.cluster_report().await.nodes, id, replaces)?;
+    let promote = Change::Promote { id, instead_of: replaces, force: false };
+    let mut changed = api.cluster.change_membership(promote).await?;
+    // The replaced node is still a member if it had no vote.
+    let is_left = changed.members.iter().any(|member| Some(member.id) == replaces);
+    if let Some(remove) = remove.filter(|_| is_left) {
+        changed = api.cluster.change_membership(remove).await?;
+    }
+    Ok(json_response(&changed))
 }
 
 /// Checks that this node can connect to a joining machine at `address`.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use tokio::sync::Mutex;
@@ -12,17 +11,16 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::metrics::{self, gauges};
 
 use super::health;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ClientApi};
 
 /// Held while metrics are collected and encoded. Each scrape resets some gauges, so a concurrent scrape could miss
 /// them.
 static SCRAPE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Updates the gauges, and returns all metrics.
-pub(crate) async fn serve_metrics(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
-    let turn = api.work.metrics.acquire(client_budget.client).await?;
+pub(crate) async fn serve_metrics(api: ClientApi) -> HttpResult {
+    let turn = api.work.metrics.acquire(api.client).await?;
     let text = turn.run(|_| async move { collect_metrics(&api).await }).await?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())
 }

@@ -19,12 +19,11 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::ExpiryPreview;
 
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, HttpResult};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::handlers::revision::{expected_revision, with_revision};
-use crate::middleware::auth::with_audit_details;
+use crate::middleware::auth::set_audit_details;
 
 /// `GET /admin/settings`: returns the cluster's settings.
 pub(crate) async fn show(State(api): ApiState) -> HttpResult {
@@ -34,8 +33,7 @@ pub(crate) async fn show(State(api): ApiState) -> HttpResult {
 
 /// `POST /admin/settings`: changes the cluster's settings, and returns the new settings.
 pub(crate) async fn change_settings(
-    State(api): ApiState,
-    client_budget: ClientBudget,
+    api: ClientApi,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
@@ -45,42 +43,30 @@ pub(crate) async fn change_settings(
         let invalid = |why| Error::invalid_field(format!("archiveUrl: {why}"));
         Archive::open(url).map_err(invalid)?.check_dir().map_err(invalid)?;
     }
-    Ok(with_audit_details(
-        apply_change(&api, &client_budget, &change, expected).await,
-        json!(&change),
-    ))
-}
-
-async fn apply_change(
-    api: &Api,
-    client_budget: &ClientBudget,
-    change: &SettingsChange,
-    if_match_revision: Option<u64>,
-) -> Result<Response> {
-    let before = read_settings(api).await?;
-    if if_match_revision.is_some_and(|if_match_revision| if_match_revision != before.revision) {
-        return Err(Code::RevisionChanged.into());
+    set_audit_details(json!(&change));
+    let before = read_settings(&api).await?;
+    if expected.is_some_and(|revision| revision != before.revision) {
+        return Err(Problem(Code::RevisionChanged.into()));
     }
-    let after = merge_change(api, before.settings.clone(), change)?;
+    let after = merge_change(&api, before.settings.clone(), &change)?;
     if before.settings.lock_forbids_change(&after) {
-        return Err(Code::RetentionLocked.into());
+        return Err(Problem(Code::RetentionLocked.into()));
     }
-    let is_confirmed = change.confirm && if_match_revision.is_some();
+    let is_confirmed = change.confirm && expected.is_some();
     if !is_confirmed
-        && let Some(what) =
-            describe_irreversible_effects(api, client_budget, &before, &after).await?
+        && let Some(what) = describe_irreversible_effects(&api, &before, &after).await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
-        return Err(Error::new(Code::ConfirmationRequired, message));
+        return Err(Problem(Error::new(Code::ConfirmationRequired, message)));
     }
     match api.proposer.replace_settings(after.clone(), before.revision).await? {
-        Outcome::Configured { revision } => Ok(settings_response(api, &after, revision)),
+        Outcome::Configured { revision } => Ok(settings_response(&api, &after, revision)),
         Outcome::Rejected(Rejection::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
-            Err(Error::new(Code::RevisionChanged, message))
+            Err(Problem(Error::new(Code::RevisionChanged, message)))
         }
-        other => Err(error::from_outcome(&other)),
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
@@ -121,8 +107,7 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
 
 /// Describes the irreversible effects of a change for the operator. Returns `None` if there are none.
 async fn describe_irreversible_effects(
-    api: &Api,
-    client_budget: &ClientBudget,
+    api: &ClientApi,
     before: &SettingsRecord,
     after: &Settings,
 ) -> Result<Option<String>> {
@@ -142,7 +127,7 @@ async fn describe_irreversible_effects(
             count().map_err(Error::read_failed)
         };
         let ExpiryPreview { until_ms, entries, logs, unarchived, held } =
-            api.run_inspection(client_budget, count).await?;
+            api.run_inspection(count).await?;
         let until = iso_time(until_ms)?;
         effects.push(format!(
             "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."

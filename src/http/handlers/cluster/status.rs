@@ -10,11 +10,10 @@ use tallykeep_primitives::error::Error;
 
 use super::health;
 use crate::base::body::Payload;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::response::json_response;
-use crate::context::api::ApiState;
-use crate::middleware::auth::with_audit_details;
+use crate::context::api::{ApiState, ClientApi};
+use crate::middleware::auth::set_audit_details;
 
 /// `GET /healthz`: reports that the process is alive.
 pub(crate) async fn healthz() -> Response {
@@ -46,14 +45,14 @@ pub(crate) async fn change_members(State(api): ApiState, body: Payload) -> HttpR
         let entry = json!({"type": "admin", "action": "members.post", "details": details});
         api.guard.record.write(&entry).await?;
     }
-    let changed = api.cluster.change_membership(change).await;
-    Ok(with_audit_details(changed.map(|changed| json_response(&changed)), what))
+    set_audit_details(what);
+    Ok(json_response(&api.cluster.change_membership(change).await?))
 }
 
 /// `GET /admin/hash`: returns the SHA-256 of this node's whole state, and the index of the last applied log entry. This
 /// scans all data, so use it to compare replicas, not as a health probe.
-pub(crate) async fn state_hash(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
-    let turn = api.work.hashes.acquire(client_budget.client).await?;
+pub(crate) async fn state_hash(api: ClientApi) -> HttpResult {
+    let turn = api.work.hashes.acquire(api.client).await?;
     let cluster = api.cluster.clone();
     let work = |is_gone: CancellationToken| async move {
         cluster.content_hash(move || !is_gone.is_cancelled()).await

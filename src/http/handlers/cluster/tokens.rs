@@ -28,7 +28,7 @@ use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::with_audit_details;
+use crate::middleware::auth::set_audit_details;
 
 /// `GET /admin/tokens`: lists all tokens, including expired ones.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
@@ -38,21 +38,18 @@ pub(crate) async fn list(State(api): ApiState) -> HttpResult {
 }
 
 /// `POST /admin/tokens`: creates a token. The response contains its secret, which is never shown again.
-pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
-    let mut what = Value::Null;
-    let created = async {
-        let now_ms = api.cluster.now_ms();
-        let (token, id) = (build_token(&api, body.parse_strict()?, now_ms)?, new_id()?);
-        let record = TokenRecord { token: token.clone(), created_ms: now_ms, last_used_day: None };
-        let mut view = to_api_token(id, record);
-        what = json!(view);
-        let (created_ms, secret) = store(&api, id, token).await?;
-        view.created_time = created_ms;
-        what = json!(view);
-        let token = Some(secret.text().to_owned());
-        Ok(secret_response(&TokenResponse { view, token, endpoints: api.cluster_urls() }))
-    };
-    with_audit_details(created.await, what)
+pub(crate) async fn create(State(api): ApiState, body: Payload) -> HttpResult {
+    set_audit_details(Value::Null);
+    let now_ms = api.cluster.now_ms();
+    let (token, id) = (build_token(&api, body.parse_strict()?, now_ms)?, new_id()?);
+    let record = TokenRecord { token: token.clone(), created_ms: now_ms, last_used_day: None };
+    let mut view = to_api_token(id, record);
+    set_audit_details(json!(view));
+    let (created_ms, secret) = store(&api, id, token).await?;
+    view.created_time = created_ms;
+    set_audit_details(json!(view));
+    let token = Some(secret.text().to_owned());
+    Ok(secret_response(&TokenResponse { view, token, endpoints: api.cluster_urls() }))
 }
 
 pub(super) fn new_id() -> Result<TokenId> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
@@ -20,34 +20,19 @@ use crate::base::error::{self, HttpResult};
 use crate::base::parameters::ConfirmParameters;
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::ApiState;
 use crate::context::trees::match_order;
-use crate::middleware::auth::with_audit_details;
+use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. The
 /// removal of policies with terms or open billing periods needs a confirmation.
 pub(crate) async fn import_policies(
     State(api): ApiState,
-    query: ConfirmParameters,
+    ConfirmParameters { binding, confirm }: ConfirmParameters,
     body: Payload,
 ) -> HttpResult {
     let domains: Domains = body.parse_strict()?;
-    let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
-    let changes = replace_policies(&api, query, domains, &mut what).await;
-    if let Ok(changes) = &changes {
-        what["changes"] = json!(changes);
-    }
-    Ok(with_audit_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
-}
-
-/// Replaces the policies, unless this is a dry run. Adds the counts of the removed policies' use to `details`, for the
-/// admin audit log.
-async fn replace_policies(
-    api: &Api,
-    ConfirmParameters { binding, confirm }: ConfirmParameters,
-    domains: Domains,
-    details: &mut Value,
-) -> Result<Vec<PolicyChange>> {
+    set_audit_details(json!({"domains": domains.domains, "dryRun": domains.dry_run}));
     let dry_run = domains.dry_run;
     let namespace = api.bindings.resolve(Class::RateLimiter, binding.as_deref())?.namespace.id();
     let set = build_command(namespace, domains, confirm)?;
@@ -56,17 +41,17 @@ async fn replace_policies(
     stored.retain(|one| set.replaces(one));
     // The state machine would reject this too, but a dry run must also report it.
     if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
-        return Err(error::from_rejection(Rejection::PoliciesFull));
+        return Err(error::from_rejection(Rejection::PoliciesFull).into());
     }
     let changes = diff_policies(stored, &set.policies);
-    if dry_run {
-        return Ok(changes);
+    if !dry_run {
+        match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
+            Outcome::DomainsSet { removed } => add_audit_detail("removed", json!(removed)),
+            other => return Err(error::from_outcome(&other).into()),
+        }
     }
-    match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
-        Outcome::DomainsSet { removed } => details["removed"] = json!(removed),
-        other => return Err(error::from_outcome(&other)),
-    }
-    Ok(changes)
+    add_audit_detail("changes", json!(changes));
+    Ok(json_response(&PolicyChanges { changes }))
 }
 
 fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Result<SetDomains> {

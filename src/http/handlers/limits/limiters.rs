@@ -11,28 +11,22 @@ use tallykeep_primitives::error::Error;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_query::objects::{LimiterStatus, status};
 
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::parameters::{LimiterParameters, TopParameters};
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::ApiState;
+use crate::context::api::{ApiState, ClientApi};
 use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
 /// The limits come from the policy of `type` and the identifier's terms. By default, `type` is the part of the
 /// object's name before the identifier. Other counts are shown with the limit that last updated them.
-pub(crate) async fn show(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    target: Target,
-    query: LimiterParameters,
-) -> HttpResult {
+pub(crate) async fn show(api: ClientApi, target: Target, query: LimiterParameters) -> HttpResult {
     let (object, binding) = target.object(&api.bindings)?;
     let asked = object.clone();
     let (now_ms, status) = api
-        .run_inspection(&client_budget, move |source, now_ms| {
+        .run_inspection(move |source, now_ms| {
             Ok((now_ms, status(source, &asked, query.identifier.as_deref())?))
         })
         .await?;

@@ -7,7 +7,7 @@ use std::io;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use tallykeep_api_types::{
     DeleteResponse, IdentifierTerms, NewPlan, NewPolicy, Plan, Policies, Policy, SuccessResponse,
@@ -34,7 +34,7 @@ use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
-use crate::middleware::auth::with_audit_details;
+use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
 /// The policy that a request addresses.
 struct PolicyTarget<'a> {
@@ -109,23 +109,20 @@ pub(crate) async fn put(
     body: Payload,
 ) -> HttpResult {
     let policy: NewPolicy = body.parse_strict()?;
-    let mut what = json!(&policy);
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
-    let store = async {
-        let revision = expected_revision(&headers)?;
-        descriptor::check_type(&target.type_)
-            .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
-        let is_confirmed = query.confirm || query.dry_run;
-        let stored = match api.cluster.read(|view| target.find(view)).await? {
-            None => restarts::first_policy_response(&target.type_, &policy.limits),
-            Some(old) => restarts::check_limits_change(&old.limits, &policy.limits, is_confirmed)?,
-        };
-        if !query.dry_run {
-            set_policy(&api, target, revision, Some(policy.limits), false, &mut what).await?;
-        }
-        Ok(json_response(&stored))
+    set_audit_details(json!(&policy));
+    let revision = expected_revision(&headers)?;
+    descriptor::check_type(&target.type_)
+        .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
+    let is_confirmed = query.confirm || query.dry_run;
+    let stored = match api.cluster.read(|view| target.find(view)).await? {
+        None => restarts::first_policy_response(&target.type_, &policy.limits),
+        Some(old) => restarts::check_limits_change(&old.limits, &policy.limits, is_confirmed)?,
     };
-    Ok(with_audit_details(store.await, what))
+    if !query.dry_run {
+        set_policy(&api, target, revision, Some(policy.limits), false).await?;
+    }
+    Ok(json_response(&stored))
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type, with its plans and terms. That needs a
@@ -137,20 +134,19 @@ pub(crate) async fn delete(
     headers: HeaderMap,
 ) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
-    let (revision, mut what) = (expected_revision(&headers)?, json!({}));
-    let existed = set_policy(&api, target, revision, None, query.confirm, &mut what).await?;
-    Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
+    let revision = expected_revision(&headers)?;
+    let existed = set_policy(&api, target, revision, None, query.confirm).await?;
+    Ok(json_response(&DeleteResponse { success: true, existed }))
 }
 
 /// Stores or removes a policy. Returns true if one existed before. Adds the policy's name and previous value to
-/// `details`, for the admin audit log, and the counts of its use if it was removed.
+/// the details for the admin audit log, and the counts of its use if it was removed.
 async fn set_policy(
     api: &Api,
     PolicyTarget { binding, type_ }: PolicyTarget<'_>,
     revision: Option<u64>,
     limits: Option<Limits>,
     confirm: bool,
-    details: &mut Value,
 ) -> Result<bool> {
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
     let set = SetPolicy { namespace: binding.namespace.id(), type_, limits, revision, confirm };
@@ -160,10 +156,10 @@ async fn set_policy(
     };
     let before = before.map(|limits| NewPolicy { limits });
     if let Some(removed) = removed {
-        details["removed"] = json!(removed);
+        add_audit_detail("removed", json!(removed));
     }
-    details["before"] = json!(before);
-    details["changed"] = changed;
+    add_audit_detail("before", json!(before));
+    add_audit_detail("changed", changed);
     Ok(before.is_some())
 }
 
@@ -175,9 +171,9 @@ pub(crate) async fn put_plan(
     body: Payload,
 ) -> HttpResult {
     let plan: NewPlan = body.parse_strict()?;
-    let mut what = json!(&plan);
-    let set = set_plan(&api, &uri, query, Some(plan.limits), &mut what).await;
-    Ok(with_audit_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
+    set_audit_details(json!(&plan));
+    set_plan(&api, &uri, query, Some(plan.limits)).await?;
+    Ok(json_response(&SuccessResponse { success: true }))
 }
 
 /// `DELETE /admin/policies/{type}/plans/{plan}`: deletes a plan that no terms name.
@@ -186,10 +182,9 @@ pub(crate) async fn delete_plan(
     uri: Uri,
     query: BindingParameters,
 ) -> HttpResult {
-    let mut what = json!({});
     let query = ConfirmParameters { binding: query.binding, confirm: false };
-    let existed = set_plan(&api, &uri, query, None, &mut what).await?;
-    Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
+    let existed = set_plan(&api, &uri, query, None).await?;
+    Ok(json_response(&DeleteResponse { success: true, existed }))
 }
 
 /// Stores or removes the plan in the path, like [`set_policy`].
@@ -198,7 +193,6 @@ async fn set_plan(
     uri: &Uri,
     query: ConfirmParameters,
     limits: Option<LimitChanges>,
-    details: &mut Value,
 ) -> Result<bool> {
     let target = PolicyTarget::parse(api, uri, query.binding.as_deref())?;
     let name = parse_segment(uri, 2, "plan")?;
@@ -230,8 +224,8 @@ async fn set_plan(
         Outcome::PlanSet { before } => before.map(|limits| NewPlan { limits }),
         other => return Err(error::from_outcome(&other)),
     };
-    details["before"] = json!(before);
-    details["changed"] = changed;
+    add_audit_detail("before", json!(before));
+    add_audit_detail("changed", changed);
     Ok(before.is_some())
 }
 

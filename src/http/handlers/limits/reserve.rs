@@ -28,11 +28,10 @@ use tallykeep_runtime::deadline;
 use super::check;
 use crate::base::body::Payload;
 use crate::base::budget::Client;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::batch;
@@ -40,24 +39,22 @@ use crate::middleware::tail::{self, Subject};
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
-    State(api): ApiState,
-    client_budget: ClientBudget,
+    api: ClientApi,
     WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
     let body = body.parse_strict()?;
-    let (all, is_single) = build_reservation(&scope, client_budget.client, &mut key, body)?;
+    let (all, is_single) = build_reservation(&scope, api.client, &mut key, body)?;
     Ok(check_atomically(&api, key, all, is_single).await)
 }
 
 /// `POST /reserve/batch`: makes several reservations, independently.
 pub(crate) async fn reserve_batch(
-    State(api): ApiState,
-    client_budget: ClientBudget,
+    api: ClientApi,
     WriteRequest { scope, mut key, body }: WriteRequest,
 ) -> HttpResult {
     let items = body.parse_items(
         |text| Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0),
-        |item| build_reservation(&scope, client_budget.client, &mut key, parse_strict(item)?),
+        |item| build_reservation(&scope, api.client, &mut key, parse_strict(item)?),
     )?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = check::read_policy_limits(&api, checks.collect()).await?;

@@ -1,9 +1,7 @@
 //! `GET /usage`: the usage of metered limits by identifier, in open and closed periods.
 
-use std::sync::Arc;
-
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
@@ -13,23 +11,22 @@ use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Namespace, daily_shard, parse_day};
 use tallykeep_primitives::bounded::{Integer, TimeMs};
 use tallykeep_primitives::bounds::{QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
+use tallykeep_query::opaque::bad_cursor;
 use tallykeep_runtime::deadline;
 
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::parameters::{UsageFormat, UsageParameters, invalid_parameter};
 use crate::base::response::json_response;
 use crate::base::stream::DetectsTruncation;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::ClientApi;
 use crate::context::scope::ObjectScope;
 
 /// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
 pub(crate) async fn list_usage(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
-    client_budget: ClientBudget,
     query: UsageParameters,
     request: Request,
 ) -> HttpResult {
@@ -54,26 +51,24 @@ pub(crate) async fn list_usage(
     let last_day = parse_date("startDate", query.start_date, 0)?
         ..=parse_date("endDate", query.end_date, u32::MAX)?;
     if last_ms.is_empty() || last_day.is_empty() {
-        return Err(Error::new(Code::InvalidParameter, "the range starts after its end").into());
+        return Err(invalid_parameter("the range starts after its end").into());
     }
     let namespace = scope.namespace.id();
     let pages = UsageReader {
         api,
-        client_budget,
         query: Query { namespace, type_, identifier, last_ms, last_day, is_open, percent_min },
     };
     match query.format {
         None | Some(UsageFormat::Json) => {
             let most = query.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
-            let bad =
-                || Error::new(Code::BadCursor, "invalid cursor: use one that /usage returned");
+            let bad = || bad_cursor("invalid cursor: use one that /usage returned");
             let cursor =
                 query.cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
             let (periods, cursor) = pages.read_page(most, cursor).await?;
             Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))
         }
         Some(UsageFormat::Csv) if query.limit.is_none() && query.cursor.is_none() => {
-            DetectsTruncation::from_request_parts(&mut parts, &pages.api).await?;
+            DetectsTruncation::from_request_parts(&mut parts, &()).await?;
             Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], pages.into_csv().await?)
                 .into_response())
         }
@@ -84,8 +79,7 @@ pub(crate) async fn list_usage(
 }
 
 struct UsageReader {
-    api: Arc<Api>,
-    client_budget: ClientBudget,
+    api: ClientApi,
     query: Query,
 }
 
@@ -101,7 +95,7 @@ impl UsageReader {
             let (periods, cursor) = page.map_err(Error::read_failed)?;
             Ok((periods.into_iter().map(to_api_period).collect(), cursor))
         };
-        self.api.run_inspection(&self.client_budget, read).await
+        self.api.run_inspection(read).await
     }
 
     /// Streams all periods as CSV, reading each page after the client has consumed the previous one. An error after the

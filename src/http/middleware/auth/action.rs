@@ -7,6 +7,7 @@
 //! The admin audit log cannot be redacted. So search terms are never recorded: an operator who erases a user's data
 //! searches for that user first.
 
+use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use tallykeep_api_types::cluster::secret;
 use tallykeep_machine::TokenId;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error};
 use tallykeep_query::Filter;
 
 use super::record::AdminLog;
@@ -86,15 +87,20 @@ fn redacted_target(uri: &Uri) -> String {
     target.chars().take(RECORDED_TARGET_BYTES_MAX).collect()
 }
 
-/// Details that a route adds to the audit entry of a request, through the response's extensions.
-#[derive(Clone)]
-struct AuditDetails(pub(crate) Value);
+tokio::task_local! {
+    /// The details that the handler has supplied for the request that this task is handling. Unset if the request is
+    /// not recorded.
+    static DETAILS: RefCell<Option<Value>>;
+}
 
-/// Converts a handler's result into a response, and attaches `details` for the request's entry in the admin audit log.
-pub(crate) fn with_audit_details(response: Result<Response>, details: Value) -> Response {
-    let mut response = response.map_err(Problem).into_response();
-    response.extensions_mut().insert(AuditDetails(details));
-    response
+/// Sets `what` in the admin audit log entry that ends the current request, whether the request succeeds or fails.
+pub(crate) fn set_audit_details(details: Value) {
+    let _ = DETAILS.try_with(|what| what.replace(Some(details)));
+}
+
+/// Adds one field to the details of [`set_audit_details`].
+pub(crate) fn add_audit_detail(name: &str, value: Value) {
+    let _ = DETAILS.try_with(|what| what.borrow_mut().get_or_insert_default()[name] = value);
 }
 
 /// A request that is recorded in the admin audit log.
@@ -146,9 +152,10 @@ impl AuditedRequest {
             return Problem(audit_write_error(error)).into_response();
         }
         self.is_begun = true;
-        let mut response = response.await;
+        let respond = async { (response.await, DETAILS.with(RefCell::take)) };
+        let (response, what) = DETAILS.scope(RefCell::default(), respond).await;
         self.status = Some(response.status().as_u16());
-        self.what = response.extensions_mut().remove().map(|AuditDetails(what)| what);
+        self.what = what;
         response
     }
 }

@@ -46,7 +46,7 @@ use crate::bounds::TOKEN_USE_INTERVAL;
 use crate::routing::route::{Access, Route};
 use crate::routing::target::Target;
 
-pub(crate) use action::{describe_filter, with_audit_details};
+pub(crate) use action::{add_audit_detail, describe_filter, set_audit_details};
 pub(crate) use rejected::Login;
 pub use same_origin::HostNames;
 pub use shared::SharedFiles;

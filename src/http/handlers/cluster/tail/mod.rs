@@ -8,7 +8,6 @@ mod filter;
 use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
-use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use futures_util::stream;
@@ -22,28 +21,23 @@ use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_runtime::metrics::metrics;
 
 use self::filter::Filter;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::parameters::TailParameters;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_CHUNK_BYTES, TAIL_HEARTBEAT_INTERVAL, TAIL_QUEUE_MAX};
-use crate::context::api::ApiState;
+use crate::context::api::ClientApi;
 use crate::middleware::tail::Watcher;
 
 /// A server-sent events comment that keeps the connection alive. Clients ignore it.
 const HEARTBEAT: &[u8] = b":\n\n";
 
 /// `GET /admin/tail`: streams the requests that match the filter in the query string.
-pub(crate) async fn tail_requests(
-    State(api): ApiState,
-    client_budget: ClientBudget,
-    query: TailParameters,
-) -> HttpResult {
+pub(crate) async fn tail_requests(api: ClientApi, query: TailParameters) -> HttpResult {
     let filter = Filter::new(query)?;
     if let Some(name) = &filter.binding {
         // With a mistyped name, the client would wait forever.
         api.bindings.find(name)?;
     }
-    let watcher = api.tail.subscribe(client_budget.client)?;
+    let watcher = api.tail.subscribe(api.client)?;
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     tokio::spawn(stream_events(watcher, filter, sender));
     let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {

@@ -35,10 +35,9 @@ use self::messages::{
     ReserveResponse,
 };
 use self::rules::Rules;
-use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
@@ -100,17 +99,12 @@ pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: 
 }
 
 /// Kuadrant's `Reserve`: reserves an estimated amount, until [`commit`] sets the actual amount.
-pub(crate) async fn reserve(
-    State(api): ApiState,
-    scope: ObjectScope,
-    client_budget: ClientBudget,
-    call: Call,
-) -> Response {
-    let (api, scope) = (&*api, &scope);
+pub(crate) async fn reserve(api: ClientApi, scope: ObjectScope, call: Call) -> Response {
+    let (api, scope) = (&api, &scope);
     grpc::serve_unary(call, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
-            client: client_budget.client.to_bytes(),
+            client: api.client.to_bytes(),
             ttl_ms: ttl
                 .map(Duration::to_ms)
                 .filter(|ttl_ms| *ttl_ms > 0)
