@@ -18,23 +18,15 @@ use super::rows::{Entry, Row, RowCallback};
 /// If the export is incomplete: it is not valid JSON, has no `entries` field, or the number of entries differs from
 /// `count`.
 pub(super) fn read_rows(input: impl Read, on_row: RowCallback<'_>) -> io::Result<()> {
-    let mut failed = None;
-    let mut deserializer = serde_json::Deserializer::from_reader(input);
-    let export = ExportVisitor { on_row, failed: &mut failed };
-    let read = deserializer.deserialize_map(export).and_then(|()| deserializer.end());
-    match (failed, read) {
-        (Some(error), _) => Err(error),
-        (None, read) => read
-            .map_err(|error| invalid_data(format!("incomplete or invalid JSON export: {error}"))),
-    }
+    let mut entries = EntriesVisitor { on_row, failed: None };
+    let mut json = serde_json::Deserializer::from_reader(input);
+    let read = json.deserialize_map(ExportVisitor(&mut entries)).and_then(|()| json.end());
+    let invalid = |error| invalid_data(format!("incomplete or invalid JSON export: {error}"));
+    entries.failed.map_or(read.map_err(invalid), Err)
 }
 
-/// A serde visitor for the outer object of a JSON export. `failed` stores any I/O error of the row callback, because
-/// serde cannot propagate that error.
-struct ExportVisitor<'a, 'b> {
-    on_row: RowCallback<'a>,
-    failed: &'b mut Option<io::Error>,
-}
+/// A serde visitor for the outer object of a JSON export.
+struct ExportVisitor<'a, 'b>(&'a mut EntriesVisitor<'b>);
 
 impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
     type Value = ();
@@ -48,11 +40,7 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "entries" if number.is_some() => return Err(A::Error::duplicate_field("entries")),
-                "entries" => {
-                    let entries =
-                        EntriesVisitor { on_row: &mut *self.on_row, failed: &mut *self.failed };
-                    number = Some(map.next_value_seed(entries)?);
-                }
+                "entries" => number = Some(map.next_value_seed(&mut *self.0)?),
                 "count" => count = Some(map.next_value::<u64>()?),
                 // A page of a query is not an export, and the log has more entries.
                 "cursor" => {
@@ -73,12 +61,13 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
 }
 
 /// A visitor for the `entries` array, which returns the number of entries.
-struct EntriesVisitor<'a, 'b> {
-    on_row: &'a mut dyn FnMut(Row) -> io::Result<()>,
-    failed: &'b mut Option<io::Error>,
+struct EntriesVisitor<'a> {
+    on_row: RowCallback<'a>,
+    /// The error of `on_row`, which serde cannot propagate.
+    failed: Option<io::Error>,
 }
 
-impl<'de> DeserializeSeed<'de> for EntriesVisitor<'_, '_> {
+impl<'de> DeserializeSeed<'de> for &mut EntriesVisitor<'_> {
     type Value = u64;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<u64, D::Error> {
@@ -86,7 +75,7 @@ impl<'de> DeserializeSeed<'de> for EntriesVisitor<'_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for EntriesVisitor<'_, '_> {
+impl<'de> Visitor<'de> for &mut EntriesVisitor<'_> {
     type Value = u64;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -99,7 +88,7 @@ impl<'de> Visitor<'de> for EntriesVisitor<'_, '_> {
             number += 1;
             let entry = Entry::parse(text.get().as_bytes());
             if let Err(error) = (self.on_row)(Row { number, entry }) {
-                *self.failed = Some(error);
+                self.failed = Some(error);
                 return Err(A::Error::custom("interrupted"));
             }
         }

@@ -30,7 +30,7 @@ pub use rows::{CsvEscape, Format};
 pub use summary::{Input, Summary};
 
 use rows::Row;
-use send::{ImportCounts, Pass, Sender};
+use send::{Pass, Sender};
 use sort::{SortEntry, Sorter};
 
 /// Arguments of `tallykeep import`.
@@ -73,28 +73,15 @@ pub struct Args {
 }
 
 /// Imports the files and prints the summary. The exit code is 0 if every row is in the log, or was skipped because of
-/// `--skip-invalid` or `--skip-expired`.
-///
-/// # Errors
-/// See [`import`].
-pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let json = args.json;
-    let summary = import(args).await?;
-    print_summary(&summary, json)?;
-    Ok(exit::from_success(summary.is_complete))
-}
-
-/// Imports the files and returns the summary. Progress and errors of individual rows go to stderr.
+/// `--skip-invalid` or `--skip-expired`. Progress and errors of individual rows go to stderr.
 ///
 /// # Errors
 /// If a file cannot be read or is incomplete; nothing has been imported then. If no node responds in time; only the
 /// oldest entries may have been imported then.
-pub async fn import(args: Args) -> Result<Summary, Error> {
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let start = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
-
-    let mut sender = Sender::new(&client, &args, Pass::Validate);
-    let (mut inputs, mut sorter) = (Vec::new(), Sorter::new(IMPORT_SORT_BYTES));
+    let (mut sender, mut sorter) = (Sender::new(&client, &args), Sorter::new(IMPORT_SORT_BYTES));
     for (file, path) in args.files.iter().enumerate() {
         let failed = |source| Error::File { path: path.clone(), source };
         let (input, bytes) = open_input(path).map_err(failed)?;
@@ -104,25 +91,23 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
         send_all(&mut sender, batches).await?;
         let format;
         (format, sorter) = sorting.await.map_err(io::Error::other).flatten().map_err(failed)?;
-        inputs.push(Input { file: path.clone(), format });
+        sender.summary.files.push(Input { file: path.clone(), format });
     }
-    let checked = sender.counts;
-    if checked.invalid > 0 && !args.skip_invalid {
-        return Ok(Summary::new(&args, inputs, checked, ImportCounts::default(), start.elapsed()));
+    if sender.summary.invalid == 0 || args.skip_invalid {
+        sender.pass = Pass::Load;
+        let template = "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}";
+        sender.bar = progress_bar(template, Some(sender.validated));
+        let (batches, merging) = spawn_merger(sorter);
+        send_all(&mut sender, batches).await?;
+        let merged = merging.await.map_err(io::Error::other).flatten();
+        // If a quota stopped the import, the merge fails only because its receiver was dropped.
+        if sender.summary.over_quota == 0 {
+            merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
+        }
     }
-
-    let mut sender = Sender::new(&client, &args, Pass::Load);
-    let template = "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}";
-    sender.bar = progress_bar(template, Some(checked.read - checked.malformed));
-    let (batches, merging) = spawn_merger(sorter);
-    send_all(&mut sender, batches).await?;
-    let loaded = sender.counts;
-    let merged = merging.await.map_err(io::Error::other).flatten();
-    // If a quota stopped the import, the merge fails only because its receiver was dropped.
-    if loaded.over_quota == 0 {
-        merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
-    }
-    Ok(Summary::new(&args, inputs, checked, loaded, start.elapsed()))
+    let summary = sender.summary.finish(&args, start.elapsed());
+    print_summary(&summary, args.json)?;
+    Ok(exit::from_success(summary.is_complete))
 }
 
 /// The rows of one request, each with the index of its file among the arguments.
@@ -134,7 +119,7 @@ async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), E
         sender.send(batch).await?;
         // Stop when a quota is exceeded. If smaller, later entries were added, the rejected entry could never be
         // imported.
-        if sender.counts.over_quota > 0 {
+        if sender.summary.over_quota > 0 {
             break;
         }
     }

@@ -8,32 +8,9 @@ use tallykeep_client::{Client, Request};
 use tallykeep_primitives::error::Code;
 
 use super::rows::{Entry, Row};
-use super::{Args, Batch};
+use super::{Args, Batch, Summary};
 use crate::bounds::PRINTED_ERRORS_MAX;
 use crate::{Error, errln};
-
-/// Counters for the results of one pass over the rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ImportCounts {
-    /// Number of rows that were read.
-    pub(super) read: u64,
-    /// Number of rows that this command could not parse.
-    pub(super) malformed: u64,
-    /// Number of rows that were malformed, or that the cluster found invalid.
-    pub(super) invalid: u64,
-    /// Number of entries that were added to the log.
-    pub(super) imported: u64,
-    /// Number of entries that were already in the log. This includes entries that this import sent twice because a
-    /// response was lost.
-    pub(super) present: u64,
-    /// Number of entries that were skipped because they are past the retention period.
-    pub(super) expired: u64,
-    /// Number of entries that were rejected because later entries already exist, another entry has the same id, or
-    /// their timestamp is in the future.
-    pub(super) rejected: u64,
-    /// Number of entries that exceeded a storage quota of their object or binding.
-    pub(super) over_quota: u64,
-}
 
 /// The cluster's result for one imported entry.
 #[derive(Deserialize)]
@@ -66,17 +43,20 @@ pub(super) enum Pass {
 pub(super) struct Sender<'a> {
     client: &'a Client,
     args: &'a Args,
-    pass: Pass,
+    pub(super) pass: Pass,
     /// A cursor that encodes the changes that the earlier requests of a dry run would have made.
     cursor: Option<String>,
     pub(super) bar: ProgressBar,
-    pub(super) counts: ImportCounts,
+    pub(super) summary: Summary,
+    /// Number of entries that were sent for validation. The load pass sends them again.
+    pub(super) validated: u64,
 }
 
 impl<'a> Sender<'a> {
-    pub(super) fn new(client: &'a Client, args: &'a Args, pass: Pass) -> Self {
-        let (bar, counts) = (ProgressBar::hidden(), ImportCounts::default());
-        Self { client, args, pass, cursor: None, bar, counts }
+    /// Creates a sender that begins with the validation pass.
+    pub(super) fn new(client: &'a Client, args: &'a Args) -> Self {
+        let (bar, summary) = (ProgressBar::hidden(), Summary::default());
+        Self { client, args, pass: Pass::Validate, cursor: None, bar, summary, validated: 0 }
     }
 
     /// Sends a batch of rows, and retries until a node responds.
@@ -88,7 +68,7 @@ impl<'a> Sender<'a> {
         let mut body = br#"{"entries":["#.to_vec();
         for (file, Row { number, entry }) in rows {
             let row = (file, number);
-            self.counts.read += 1;
+            self.summary.read += u64::from(self.pass == Pass::Validate);
             match entry {
                 Ok(Entry { text, .. }) => {
                     if !sent.is_empty() {
@@ -97,10 +77,7 @@ impl<'a> Sender<'a> {
                     body.extend_from_slice(&text);
                     sent.push(row);
                 }
-                Err(why) => {
-                    self.counts.malformed += 1;
-                    self.record_invalid(row, &why);
-                }
+                Err(why) => self.record_invalid(row, &why),
             }
         }
         body.push(b']');
@@ -108,26 +85,26 @@ impl<'a> Sender<'a> {
             body.extend_from_slice(format!(r#","cursor":{}"#, json!(cursor)).as_bytes());
         }
         body.push(b'}');
+        if sent.is_empty() {
+            return Ok(());
+        }
         let is_dry_run = self.args.dry_run || self.pass == Pass::Validate;
-        if !sent.is_empty() {
-            let request = Request::post(["admin", "import"], body)
-                .parameters([("binding", self.args.binding.clone())])
-                .parameter("keepExpired", self.args.keep_expired)
-                .parameter("dryRun", is_dry_run)
-                .repeatable();
-            let response = self.client.call(&request).await.map_err(|error| {
-                let advice = if is_dry_run { "" } else { ", so run it again to continue" };
-                Error::from_client_error(
-                    &error,
-                    &format!("no node accepted the entries in time{advice}"),
-                )
-            })?;
-            for (row, result) in sent.iter().zip(response.results(sent.len())?) {
-                self.record_result(*row, &result);
-            }
-            if self.pass == Pass::Load {
-                self.cursor = response.json::<Continuation>()?.cursor;
-            }
+        let request = Request::post(["admin", "import"], body)
+            .parameters([("binding", self.args.binding.clone())])
+            .parameter("keepExpired", self.args.keep_expired)
+            .parameter("dryRun", is_dry_run)
+            .repeatable();
+        let response = self.client.call(&request).await.map_err(|error| {
+            let advice = if is_dry_run { "" } else { ", so run it again to continue" };
+            let what = format!("no node accepted the entries in time{advice}");
+            Error::from_client_error(&error, &what)
+        })?;
+        for (row, result) in sent.iter().zip(response.results(sent.len())?) {
+            self.record_result(*row, &result);
+        }
+        match self.pass {
+            Pass::Validate => self.validated += sent.len() as u64,
+            Pass::Load => self.cursor = response.json::<Continuation>()?.cursor,
         }
         Ok(())
     }
@@ -135,10 +112,10 @@ impl<'a> Sender<'a> {
     fn record_result(&mut self, row: (usize, u64), result: &EntryResult) {
         use Code::{ImportConflict, ImportFuture, ImportOrder, OtherClass};
 
-        let counts = &mut self.counts;
+        let counts = &mut self.summary;
         let (count, is_reported) = match (result.status, Code::parse(&result.code)) {
             (200, _) if result.imported => (&mut counts.imported, false),
-            (200, _) => (&mut counts.present, false),
+            (200, _) => (&mut counts.already_there, false),
             (_, Some(Code::ImportExpired)) => (&mut counts.expired, false),
             (_, Some(ImportOrder | ImportConflict | ImportFuture | OtherClass)) => {
                 (&mut counts.rejected, true)
@@ -158,12 +135,12 @@ impl<'a> Sender<'a> {
     }
 
     fn record_invalid(&mut self, row: (usize, u64), reason: &str) {
-        self.counts.invalid += 1;
         // When the entries are loaded, invalid rows have already been reported.
-        match self.pass {
-            Pass::Validate => self.print_error(self.counts.invalid, row, reason),
-            Pass::Load => self.bar.inc(1),
+        if self.pass == Pass::Load {
+            return self.bar.inc(1);
         }
+        self.summary.invalid += 1;
+        self.print_error(self.summary.invalid, row, reason);
     }
 
     fn print_error(&self, error_count: u64, (file, number): (usize, u64), reason: &str) {

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::send::ImportCounts;
 use super::{Args, Format};
 
 /// The result of an import. In JSON the names are in camel case.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
     /// The files, in the order of the arguments.
@@ -24,11 +23,12 @@ pub struct Summary {
     /// Number of entries that were already in the log. This includes entries that this import sent twice because a
     /// response was lost.
     pub already_there: u64,
-    /// Number of invalid rows.
+    /// Number of rows that were malformed, or that the cluster found invalid.
     pub invalid: u64,
     /// Number of entries that were skipped because they are past the retention period.
     pub expired: u64,
-    /// Number of entries that were rejected by the shard for their day.
+    /// Number of entries that were rejected because later entries already exist, another entry has the same id, or
+    /// their timestamp is in the future.
     pub rejected: u64,
     /// Number of entries that exceeded a storage quota. Later entries were not sent.
     pub over_quota: u64,
@@ -51,50 +51,32 @@ pub struct Input {
 }
 
 impl Summary {
-    /// Builds the summary from the counts of the validation pass (`checked`) and the load pass (`loaded`).
-    pub(super) fn new(
-        args: &Args,
-        files: Vec<Input>,
-        checked: ImportCounts,
-        loaded: ImportCounts,
-        elapsed: Duration,
-    ) -> Self {
+    /// Adds the duration, the verdict and the advice to the counts.
+    pub(super) fn finish(self, args: &Args, elapsed: Duration) -> Self {
         let mut advice = Vec::new();
-        if checked.invalid > 0 && !args.skip_invalid {
+        if self.invalid > 0 && !args.skip_invalid {
             advice.push("nothing was imported: correct the invalid rows, or use --skip-invalid");
         }
-        if loaded.expired > 0 && !args.skip_expired {
+        if self.expired > 0 && !args.skip_expired {
             advice.push(
                 "entries older than the retention were skipped: raise retention in every node's \
                  configuration, keep them for one more retention with --keep-expired, or accept \
                  this with --skip-expired",
             );
         }
-        if loaded.over_quota > 0 {
+        if self.over_quota > 0 {
             advice.push(
                 "the import stopped at a quota: raise object_max_bytes or objects_max in every \
                  node's configuration, and run it again",
             );
         }
-        if loaded.rejected > 0 {
+        if self.rejected > 0 {
             advice.push(
                 "entries that no longer fit into their day were skipped: see docs/guide/moving-in.md",
             );
         }
-        Self {
-            files,
-            dry_run: args.dry_run,
-            read: checked.read,
-            imported: loaded.imported,
-            already_there: loaded.present,
-            invalid: checked.invalid,
-            expired: loaded.expired,
-            rejected: loaded.rejected,
-            over_quota: loaded.over_quota,
-            elapsed_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-            is_complete: advice.is_empty(),
-            advice,
-        }
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        Self { dry_run: args.dry_run, elapsed_ms, is_complete: advice.is_empty(), advice, ..self }
     }
 }
 
