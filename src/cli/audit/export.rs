@@ -4,7 +4,7 @@
 //! works only for files, which get their final name at the end. Data written to standard output cannot be retracted.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -21,7 +21,7 @@ use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::progress_bar;
-use crate::{Error, errln};
+use crate::{Error, errln, write_error};
 
 /// Arguments of `tallykeep export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -102,15 +102,15 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let failed = |source| Error::Write { path: args.file.clone(), source };
     check_overwrite(&args.file, args.force).map_err(failed)?;
     let mut partial = PartialFile::create(&args.file).map_err(failed)?;
-    let bytes = tokio::select! {
-        saved = export.save_to_file(&mut partial.file) => saved?.map_err(failed)?,
+    tokio::select! {
+        saved = export.save_to_file(&mut partial.file, &args.file) => saved?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
-    };
+    }
     let synced = partial.file.sync_all().and_then(|()| check_overwrite(&args.file, args.force));
     synced.and_then(|()| partial.finish()).map_err(failed)?;
     export.bar.finish_and_clear();
     let name = format!("{format:?}").to_lowercase();
-    errln!("{}: {} of {name}", args.file.display(), HumanBytes(bytes));
+    errln!("{}: {} of {name}", args.file.display(), HumanBytes(export.bar.position()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -118,75 +118,59 @@ struct Export {
     client: Client,
     request: Request,
     format: tallykeep_client::Format,
+    /// Counts the bytes that the current attempt has written.
     bar: ProgressBar,
 }
 
-/// The reason why an export is incomplete.
-enum ExportError {
-    /// No node started to send the export.
-    NotStarted(Error),
-    /// The node or the connection failed during the export.
-    Interrupted(tallykeep_client::Error),
-    /// The output cannot be written.
-    Write(io::Error),
-}
-
 impl Export {
-    /// Writes the export to `file` and returns its length in bytes. An interrupted export is restarted, with at most
-    /// one attempt per node.
-    async fn save_to_file(&self, file: &mut File) -> Result<io::Result<u64>, Error> {
+    /// Writes the export to `file`, whose name is `path`. An interrupted export is restarted, with at most one attempt
+    /// per node.
+    async fn save_to_file(&self, file: &mut File, path: &Path) -> Result<(), Error> {
         let mut left = self.client.nodes().count();
-        loop {
+        while let Some(interruption) = self.stream_to(file, path).await? {
             left -= 1;
-            match self.stream_to(file).await {
-                Ok(bytes) => return Ok(Ok(bytes)),
-                Err(ExportError::NotStarted(error)) => return Err(error),
-                Err(ExportError::Write(error)) => return Ok(Err(error)),
-                Err(ExportError::Interrupted(error)) if left == 0 => {
-                    let what = "no node sent the complete export; nothing was saved";
-                    return Err(Error::from_client_error(&error, what));
-                }
-                Err(ExportError::Interrupted(_)) => self.bar.reset(),
+            if left == 0 {
+                let what = "no node sent the complete export; nothing was saved";
+                return Err(Error::from_client_error(&interruption, what));
             }
-            if let Err(error) = file.set_len(0).and_then(|()| file.seek(SeekFrom::Start(0))) {
-                return Ok(Err(error));
-            }
+            self.bar.reset();
+            file.set_len(0).and_then(|()| file.rewind()).map_err(write_error(path))?;
         }
+        Ok(())
     }
 
     /// Writes the export to standard output. An interrupted export is not restarted, because the output cannot be
     /// retracted.
     async fn print(&self) -> Result<ExitCode, Error> {
-        match self.stream_to(&mut io::stdout()).await {
-            Ok(_) => self.bar.finish_and_clear(),
-            Err(ExportError::NotStarted(error)) => return Err(error),
-            Err(ExportError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
-            Err(ExportError::Write(source)) => {
-                return Err(Error::Write { path: "standard output".into(), source });
-            }
-            Err(ExportError::Interrupted(error)) => {
+        match self.stream_to(&mut io::stdout(), Path::new("standard output")).await {
+            Ok(None) => self.bar.finish_and_clear(),
+            Ok(Some(interruption)) => {
                 let what = "the export was interrupted; the output is incomplete";
-                return Err(Error::from_client_error(&error, what));
+                return Err(Error::from_client_error(&interruption, what));
             }
+            Err(Error::Write { source, .. }) if source.kind() == ErrorKind::BrokenPipe => {}
+            Err(error) => return Err(error),
         }
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Streams the export from the first available node to `writer`. Returns the length in bytes.
-    async fn stream_to(&self, writer: &mut impl Write) -> Result<u64, ExportError> {
-        let begun = self.client.stream(&self.request).await;
-        let stream = begun.map_err(|error| ExportError::NotStarted(error.into()))?;
-        let mut export =
-            tallykeep_client::Export::new(stream.stall_timeout(STREAM_STALL_TIMEOUT), self.format);
+    /// Streams the export from the first available node to `writer`, whose name is `path`. If the node or the
+    /// connection fails after the export has begun, returns that failure.
+    async fn stream_to(
+        &self,
+        writer: &mut impl Write,
+        path: &Path,
+    ) -> Result<Option<tallykeep_client::Error>, Error> {
+        let stream = self.client.stream(&self.request).await?.stall_timeout(STREAM_STALL_TIMEOUT);
+        let mut export = tallykeep_client::Export::new(stream, self.format);
         self.bar.suspend(|| warn_if_archived(export.archived_until_ms()));
-        let mut bytes = 0;
-        while let Some(part) = export.next().await.map_err(ExportError::Interrupted)? {
-            writer.write_all(&part).map_err(ExportError::Write)?;
-            bytes += part.len() as u64;
-            self.bar.set_position(bytes);
+        while let Some(part) = export.next().await.transpose() {
+            let Ok(part) = part else { return Ok(part.err()) };
+            writer.write_all(&part).map_err(write_error(path))?;
+            self.bar.inc(part.len() as u64);
         }
-        writer.flush().map_err(ExportError::Write)?;
-        Ok(bytes)
+        writer.flush().map_err(write_error(path))?;
+        Ok(None)
     }
 }
 

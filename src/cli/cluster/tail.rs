@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, Sender};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -71,6 +71,9 @@ enum Update {
     Failed(Error),
 }
 
+/// The receiver of the updates was dropped, because the command has ended.
+type Ended = mpsc::error::SendError<Update>;
+
 /// Prints requests until standard output is closed or the limit is reached.
 ///
 /// # Errors
@@ -116,69 +119,56 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Streams events from one node, and reconnects as needed, until the receiver is dropped or the node rejects the
 /// request.
-async fn tail_node(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
-    let notice = |what: String| Update::Notice(node.clone(), what);
+async fn tail_node(
+    node: String,
+    client: Client,
+    call: Call,
+    sender: Sender<Update>,
+) -> Result<(), Ended> {
+    let notify = |what: String| sender.send(Update::Notice(node.clone(), what));
     let mut is_lost = false;
     loop {
         let why = match client.stream(&call).await {
             Ok(stream) => {
                 if std::mem::take(&mut is_lost) {
-                    let back = "reconnected; requests in the meantime were missed".to_owned();
-                    if sender.send(notice(back)).await.is_err() {
-                        return;
-                    }
+                    notify("reconnected; requests in the meantime were missed".to_owned()).await?;
                 }
-                match forward_events(stream, &node, &sender).await {
-                    Some(why) => why,
-                    None => return,
-                }
+                forward_events(stream, &node, &sender).await?
             }
             Err(error) if error.is_outage() || error.is_retryable() => error.to_string(),
-            Err(error) => {
-                // If the receiver is gone, the command has ended anyway.
-                let _ = sender.send(Update::Failed(error.into())).await;
-                return;
-            }
+            Err(error) => return sender.send(Update::Failed(error.into())).await,
         };
-        if !is_lost && sender.send(notice(why)).await.is_err() {
-            return;
+        if !is_lost {
+            notify(why).await?;
         }
         is_lost = true;
         sleep(TAIL_RETRY_INTERVAL).await;
     }
 }
 
-/// Forwards the events of one stream, and returns the reason why it ended. Returns `None` if the receiver was dropped.
-async fn forward_events(
-    stream: Stream,
-    node: &str,
-    sender: &mpsc::Sender<Update>,
-) -> Option<String> {
+/// Forwards the events of one stream, and returns the reason why it ended.
+async fn forward_events(stream: Stream, node: &str, to: &Sender<Update>) -> Result<String, Ended> {
     let mut stream = stream.stall_timeout(STREAM_STALL_TIMEOUT);
     let mut events = EventParser::default();
     loop {
         let piece = match stream.next().await {
             Ok(Some(piece)) => piece,
-            Ok(None) => return Some("the node closed the stream".to_owned()),
-            Err(error) => return Some(error.to_string()),
+            Ok(None) => return Ok("the node closed the stream".to_owned()),
+            Err(error) => return Ok(error.to_string()),
         };
         let Some(found) = events.parse_chunk(&piece) else {
-            return Some("the response is not an event stream".to_owned());
+            return Ok("the response is not an event stream".to_owned());
         };
+        // Event types from newer versions are ignored.
         for (event, data) in found {
-            let update = match event.as_str() {
-                "request" => Update::Request(data),
-                "dropped" => match serde_json::from_str(&data) {
-                    Ok(Dropped { count }) => {
-                        let what = format!("missed {count} requests: too many to follow");
-                        Update::Notice(node.to_owned(), what)
-                    }
-                    Err(_) => continue,
-                },
-                // Ignore event types from newer versions.
-                _ => continue,
-            };
-            sender.send(update).await.ok()?;
+            if event == "request" {
+                to.send(Update::Request(data)).await?;
+            } else if let ("dropped", Ok(Dropped { count })) =
+                (&*event, serde_json::from_str(&data))
+            {
+                let what = format!("missed {count} requests: too many to follow");
+                to.send(Update::Notice(node.to_owned(), what)).await?;
+            }
         }
     }
 }
