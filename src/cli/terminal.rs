@@ -4,7 +4,6 @@
 //! Clippy rejects them. A command that only reads can use [`print()`] to stop early. The macros never fail, so a command
 //! that uses them finishes its work, and keeps its exit code.
 
-use std::borrow::Cow;
 use std::fmt::{Arguments, Display};
 use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Read, Write as _};
@@ -48,10 +47,11 @@ macro_rules! err {
 /// The separator between two table columns.
 const GAP: &str = "  ";
 
-/// Truncates `text` to `width` terminal columns, and marks the truncation with an ellipsis.
-pub(super) fn truncate(text: &str, width: usize) -> Cow<'_, str> {
+/// Escapes `text` with [`sanitize`], truncates it to `width` terminal columns, and marks the truncation with an ellipsis.
+pub(super) fn truncate(text: &str, width: usize) -> String {
+    let text = sanitize(text);
     if text.width() <= width {
-        return Cow::Borrowed(text);
+        return text.into_owned();
     }
     let (mut shown, mut used) = (String::new(), 1);
     for character in text.chars() {
@@ -61,20 +61,35 @@ pub(super) fn truncate(text: &str, width: usize) -> Cow<'_, str> {
         }
         shown.push(character);
     }
-    shown.push('…');
-    Cow::Owned(shown)
+    shown + "…"
+}
+
+/// Formats a value as a table cell, or a dash if there is none.
+pub(super) fn format_optional(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }
 
 /// A table that may be printed in parts. A column is as wide as its widest cell so far.
 #[derive(Default)]
 pub(super) struct Table {
+    /// The heading, until it is formatted with the first rows, which determine its widths.
+    heading: Option<Vec<String>>,
     widths: Vec<usize>,
 }
 
 impl Table {
-    /// Formats the next rows. Control characters in the cells must already be escaped with [`sanitize`].
-    pub(super) fn format_rows(&mut self, rows: &[impl AsRef<[String]>]) -> String {
-        for row in rows.iter().map(AsRef::as_ref) {
+    /// Creates a table with these column names.
+    pub(super) fn new(heading: &[&str]) -> Self {
+        let heading = heading.iter().map(|&name| name.to_owned()).collect();
+        Self { heading: Some(heading), widths: Vec::new() }
+    }
+
+    /// Formats the next rows, and escapes their cells with [`sanitize`].
+    pub(super) fn format_rows(&mut self, rows: impl IntoIterator<Item: AsRef<[String]>>) -> String {
+        let escape = |row: &[String]| row.iter().map(|cell| sanitize(cell).into_owned()).collect();
+        let rows = rows.into_iter().map(|row| escape(row.as_ref()));
+        let rows: Vec<Vec<String>> = self.heading.take().into_iter().chain(rows).collect();
+        for row in &rows {
             self.widths.resize(row.len(), 0);
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = cell.width().max(*width);
@@ -83,7 +98,7 @@ impl Table {
         let mut text = String::new();
         for row in rows {
             let mut line = String::new();
-            for (cell, width) in row.as_ref().iter().zip(&self.widths) {
+            for (cell, width) in row.iter().zip(&self.widths) {
                 let padding = width.saturating_sub(cell.width()) + GAP.len();
                 line.push_str(cell);
                 line.extend(std::iter::repeat_n(' ', padding));
@@ -95,9 +110,19 @@ impl Table {
     }
 }
 
-/// Formats rows as a table.
-pub(super) fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
-    Table::default().format_rows(rows)
+/// Formats rows as a table with a heading.
+pub(super) fn format_table<const N: usize>(
+    heading: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    Table::new(&heading).format_rows(rows)
+}
+
+/// Formats names and values as a table of two columns.
+pub(super) fn format_fields(
+    fields: impl IntoIterator<Item = (impl Into<String>, String)>,
+) -> String {
+    Table::default().format_rows(fields.into_iter().map(|(name, value)| [name.into(), value]))
 }
 
 /// Writes to standard output. Returns false if the reader has closed the pipe, as `| head` does.
@@ -217,10 +242,10 @@ mod tests {
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
         let mut table = Table::default();
         assert_eq!(
-            table.format_rows(&[row(["A", "B", "C"]), row(["日本", "é", "x"])]),
+            table.format_rows([row(["A", "B", "C"]), row(["日本", "é", "x"])]),
             "A     B  C\n日本  é  x\n"
         );
-        assert_eq!(table.format_rows(&[row(["a", "bcd", ""])]), "a     bcd\n");
-        assert_eq!(table.format_rows(&[row(["a", "", "z"])]), "a          z\n");
+        assert_eq!(table.format_rows([row(["a", "bcd", ""])]), "a     bcd\n");
+        assert_eq!(table.format_rows([row(["a", "", "z"])]), "a          z\n");
     }
 }

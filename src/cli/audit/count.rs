@@ -14,7 +14,7 @@ use super::filters::Conditions;
 use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, format_table, sanitize, to_json};
+use crate::terminal::{self, format_table, to_json};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep count`.
@@ -48,17 +48,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let all = fetch_counts(&args).await?;
     warn_if_archived(all.archived_until);
     let rows = all.counts.iter().map(format_row);
-    let rows = [["TIME", "VALUE", "COUNT"].map(str::to_owned)].into_iter().chain(rows);
     let text = match (args.interval, &args.by) {
         _ if args.json => to_json(&all) + "\n",
         (None, None) => format!("{}\n", all.total),
         (None, Some(_)) => {
-            format_table(&Vec::from_iter(rows.map(|[_, value, count]| [value, count])))
+            format_table(["VALUE", "COUNT"], rows.map(|[_, value, count]| [value, count]))
         }
         (Some(_), None) => {
-            format_table(&Vec::from_iter(rows.map(|[time, _, count]| [time, count])))
+            format_table(["TIME", "COUNT"], rows.map(|[time, _, count]| [time, count]))
         }
-        (Some(_), Some(_)) => format_table(&Vec::from_iter(rows)),
+        (Some(_), Some(_)) => format_table(["TIME", "VALUE", "COUNT"], rows),
     };
     terminal::print(text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
@@ -96,5 +95,5 @@ fn format_row(group: &GroupCount) -> [String; 3] {
     let value = group.value.as_ref().map_or("-", |value| value.get());
     let value = serde_json::from_str(value).unwrap_or_else(|_| value.to_owned());
     let time = group.time.map(time::format_millis).unwrap_or_default();
-    [time, sanitize(&value).into_owned(), group.count.to_string()]
+    [time, value, group.count.to_string()]
 }

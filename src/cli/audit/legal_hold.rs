@@ -8,7 +8,7 @@ use tallykeep_primitives::bounded::{Name, TimeMs};
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, sanitize, to_json};
+use crate::terminal::{format_table, to_json};
 use crate::{Endpoints, Error, out, time};
 
 const PATH: [&str; 2] = ["admin", "legal-holds"];
@@ -76,16 +76,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     }
     let LegalHolds { holds } = client.call(&Request::get(PATH)).await?.json()?;
-    out!("{}", format_holds(&holds));
+    let rows = holds.into_iter().map(|LegalHold { name, reason, start_time, end_time }| {
+        [name, time::format_millis(start_time), time::format_millis(end_time), reason]
+    });
+    out!("{}", format_table(["NAME", "FROM", "TO", "REASON"], rows));
     Ok(ExitCode::SUCCESS)
-}
-
-fn format_holds(holds: &[LegalHold]) -> String {
-    let mut rows = vec![["NAME", "FROM", "TO", "REASON"].map(String::from)];
-    rows.extend(holds.iter().map(|hold| {
-        let LegalHold { name, reason, start_time, end_time } = hold;
-        let text = |text: &str| sanitize(text).into_owned();
-        [text(name), time::format_millis(*start_time), time::format_millis(*end_time), text(reason)]
-    }));
-    format_table(&rows)
 }

@@ -93,9 +93,6 @@ pub(crate) enum Printer {
     Lines,
     Table {
         table: Table,
-        /// The table's header row, until it is printed. It is printed with the first page, so that the header and the
-        /// page have the same column widths.
-        head: Option<[&'static str; 7]>,
         /// Maximum width of a cell, in terminal columns.
         cell: usize,
     },
@@ -105,7 +102,7 @@ impl Printer {
     fn new_table(wide: bool) -> Self {
         let head = ["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"];
         let cell = if wide { usize::MAX } else { COMMAND_CELL_COLUMNS };
-        Self::Table { table: Table::default(), head: Some(head), cell }
+        Self::Table { table: Table::new(&head), cell }
     }
 
     /// Formats the next page of a feed.
@@ -122,10 +119,8 @@ impl Printer {
     fn format_page(&mut self, entries: &[Box<RawValue>]) -> String {
         match self {
             Self::Lines => entries.iter().flat_map(|entry| [entry.get(), "\n"]).collect(),
-            Self::Table { table, head, cell } => {
-                let head = head.take().map(|head| head.map(str::to_owned));
-                let rows = entries.iter().map(|entry| format_row(entry, *cell));
-                table.format_rows(&head.into_iter().chain(rows).collect::<Vec<_>>())
+            Self::Table { table, cell } => {
+                table.format_rows(entries.iter().map(|entry| format_row(entry, *cell)))
             }
         }
     }
@@ -158,7 +153,7 @@ fn format_row(entry: &RawValue, width: usize) -> [String; 7] {
     let [id, kind, action, user, ip] =
         [columns.id, columns.r#type, columns.action, columns.user_id, columns.ip].map(text);
     [timestamp, id, kind, action, user, ip, details]
-        .map(|cell| cell.map_or("-".into(), |cell| truncate(&sanitize(&cell), width).into_owned()))
+        .map(|cell| cell.map_or("-".into(), |cell| truncate(&cell, width)))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::{
-    Erasure, NewRedaction, RedactedEntry, Redaction, Redactions, RepeatedRedactions,
+    Erasure, NewRedaction, RedactedEntry, RedactedLog, Redaction, Redactions, RepeatedRedactions,
 };
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
@@ -256,17 +256,14 @@ async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> 
 
 fn format_summary(done: &Redactions) -> String {
     let Redactions { redacted, held, log_count, logs, erasure, .. } = done;
-    let mut rows: Vec<_> = logs
-        .iter()
-        .map(|log| {
-            [sanitize(&log.log).into_owned(), log.redacted.to_string(), log.held.to_string()]
-        })
-        .collect();
+    let row = |log: &RedactedLog| {
+        [sanitize(&log.log).into(), log.redacted.to_string(), log.held.to_string()]
+    };
+    let mut rows = Vec::from_iter(logs.iter().map(row));
     rows.sort();
     let mut text = String::new();
     if !rows.is_empty() {
-        rows.insert(0, ["LOG", "REDACTED", "HELD"].map(String::from));
-        text = format_table(&rows);
+        text = format_table(["LOG", "REDACTED", "HELD"], rows);
     }
     if let more @ 1.. = log_count.saturating_sub(logs.len() as u64) {
         text += &format!("and {more} more logs\n");

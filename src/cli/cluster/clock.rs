@@ -8,7 +8,7 @@ use tallykeep_client::Request;
 use tallykeep_primitives::bounded::TimeMs;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{format_table, to_json};
+use crate::terminal::{format_fields, format_optional, to_json};
 use crate::{Endpoints, Error, out, outln, time};
 
 pub(crate) const PATH: [&str; 2] = ["admin", "clock"];
@@ -56,13 +56,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     };
     let clock: Clock = client.call(&request).await?.json()?;
     let skipped = humantime::format_duration(Duration::from_secs(clock.unconfirmed_ms / 1000));
-    let rows = [
-        ["cluster's clock".to_owned(), time::format_millis(clock.time)],
-        ["wall clocks".to_owned(), clock.majority_time.map_or("-".to_owned(), time::format_millis)],
-        [format!("wall clock of node {}", clock.node), time::format_millis(clock.wall_time)],
-        ["skipped, not confirmed".to_owned(), skipped.to_string()],
+    let fields = [
+        ("cluster's clock", time::format_millis(clock.time)),
+        ("wall clocks", format_optional(clock.majority_time.map(time::format_millis))),
+        (&format!("wall clock of node {}", clock.node), time::format_millis(clock.wall_time)),
+        ("skipped, not confirmed", skipped.to_string()),
     ];
-    out!("{}", format_table(&rows));
+    out!("{}", format_fields(fields));
     for warning in clock.warnings() {
         outln!("warning: node {}: {warning}", clock.node);
     }

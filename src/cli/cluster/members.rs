@@ -19,7 +19,7 @@ use tallykeep_primitives::error::Code;
 use super::join::SetupClient;
 use super::recovery_file::RecoveryFile;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
-use crate::terminal::{format_table, to_json};
+use crate::terminal::{format_optional, format_table, to_json};
 use crate::time::{DurationMs, parse_duration};
 use crate::{Endpoints, Error, errln, out};
 
@@ -271,19 +271,15 @@ async fn fetch_cluster_views(client: &Client) -> Result<Vec<View>, Error> {
 }
 
 fn format_statuses(nodes: &[tallykeep_api_types::Node]) -> String {
-    let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER", "ROLE", "APPLIED"].map(String::from)];
-    rows.extend(nodes.iter().map(|node| {
+    let rows = nodes.iter().map(|node| {
         let [id, vote, http, peer] = format_member_row(&node.member);
-        let applied = node.applied.map_or("-".into(), |index| index.to_string());
-        [id, vote, http, peer, node.role.name().to_owned(), applied]
-    }));
-    format_table(&rows)
+        [id, vote, http, peer, node.role.name().to_owned(), format_optional(node.applied)]
+    });
+    format_table(["NODE", "VOTE", "HTTP", "PEER", "ROLE", "APPLIED"], rows)
 }
 
 pub(crate) fn format_members(members: &[Member]) -> String {
-    let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER"].map(String::from)];
-    rows.extend(members.iter().map(format_member_row));
-    format_table(&rows)
+    format_table(["NODE", "VOTE", "HTTP", "PEER"], members.iter().map(format_member_row))
 }
 
 fn format_member_row(member: &Member) -> [String; 4] {

@@ -19,7 +19,9 @@ use crate::error::format_error;
 use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::parse_segment;
-use crate::terminal::{self, Table, format_table, sanitize, to_json, truncate};
+use crate::terminal::{
+    self, Table, format_fields, format_optional, format_table, sanitize, to_json, truncate,
+};
 use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep objects`.
@@ -120,7 +122,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Bindings => {
             let response = context.client.call(&Request::get(["admin", "bindings"])).await?;
             let bindings: Bindings = response.json()?;
-            terminal::print_response(&response, args.json, || format_bindings(&bindings.bindings))?;
+            terminal::print_response(&response, args.json, || format_bindings(bindings.bindings))?;
         }
         Command::List { binding: Some(binding), prefix, pages } => {
             context.print_objects(&binding, &prefix, pages).await?;
@@ -153,7 +155,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 .parameters([("identifier", identifier), ("type", kind)]);
             let response = context.client.call(&get).await?;
             let limiter: Limiter = response.json()?;
-            terminal::print_response(&response, args.json, || format_limiter(&limiter))?;
+            terminal::print_response(&response, args.json, || format_limiter(limiter))?;
         }
         Command::Top { binding, limit } => context.print_top_limiters(binding, limit).await?,
     }
@@ -184,13 +186,10 @@ impl Context {
         let list = Request::get(["admin", "objects"])
             .parameter("binding", binding)
             .parameter("prefix", prefix);
-        let mut table = Table::default();
-        let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
+        let mut table = Table::new(&["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"]);
         self.print_pages(&list, pages, |response| {
             let Objects { objects, cursor } = response.json()?;
-            rows.extend(objects.iter().map(format_object_row));
-            let text = table.format_rows(&std::mem::take(&mut rows));
-            Ok((text, objects.len(), cursor))
+            Ok((table.format_rows(objects.iter().map(format_object_row)), objects.len(), cursor))
         })
         .await
     }
@@ -266,31 +265,28 @@ fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     sums
 }
 
-fn format_bindings(bindings: &[Binding]) -> String {
-    let head = ["BINDING", "CLASS", "OBJECTS", "BYTES", "OBJECTS MAX", "OBJECT BYTES MAX"];
-    let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(bindings.iter().map(|binding| {
+fn format_bindings(bindings: Vec<Binding>) -> String {
+    let rows = bindings.into_iter().map(|binding| {
         [
-            sanitize(&binding.name).into_owned(),
-            sanitize(&binding.class).into_owned(),
+            binding.name,
+            binding.class,
             binding.objects.to_string(),
             binding.bytes.to_string(),
-            format_count(binding.objects_max),
-            format_count(binding.object_max_bytes),
+            format_optional(binding.objects_max),
+            format_optional(binding.object_max_bytes),
         ]
-    }));
-    format_table(&rows)
+    });
+    format_table(["BINDING", "CLASS", "OBJECTS", "BYTES", "OBJECTS MAX", "OBJECT BYTES MAX"], rows)
 }
 
 fn format_object_row(object: &api::Object) -> [String; 6] {
-    let name = object.name.as_deref().map_or_else(|| "-".into(), sanitize);
     [
-        truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
-        sanitize(&object.id).into_owned(),
+        truncate(object.name.as_deref().unwrap_or("-"), COMMAND_CELL_COLUMNS),
+        object.id.clone(),
         object.keys.to_string(),
         object.bytes.to_string(),
         format_quota_use(object),
-        object.alarm_time.map_or_else(|| "-".to_owned(), time::format_millis),
+        format_optional(object.alarm_time.map(time::format_millis)),
     ]
 }
 
@@ -298,75 +294,53 @@ fn format_object_row(object: &api::Object) -> [String; 6] {
 fn format_quota_use(object: &api::Object) -> String {
     let bytes = u128::from(object.bytes).saturating_mul(100);
     let percent = object.max_bytes.and_then(|max| bytes.checked_div(max.into()));
-    percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))
+    format_optional(percent.map(|percent| format!("{percent}%")))
 }
 
 fn format_header(object: &api::Object) -> String {
     let [name, id, keys, bytes, used, alarm] = format_object_row(object);
-    let pair = |name: &str, value| [name.to_owned(), value];
-    let head = format_table(&[
-        pair("name", name),
-        pair("id", id),
-        pair("class", sanitize(&object.class).into_owned()),
-        pair("keys", keys),
-        pair("bytes", bytes),
-        pair("used", used),
-        pair("alarm", alarm),
-    ]);
-    format!("{head}\n")
+    let names = ["name", "id", "class", "keys", "bytes", "used", "alarm"];
+    let values = [name, id, object.class.clone(), keys, bytes, used, alarm];
+    format_fields(names.into_iter().zip(values)) + "\n"
 }
 
 fn format_storage(storage: &[Row]) -> String {
-    let rows = storage.iter().map(|Row { key, value }| {
-        let value = sanitize(value.get());
-        [sanitize(key).into_owned(), truncate(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
-    });
-    format_table(&rows.collect::<Vec<_>>())
+    let width = 2 * COMMAND_CELL_COLUMNS;
+    format_fields(storage.iter().map(|Row { key, value }| (key, truncate(value.get(), width))))
 }
 
-fn format_limiter(limiter: &Limiter) -> String {
-    let text = |text: &Option<String>| sanitize(text.as_deref().unwrap_or("-")).into_owned();
-    let rows = [
-        ["identifier".to_owned(), text(&limiter.identifier)],
-        ["type".to_owned(), text(&limiter.r#type)],
-    ];
+fn format_limiter(Limiter { identifier, r#type, limits, .. }: Limiter) -> String {
+    let fields = [("identifier", format_optional(identifier)), ("type", format_optional(r#type))];
     // A check that specifies its own limits ignores the policy, and may be denied although the policy has capacity
     // left.
-    let mut limits =
-        vec![["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"].map(str::to_owned)];
-    limits.extend(limiter.limits.iter().map(|limit| {
+    let heading = ["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"];
+    let rows = limits.into_iter().map(|limit| {
         [
-            sanitize(&limit.rule).into_owned(),
+            limit.rule,
             limit.count.to_string(),
-            format_count(limit.limit),
-            format_count(limit.remaining),
-            limit.reset_time.map_or_else(|| "-".to_owned(), time::format_millis),
+            format_optional(limit.limit),
+            format_optional(limit.remaining),
+            format_optional(limit.reset_time.map(time::format_millis)),
         ]
-    }));
-    format_table(&rows) + &format_table(&limits)
+    });
+    format_fields(fields) + &format_table(heading, rows)
 }
 
 fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
-    let mut rows = vec![["DENIALS", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
-    rows.extend(limiters.iter().map(|one| {
+    let rows = limiters.iter().map(|one| {
         let denials = match one.denied == one.denied_min {
             true => one.denied.to_string(),
             false => format!("{}-{}", one.denied_min, one.denied),
         };
-        let name = sanitize(one.name.as_deref().unwrap_or(&one.id)).into_owned();
-        let identifier = sanitize(&one.identifier);
         [
             if one.would_deny { format!("{denials} (would deny)") } else { denials },
-            sanitize(&one.binding).into_owned(),
-            truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
-            truncate(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
+            one.binding.clone(),
+            truncate(one.name.as_deref().unwrap_or(&one.id), COMMAND_CELL_COLUMNS),
+            truncate(&one.identifier, COMMAND_CELL_COLUMNS),
         ]
-    }));
-    format!("since {}\n{}", time::format_millis(since_ms), format_table(&rows))
-}
-
-fn format_count(number: Option<u64>) -> String {
-    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+    });
+    let table = format_table(["DENIALS", "BINDING", "NAME", "IDENTIFIER"], rows);
+    format!("since {}\n{table}", time::format_millis(since_ms))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
-use crate::terminal::{self, ask_confirmation, format_table, sanitize, to_json};
+use crate::terminal::{self, ask_confirmation, format_fields, sanitize, to_json};
 use crate::time::DurationMs;
 use crate::{Endpoints, Error, errln};
 
@@ -151,8 +151,7 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
 /// Formats the settings as a table, with the names that a configuration file uses.
 fn format_settings(settings: &Settings) -> String {
     let limit = |max: Option<u64>| max.map_or("none".to_owned(), |max| max.to_string());
-    let row =
-        |name: &str, value: String| [sanitize(name).into_owned(), sanitize(&value).into_owned()];
+    let row = |name: &str, value: String| (name.to_owned(), value);
     let mut rows = vec![
         row("revision", settings.revision.to_string()),
         row("retention", format_ms(settings.retention_ms)),
@@ -166,5 +165,5 @@ fn format_settings(settings: &Settings) -> String {
         rows.push(row(&format!("object_max_bytes of {binding}"), limit(quota.object_max_bytes)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));
     }
-    format_table(&rows)
+    format_fields(rows)
 }

@@ -18,7 +18,7 @@ use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::nodes::build_client;
-use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::terminal::{format_optional, format_table, print_value, sanitize, to_json};
 use crate::time::DurationMs;
 use crate::{Endpoints, Error, err, errln, outln, time, write_error};
 
@@ -241,24 +241,22 @@ fn format_tokens(tokens: &[Token]) -> String {
         "LAST USED",
         "RATE/S",
     ];
-    let mut rows = vec![heading.map(String::from)];
-    let any = |list: Vec<String>| if list.is_empty() { "any".to_owned() } else { list.join(",") };
-    rows.extend(tokens.iter().map(|token| {
-        let prefixes = token.name_prefixes.iter().map(|prefix| format!("{}*", sanitize(prefix)));
+    let any = |list: &[String]| if list.is_empty() { "any".to_owned() } else { list.join(",") };
+    let rows = tokens.iter().map(|token| {
         [
-            sanitize(&token.id).into_owned(),
-            sanitize(&token.name).into_owned(),
+            token.id.clone(),
+            token.name.clone(),
             token.scopes.names().collect::<Vec<_>>().join(","),
-            any(token.bindings.iter().map(|binding| sanitize(binding).into_owned()).collect()),
-            any(prefixes.collect()),
-            token.tenant.as_deref().map_or("-".to_owned(), |tenant| sanitize(tenant).into_owned()),
+            any(&token.bindings),
+            any(&Vec::from_iter(token.name_prefixes.iter().map(|prefix| format!("{prefix}*")))),
+            format_optional(token.tenant.as_deref()),
             time::format_seconds(token.created_time),
             token.expires_time.map_or("never".to_owned(), time::format_seconds),
-            sanitize(token.last_used_day.as_deref().unwrap_or("never")).into_owned(),
-            token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
+            token.last_used_day.as_deref().unwrap_or("never").to_owned(),
+            format_optional(token.requests_per_second),
         ]
-    }));
-    format_table(&rows)
+    });
+    format_table(heading, rows)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use tallykeep_api_types::Grants;
 use tallykeep_client::Request;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{format_table, print_response, sanitize};
+use crate::terminal::{format_optional, format_table, print_response};
 use crate::{Endpoints, Error, time};
 
 /// Arguments of `tallykeep grants`.
@@ -96,21 +96,20 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         _ => Grants { grants: vec![response.json()?], returned: BTreeMap::new() },
     };
     let header = ["ID", "LIMIT", "STATE", "AMOUNT", "BALANCE", "REMOVED", "EXPIRES"];
-    let mut rows = vec![header.map(String::from)];
-    rows.extend(grants.iter().map(|grant| {
+    let grants = grants.into_iter().map(|grant| {
         [
-            sanitize(&grant.id).into_owned(),
-            sanitize(&grant.limit).into_owned(),
+            grant.id,
+            grant.limit,
             format!("{:?}", grant.state).to_lowercase(),
             grant.amount.to_string(),
             grant.balance.to_string(),
             grant.removed.to_string(),
-            grant.expires_time.map_or("-".to_owned(), time::format_millis),
+            format_optional(grant.expires_time.map(time::format_millis)),
         ]
-    }));
-    rows.extend(returned.iter().map(|(limit, balance)| {
-        ["-", &sanitize(limit), "returned", "-", &balance.to_string(), "-", "-"].map(String::from)
-    }));
-    print_response(&response, args.json, || format_table(&rows))?;
+    });
+    let returned = returned.iter().map(|(limit, balance)| {
+        ["-", limit, "returned", "-", &balance.to_string(), "-", "-"].map(String::from)
+    });
+    print_response(&response, args.json, || format_table(header, grants.chain(returned)))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -15,6 +15,7 @@ use tallykeep_primitives::usage::Payment;
 
 use crate::nodes::Nodes;
 use crate::target::Target;
+use crate::terminal::{format_fields, format_optional, format_table};
 use crate::{Error, errln, exit, terminal, time};
 
 /// Arguments of `tallykeep check`.
@@ -129,7 +130,7 @@ impl Limiter {
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
     let response = send_check(&args, "check", json!({})).await?;
-    print_decision(&response, &response.decision()?, args.limiter.json, None)
+    print_decision(&response, args.limiter.json, None)
 }
 
 /// Counts a request even if it exceeds its limits, and prints the remaining capacity.
@@ -138,7 +139,7 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// See [`check`].
 pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
     let response = send_check(&check, "charge", json!({"time": time})).await?;
-    print_decision(&response, &response.decision()?, check.limiter.json, None)
+    print_decision(&response, check.limiter.json, None)
 }
 
 /// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
@@ -150,7 +151,7 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = json!({"ttlMs": ttl, "onExpiry": on_expiry});
     let response = send_check(&check, "reserve", body).await?;
-    print_decision(&response, &response.decision()?, check.limiter.json, response.reservation_id())
+    print_decision(&response, check.limiter.json, response.reservation_id())
 }
 
 /// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
@@ -162,17 +163,16 @@ async fn send_check(args: &Check, endpoint: &str, mut body: Value) -> Result<Res
     limiter.post(endpoint, body).await
 }
 
+/// Prints the decision in `response`, and the id of its reservation, if it has one.
 fn print_decision(
     response: &Response,
-    decision: &Decision,
     as_json: bool,
     reservation: Option<String>,
 ) -> Result<ExitCode, Error> {
-    terminal::print_response(response, as_json, || {
-        let reservation =
-            reservation.map(|id| terminal::format_table(&[["reservation".to_owned(), id]]));
-        format_decision(decision) + &reservation.unwrap_or_default()
-    })?;
+    let decision = response.decision()?;
+    let text =
+        || format_decision(&decision) + &format_fields(reservation.map(|id| ("reservation", id)));
+    terminal::print_response(response, as_json, text)?;
     Ok(exit::from_success(decision.allowed))
 }
 
@@ -220,25 +220,24 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
 fn format_decision(decision: &Decision) -> String {
     let allowed = |allowed| if allowed { "yes" } else { "no" };
     let retry = |seconds: Option<u64>| seconds.map(|seconds| format!("{seconds} s"));
-    let mut rows = vec![["allowed".into(), allowed(decision.allowed).to_owned()]];
+    let mut fields = vec![("allowed", allowed(decision.allowed).to_owned())];
     // If all limits are soft, these fields describe none of them.
     if decision.remaining < REQUESTS_MAX || decision.limits.is_empty() {
-        rows.push(["remaining".into(), decision.remaining.to_string()]);
-        rows.push(["all available".into(), time::format_millis(decision.reset_time_ms)]);
+        fields.push(("remaining", decision.remaining.to_string()));
+        fields.push(("all available", time::format_millis(decision.reset_time_ms)));
     }
-    rows.extend(decision.balance.map(|balance| ["balance".into(), balance.to_string()]));
-    rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
+    fields.extend(decision.balance.map(|balance| ("balance", balance.to_string())));
+    fields.extend(retry(decision.retry_after_s).map(|retry| ("retry after", retry)));
     if decision.would_deny {
-        rows.push(["note".into(), "a soft limit would deny it".into()]);
+        fields.push(("note", "a soft limit would deny it".into()));
     }
     if decision.limits.is_empty() {
-        return terminal::format_table(&rows);
+        return format_fields(fields);
     }
-    let mut limits =
-        vec![["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"].map(str::to_owned)];
-    limits.extend(decision.limits.iter().map(|limit| {
+    let heading = ["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"];
+    let rows = decision.limits.iter().map(|limit| {
         [
-            terminal::sanitize(limit.name.as_deref().unwrap_or("-")).into_owned(),
+            format_optional(limit.name.as_deref()),
             match (limit.soft, limit.would_deny) {
                 (true, true) => "yes (soft, would deny)".to_owned(),
                 (true, false) => "yes (soft)".to_owned(),
@@ -249,10 +248,10 @@ fn format_decision(decision: &Decision) -> String {
                 _ => format!("{} of {}", limit.remaining, limit.limit),
             },
             time::format_millis(limit.reset_time_ms),
-            retry(limit.retry_after_s).unwrap_or_else(|| "-".to_owned()),
+            format_optional(retry(limit.retry_after_s)),
         ]
-    }));
-    terminal::format_table(&rows) + &terminal::format_table(&limits)
+    });
+    format_fields(fields) + &format_table(heading, rows)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use tallykeep_primitives::terms::{LimitChange, LimitChanges};
 use super::policy::CommonArgs;
 use crate::Error;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::terminal::{format_table, print_value, to_json};
 
 /// Arguments of `tallykeep plans`.
 #[derive(Clone, Debug, clap::Args)]
@@ -101,10 +101,9 @@ pub(super) fn collect_changes(changes: Vec<(String, LimitChange)>) -> Result<Lim
 }
 
 fn format_plans(plans: &[Plan]) -> String {
-    let mut rows = vec![["PLAN", "IDENTIFIERS", "CHANGES"].map(String::from)];
-    rows.extend(plans.iter().map(|Plan { name, limits, identifiers }| {
+    let rows = plans.iter().map(|Plan { name, limits, identifiers }| {
         let changes = Vec::from_iter(limits.iter().map(|(key, change)| format!("{key}={change}")));
-        [sanitize(name).into(), identifiers.to_string(), sanitize(&changes.join(" ")).into()]
-    }));
-    format_table(&rows)
+        [name.clone(), identifiers.to_string(), changes.join(" ")]
+    });
+    format_table(["PLAN", "IDENTIFIERS", "CHANGES"], rows)
 }

@@ -243,12 +243,11 @@ fn print_policy(policy: &Policy, as_json: bool) {
 }
 
 fn format_policies(policies: &[Policy]) -> String {
-    let mut rows = vec![["BINDING", "TYPE", "REVISION", "LIMITS"].map(String::from)];
-    rows.extend(policies.iter().map(|policy| {
+    let rows = policies.iter().map(|policy| {
         let binding = policy.binding.clone().unwrap_or("-".to_owned());
         [binding, policy.r#type.clone(), policy.revision.to_string(), policy.limits.to_string()]
-    }));
-    format_table(&rows)
+    });
+    format_table(["BINDING", "TYPE", "REVISION", "LIMITS"], rows)
 }
 
 #[cfg(test)]

@@ -83,19 +83,18 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     };
     let response = nodes.client()?.call(&request).await?;
     let reservation: Reservation = response.json()?;
-    terminal::print_response(&response, json, || format_reservation(&reservation))?;
+    terminal::print_response(&response, json, || format_reservation(reservation))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn format_reservation(
-    Reservation { reservation, state, expires_time, cost }: &Reservation,
+    Reservation { reservation, state, expires_time, cost }: Reservation,
 ) -> String {
     let state = serde_json::to_value(state).expect("a state serializes to JSON");
-    let mut rows = vec![
-        ["reservation".to_owned(), reservation.clone()],
-        ["state".to_owned(), state.as_str().unwrap_or_default().to_owned()],
-        ["expires".to_owned(), time::format_millis(*expires_time)],
+    let fields = [
+        ("reservation", reservation),
+        ("state", state.as_str().unwrap_or_default().to_owned()),
+        ("expires", time::format_millis(expires_time)),
     ];
-    rows.extend(cost.as_ref().map(|cost| ["cost".to_owned(), to_json(cost)]));
-    terminal::format_table(&rows)
+    terminal::format_fields(fields.into_iter().chain(cost.map(|cost| ("cost", to_json(&cost)))))
 }

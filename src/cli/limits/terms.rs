@@ -16,7 +16,7 @@ use super::plans::collect_changes;
 use super::policy::{CommonArgs, Context};
 use crate::cluster::clock;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::terminal::{format_fields, format_table, print_value, sanitize, to_json};
 use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep terms`.
@@ -199,9 +199,8 @@ async fn print_terms(context: &Context, request: Request) -> Result<ExitCode, Er
     let response: TermsResponse = context.call(request).await?;
     let mut rows = describe_terms(&response.entry.terms);
     let limits = Vec::from_iter(response.limits.iter().map(Limit::to_string)).join(" ");
-    let limits = if limits.is_empty() { "unlimited" } else { &limits };
-    rows.push(["limits".to_owned(), sanitize(limits).into()]);
-    print_value(&response, context.as_json, &format_table(&rows));
+    rows.push(("limits", if limits.is_empty() { "unlimited".to_owned() } else { limits }));
+    print_value(&response, context.as_json, &format_fields(rows));
     if let Some(warning) = &response.warning {
         errln!("warning: {}", sanitize(warning));
     }
@@ -216,17 +215,17 @@ async fn print_list(context: &Context, type_: &str) -> Result<ExitCode, Error> {
         all.identifiers.extend(next.identifiers);
         all.cursor = next.cursor;
     }
-    let mut rows = vec![["IDENTIFIER", "TERMS"].map(String::from)];
-    rows.extend(all.identifiers.iter().map(|IdentifierTerms { identifier, terms }| {
-        let terms = Vec::from_iter(describe_terms(terms).iter().map(|term| term.join(" ")));
-        [sanitize(identifier).into(), terms.join("; ")]
-    }));
-    print_value(&all, context.as_json, &format_table(&rows));
+    let rows = all.identifiers.iter().map(|IdentifierTerms { identifier, terms }| {
+        let terms =
+            describe_terms(terms).into_iter().map(|(kind, value)| format!("{kind} {value}"));
+        [identifier.clone(), Vec::from_iter(terms).join("; ")]
+    });
+    print_value(&all, context.as_json, &format_table(["IDENTIFIER", "TERMS"], rows));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the kind and the value of each term that is set.
-fn describe_terms(terms: &Terms) -> Vec<[String; 2]> {
+fn describe_terms(terms: &Terms) -> Vec<(&'static str, String)> {
     let until = |expires_ms: Option<u64>| {
         format!("until {}", expires_ms.map_or("removed".to_owned(), time::format_millis))
     };
@@ -242,5 +241,5 @@ fn describe_terms(terms: &Terms) -> Vec<[String; 2]> {
     let BillingPeriod { anchor_time, time_zone } = terms.billing_period.clone().unwrap_or_default();
     rows.extend(anchor_time.map(|at_ms| ("anchor", time::format_seconds(at_ms))));
     rows.extend(time_zone.map(|zone| ("time zone", zone.to_string())));
-    rows.iter().map(|(kind, value)| [(*kind).to_owned(), sanitize(value).into()]).collect()
+    rows
 }

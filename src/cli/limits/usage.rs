@@ -112,10 +112,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let rows = periods.iter().flat_map(|period| to_rows(period, args.by_day));
         let rows = header.take().into_iter().chain(rows);
         let text = match args.format {
-            Format::Table => {
-                let rows = rows.map(|row| row.iter().map(|cell| sanitize(cell).into()).collect());
-                table.format_rows(&rows.collect::<Vec<Vec<_>>>()).into_bytes()
-            }
+            Format::Table => table.format_rows(rows).into_bytes(),
             Format::Ndjson => {
                 periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()
             }

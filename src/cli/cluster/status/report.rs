@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use tallykeep_api_types::{Disk, Role, Severity};
 
-use crate::terminal::{format_table, sanitize};
+use crate::terminal::{format_optional, format_table, sanitize};
 
 /// The state of a cluster.
 #[derive(Debug, Serialize)]
@@ -51,23 +51,19 @@ pub(super) struct Finding {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fn cell(value: Option<impl ToString>) -> String {
-            value.map_or("-".to_owned(), |value| sanitize(&value.to_string()).into_owned())
-        }
         let heading = ["ENDPOINT", "NODE", "ROLE", "TERM", "APPLIED", "DISK", "READY"];
-        let mut cells = vec![heading.map(String::from)];
-        cells.extend(self.nodes.iter().map(|row| {
+        let rows = self.nodes.iter().map(|row| {
             [
-                cell(Some(&row.endpoint)),
-                cell(row.id),
-                cell(row.role.map(Role::name)),
-                cell(row.term),
-                cell(row.applied),
-                cell(row.disk.map(Disk::name)),
-                cell(row.ready.map(|ready| if ready { "yes" } else { "no" })),
+                row.endpoint.clone(),
+                format_optional(row.id),
+                format_optional(row.role.map(Role::name)),
+                format_optional(row.term),
+                format_optional(row.applied),
+                format_optional(row.disk.map(Disk::name)),
+                format_optional(row.ready.map(|ready| if ready { "yes" } else { "no" })),
             ]
-        }));
-        writeln!(f, "{}", format_table(&cells))?;
+        });
+        writeln!(f, "{}", format_table(heading, rows))?;
         for finding in &self.findings {
             writeln!(f, "{}", sanitize(&finding.to_string()))?;
         }
