@@ -28,17 +28,22 @@ pub fn install_provider() {
 
 /// TLS between peers: version 1.3, with a certificate on both sides. Sessions are not resumed, because a resumed
 /// session would skip the check of the certificate, even after its CA was removed.
-pub(super) struct PeerConfigs {
+pub struct PeerConfigs {
+    pub(super) cluster: String,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
 }
 
 impl PeerConfigs {
-    /// Builds both configurations. First verifies this node's own certificate as its peers will do.
+    /// Builds both configurations. First verifies this node's own certificate, for `name`, as its peers will do.
     ///
     /// # Errors
     /// If peers would reject the certificate, or the key does not match it.
-    pub(super) fn new(parsed: ParsedFiles, name: &ServerName<'static>) -> Result<Self, String> {
+    pub(super) fn new(
+        parsed: ParsedFiles,
+        cluster: &str,
+        name: &ServerName<'_>,
+    ) -> Result<Self, String> {
         let ParsedFiles { ca, chain, key, .. } = parsed;
         let Ca { roots, .. } = ca.ok_or("peers need a CA")?;
         let provider = provider();
@@ -72,12 +77,12 @@ impl PeerConfigs {
             .with_client_auth_cert(chain, key)
             .map_err(text)?;
         client.resumption = Resumption::disabled();
-        Ok(Self { server: Arc::new(server), client: Arc::new(client) })
+        Ok(Self { cluster: cluster.to_owned(), server: Arc::new(server), client: Arc::new(client) })
     }
 }
 
 /// Builds the configuration of the client listener: TLS 1.2 or 1.3, without client certificates.
-pub(super) fn client_listener_config(parsed: ParsedFiles) -> Result<Arc<ServerConfig>, String> {
+pub(super) fn client_listener_config(parsed: ParsedFiles) -> Result<ServerConfig, String> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(DEFAULT_VERSIONS)
         .and_then(|builder| {
@@ -85,15 +90,7 @@ pub(super) fn client_listener_config(parsed: ParsedFiles) -> Result<Arc<ServerCo
         })
         .map_err(|error| error.to_string())?;
     config.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
-    Ok(Arc::new(config))
-}
-
-/// Builds a client configuration that trusts `roots` and presents no certificate.
-pub(super) fn client_config(roots: Arc<RootCertStore>) -> Result<ClientConfig, String> {
-    ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(DEFAULT_VERSIONS)
-        .map(|builder| builder.with_root_certificates(roots).with_no_client_auth())
-        .map_err(|error| error.to_string())
+    Ok(config)
 }
 
 /// The CAs that the operating system trusts.

@@ -9,11 +9,8 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client};
 
-use super::configs::{client_config, system_roots};
+use super::configs::{provider, system_roots};
 use super::files::{Error, parse_authorities, read};
-
-/// A connection to a host whose certificate was verified.
-pub type TrustedStream<S> = client::TlsStream<S>;
 
 /// The CAs that a client trusts.
 #[derive(Clone, Debug)]
@@ -27,8 +24,7 @@ impl Trust {
     /// # Errors
     /// If the file cannot be read.
     pub fn from_file(path: &Path) -> Result<Self, Error> {
-        let roots = parse_authorities(path, &read(path)?)?.roots;
-        Self::from_roots(roots).map_err(|why| Error::new(path, why))
+        Ok(Self::from_roots(parse_authorities(path, &read(path)?)?.roots))
     }
 
     /// Trusts only the CAs in a PEM text.
@@ -37,7 +33,7 @@ impl Trust {
     /// If the text contains no valid certificate.
     pub fn from_pem(pem: &str) -> Result<Self, String> {
         let parsed = parse_authorities(Path::new("the CA"), pem.as_bytes());
-        Self::from_roots(parsed.map_err(|error| error.to_string())?.roots)
+        parsed.map(|ca| Self::from_roots(ca.roots)).map_err(|error| error.to_string())
     }
 
     /// Trusts the operating system's CAs.
@@ -45,19 +41,19 @@ impl Trust {
     /// # Errors
     /// If the system has no CA certificates.
     pub fn system() -> Result<Self, String> {
-        Self::from_roots(Arc::new(system_roots()?))
+        system_roots().map(Self::from_roots)
     }
 
     /// Trusts no CA. This is for clients that do not use TLS.
-    ///
-    /// # Panics
-    /// Never, because the crypto provider supports the default TLS versions.
     pub fn empty() -> Self {
-        Self::from_roots(Arc::new(RootCertStore::empty())).expect("the provider has ciphers")
+        Self::from_roots(RootCertStore::empty())
     }
 
-    fn from_roots(roots: Arc<RootCertStore>) -> Result<Self, String> {
-        Ok(Self { config: Arc::new(client_config(roots)?) })
+    fn from_roots(roots: impl Into<Arc<RootCertStore>>) -> Self {
+        let builder =
+            ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let builder = builder.expect("the provider supports the default TLS versions");
+        Self { config: Arc::new(builder.with_root_certificates(roots).with_no_client_auth()) }
     }
 
     /// The configuration for `tls_backend_preconfigured` of `reqwest`.
@@ -73,7 +69,7 @@ impl Trust {
         &self,
         host: &str,
         stream: S,
-    ) -> io::Result<TrustedStream<S>> {
+    ) -> io::Result<client::TlsStream<S>> {
         let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']'))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?
             .to_owned();
