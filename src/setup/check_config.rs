@@ -1,14 +1,13 @@
 //! `tallykeep config`: validates, prints and saves a node's configuration without starting the node.
 
-use std::io;
 use std::path::PathBuf;
 
-use tallykeep_cli::out;
+use tallykeep_cli::{Error, out};
 use tallykeep_primitives::time;
 
-use super::{CONFIG, recovery_file};
-use crate::config::{self, Overrides, Settings, SettingsError};
-use crate::server::{self, ServeError};
+use super::{CONFIG, recovery_file, setting_error};
+use crate::config::{self, Overrides, Settings};
+use crate::server;
 
 /// The subcommands of `tallykeep config`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -49,28 +48,6 @@ pub enum Command {
     Settings,
 }
 
-/// The reason why a `tallykeep config` command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The file cannot be read or used.
-    #[error("{0}")]
-    Settings(#[from] SettingsError),
-    /// A node would not start with this configuration.
-    #[error("{}: {source}", file.display())]
-    Invalid {
-        /// The path of the configuration file, as given.
-        file: PathBuf,
-        /// The error with which the node would fail.
-        source: ServeError,
-    },
-    /// The recovery file cannot be updated.
-    #[error("{0}")]
-    RecoveryFile(#[from] tallykeep_cli::Error),
-    /// The output cannot be written.
-    #[error("{0}")]
-    Output(#[from] io::Error),
-}
-
 /// Runs a `tallykeep config` command.
 ///
 /// # Errors
@@ -82,10 +59,11 @@ pub fn run(command: Command) -> Result<(), Error> {
             recovery_file::refresh(&file, &config, new_key)?
         }
         Command::Check { file, overrides, insecure, json } => {
-            let settings = Settings::load(&file, overrides)?.with_insecure(insecure);
+            let settings =
+                Settings::load(&file, overrides).map_err(setting_error)?.with_insecure(insecure);
             let certificates = server::validate_settings(&settings)
-                .map_err(|source| Error::Invalid { file: file.clone(), source })?;
-            let in_force = settings.to_toml().map_err(io::Error::other)?;
+                .map_err(|error| Error::Setting(format!("{}: {error}", file.display())))?;
+            let in_force = settings.to_toml().map_err(setting_error)?;
             if json {
                 toml_to_json(&in_force)?
             } else {
@@ -106,7 +84,7 @@ pub fn run(command: Command) -> Result<(), Error> {
 }
 
 fn toml_to_json(file: &str) -> Result<String, Error> {
-    let table: toml::Table = file.parse().map_err(io::Error::other)?;
-    let json = serde_json::to_string_pretty(&table).map_err(io::Error::other)?;
+    let table: toml::Table = file.parse().map_err(setting_error)?;
+    let json = serde_json::to_string_pretty(&table).map_err(setting_error)?;
     Ok(json + "\n")
 }

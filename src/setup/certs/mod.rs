@@ -9,14 +9,14 @@ mod show;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use tallykeep_cli::out;
+use tallykeep_cli::{Error, out};
 use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_dns_name};
 
 use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
-use directory::CaDirectory;
+use directory::{PairFiles, certificate_names, create_files, load_ca, node_ids, replace_files};
 
 /// The subcommands of `tallykeep certs`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -103,39 +103,6 @@ fn parse_node(text: &str) -> Result<Node, String> {
     Ok(Node { id, hosts })
 }
 
-/// The reason why a `tallykeep certs` command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The cluster name or the list of nodes is invalid.
-    #[error("{0}")]
-    Arguments(String),
-    /// A file would be overwritten.
-    #[error("{} already exists; nothing was changed", .0.display())]
-    Exists(PathBuf),
-    /// A file cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: std::io::Error,
-    },
-    /// A file contains no valid certificate.
-    #[error("{0}")]
-    Certificate(#[from] tallykeep_tls::Error),
-    /// The CA cannot be used.
-    #[error("{}: {why}", path.display())]
-    Authority {
-        /// The path of the certificate.
-        path: PathBuf,
-        /// The reason why the certificate is unusable.
-        why: String,
-    },
-    /// A certificate cannot be generated.
-    #[error("{0}")]
-    Generate(String),
-}
-
 /// Runs a `tallykeep certs` command, and prints the created files or the requested certificates.
 ///
 /// # Errors
@@ -153,61 +120,51 @@ pub fn run(command: Command) -> Result<(), Error> {
     }
 }
 
-fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
-    check_cluster_name(cluster).map_err(Error::Arguments)?;
-    let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Generate)?;
-    let dir = CaDirectory::new(path);
-    let mut files = vec![dir.pair_files("ca", pair)];
-    files.extend(issue_certificates(&dir, &authority, nodes, now_ms)?);
-    dir.create_files(&files)
+fn init(dir: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
+    check_cluster_name(cluster).map_err(Error::Setting)?;
+    let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Setting)?;
+    let mut files = vec![PairFiles::new(dir, "ca", pair)];
+    files.extend(nodes.issue_certificates(dir, &authority, now_ms)?);
+    create_files(dir, &files)
 }
 
-fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
-    let dir = CaDirectory::new(path);
-    dir.create_files(&issue_certificates(&dir, &dir.load_ca(now_ms)?, nodes, now_ms)?)
+fn issue(dir: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
+    create_files(dir, &nodes.issue_certificates(dir, &load_ca(dir, now_ms)?, now_ms)?)
 }
 
-/// Issues a certificate for each node.
-fn issue_certificates(
-    dir: &CaDirectory,
-    authority: &Authority,
-    Nodes { nodes, days }: &Nodes,
-    now_ms: u64,
-) -> Result<Vec<directory::PairFiles>, Error> {
-    let mut ids = BTreeSet::new();
-    let issue = |Node { id, hosts }: &Node| {
-        if !ids.insert(*id) {
-            return Err(Error::Arguments(format!("node {id} appears twice")));
-        }
-        Ok(dir.node_files(*id, issue_for_node(authority, *id, hosts, *days, now_ms)?))
-    };
-    nodes.iter().map(issue).collect()
-}
-
-fn issue_for_node(
-    authority: &Authority,
-    id: u64,
-    hosts: &[String],
-    days: u32,
-    now_ms: u64,
-) -> Result<tallykeep_tls::PemPair, Error> {
-    let not_after_ms = now_ms + u64::from(days) * DAY_MS;
-    authority.issue((authority.cluster(), id), hosts, not_after_ms).map_err(Error::Generate)
-}
-
-fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error> {
-    let dir = CaDirectory::new(path);
-    let authority = dir.load_ca(now_ms)?;
-    let ids = if ids.is_empty() { dir.node_ids()? } else { ids };
+fn renew(dir: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error> {
+    let authority = load_ca(dir, now_ms)?;
+    let ids = if ids.is_empty() { node_ids(dir)? } else { ids };
     if ids.is_empty() {
-        return Err(Error::Arguments(format!("{} has no node certificates", path.display())));
+        return Err(Error::Setting(format!("{} has no node certificates", dir.display())));
     }
     let mut files = Vec::new();
     for id in ids {
-        let names = dir.certificate_names(id, &node_dns_name(authority.cluster(), id))?;
-        files.push(dir.node_files(id, issue_for_node(&authority, id, &names, days, now_ms)?));
+        let hosts = certificate_names(dir, id, &node_dns_name(authority.cluster(), id))?;
+        let one = Nodes { nodes: vec![Node { id, hosts }], days };
+        files.extend(one.issue_certificates(dir, &authority, now_ms)?);
     }
-    dir.replace_files(&files)
+    replace_files(&files)
+}
+
+impl Nodes {
+    /// Issues a certificate for each node, and names its files in `dir`.
+    fn issue_certificates(
+        &self,
+        dir: &Path,
+        authority: &Authority,
+        now_ms: u64,
+    ) -> Result<Vec<PairFiles>, Error> {
+        let (mut ids, not_after_ms) = (BTreeSet::new(), now_ms + u64::from(self.days) * DAY_MS);
+        let issue = |Node { id, hosts }: &Node| {
+            if !ids.insert(*id) {
+                return Err(Error::Setting(format!("node {id} appears twice")));
+            }
+            let pair = authority.issue((authority.cluster(), *id), hosts, not_after_ms);
+            Ok(PairFiles::new(dir, &format!("node{id}"), pair.map_err(Error::Setting)?))
+        };
+        self.nodes.iter().map(issue).collect()
+    }
 }
 
 #[cfg(test)]
@@ -261,9 +218,9 @@ mod tests {
 
         let before = fs::read(certs.join("node1.key")).unwrap();
         let again = init(&certs, "local", &nodes(&["1=127.0.0.1"]), now_ms);
-        assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
+        assert!(again.unwrap_err().to_string().ends_with("already exists; nothing was changed"));
         let again = issue(&certs, &nodes(&["3=three.example", "1=127.0.0.1"]), now_ms);
-        assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
+        assert!(again.unwrap_err().to_string().ends_with("already exists; nothing was changed"));
         assert!(!certs.join("node3.crt").exists());
         assert_eq!(fs::read(certs.join("node1.key")).unwrap(), before);
 

@@ -5,15 +5,17 @@ use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
 
+use tallykeep_cli::{Error, write_error};
 use tallykeep_tls::Certificate;
 
-use super::{DAY_MS, Error};
+use super::DAY_MS;
+use crate::setup::setting_error;
 
 /// Describes the certificates in a file, or in all `.crt` files of a directory.
 pub(super) fn describe_all(path: &Path, now_ms: u64) -> Result<String, Error> {
     let mut text = String::new();
     for file in certificate_files(path)? {
-        for certificate in Certificate::load(&file)? {
+        for certificate in Certificate::load(&file).map_err(setting_error)? {
             text += &describe(&file, &certificate, now_ms);
         }
     }
@@ -21,13 +23,12 @@ pub(super) fn describe_all(path: &Path, now_ms: u64) -> Result<String, Error> {
 }
 
 fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, Error> {
-    let failed = |source| Error::File { path: path.to_owned(), source };
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
     let mut files = Vec::new();
-    for entry in fs::read_dir(path).map_err(failed)? {
-        let file = entry.map_err(failed)?.path();
+    for entry in fs::read_dir(path).map_err(write_error(path))? {
+        let file = entry.map_err(write_error(path))?.path();
         if file.extension().is_some_and(|extension| extension == "crt") {
             files.push(file);
         }
