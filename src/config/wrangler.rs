@@ -4,7 +4,7 @@
 //! them only if it has some, and its script is `{name}-{environment}` unless it has a name. Everything else in the file
 //! is ignored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jsonc_parser::{ParseOptions, parse_to_serde_value};
 use serde::Deserialize;
@@ -21,12 +21,12 @@ use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 /// bindings, a binding appears twice, or a binding names a class that its script does not define.
 pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, String> {
     let script = WranglerFile::parse(text)?.into_script(environment)?;
-    let declared = script.bindings;
+    let (declared, classes) = (&script.durable_objects.bindings, script.list_classes());
     let table = match environment {
         Some(name) => format!("env.{name}.durable_objects.bindings"),
         None => "durable_objects.bindings".to_owned(),
     };
-    if declared.is_empty() && !script.has_ratelimits {
+    if declared.is_empty() && script.ratelimits.is_empty() {
         let hint = match environment {
             Some(_) => ": an environment does not inherit the top level's",
             None => "",
@@ -36,7 +36,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
     let mut list: Vec<Binding> = Vec::with_capacity(declared.len());
     let mut left_out = Vec::new();
     for one in declared {
-        let name = one.name;
+        let name = one.name.clone();
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             return Err(format!("{table}: a name must have 1 to {NAME_BYTES_MAX} bytes"));
         }
@@ -53,16 +53,14 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
                  deployed as instead: script_name = \"SCRIPT-ENVIRONMENT\""
             ));
         }
-        script
-            .classes
-            .check_exists(class, one.script_name.as_deref(), script.name.as_deref())
+        check_class(&classes, class, one.script_name.as_deref(), script.name.as_deref())
             .map_err(|why| format!("{table}: the binding {name} {why}"))?;
-        let script_name = one.script_name.or_else(|| script.name.clone()).ok_or_else(|| {
+        let script_name = one.script_name.as_ref().or(script.name.as_ref()).ok_or_else(|| {
             format!("{table}: the binding {name} has no script_name, and the file has no name")
         })?;
-        list.push(Binding::new(name, class, &script_name));
+        list.push(Binding::new(name, class, script_name));
     }
-    if script.has_ratelimits {
+    if !script.ratelimits.is_empty() {
         // Cloudflare's `ratelimit` bindings count in a `RateLimiter`, and operators need the admin audit log.
         for default in Bindings::default_for(script.name.as_deref().unwrap_or_default()).iter() {
             if list.iter().all(|one| one.class != default.class && one.name != default.name) {
@@ -145,14 +143,6 @@ struct Export {
     state: Option<String>,
 }
 
-/// A Worker script, with the settings of one wrangler environment applied.
-struct Script {
-    name: Option<String>,
-    bindings: Vec<WranglerBinding>,
-    has_ratelimits: bool,
-    classes: Classes,
-}
-
 impl WranglerFile {
     fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim_start_matches('\u{feff}');
@@ -164,105 +154,74 @@ impl WranglerFile {
         }
     }
 
-    fn into_script(mut self, environment: Option<&str>) -> Result<Script, String> {
-        let Some(environment) = environment else {
-            return Ok(Script {
-                classes: self.top.classes().unwrap_or_default(),
-                name: self.top.name,
-                bindings: self.top.durable_objects.bindings,
-                has_ratelimits: !self.top.ratelimits.is_empty(),
-            });
-        };
-        let own = self.env.remove(environment).ok_or_else(|| {
+    /// Returns the top level, or an environment with the settings that it inherits.
+    fn into_script(mut self, environment: Option<&str>) -> Result<WranglerScript, String> {
+        let Some(environment) = environment else { return Ok(self.top) };
+        let mut own = self.env.remove(environment).ok_or_else(|| {
             let known: Vec<_> = self.env.keys().map(String::as_str).collect();
             let known = if known.is_empty() { "none".into() } else { known.join(", ") };
             format!("there is no env.{environment}; there are: {known}")
         })?;
-        Ok(Script {
-            classes: own.classes().or_else(|| self.top.classes()).unwrap_or_default(),
-            name: own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?))),
-            bindings: own.durable_objects.bindings,
-            has_ratelimits: !own.ratelimits.is_empty(),
-        })
+        if own.exports.is_none() && own.migrations.is_none() {
+            (own.exports, own.migrations) = (self.top.exports, self.top.migrations);
+        }
+        own.name = own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?)));
+        Ok(own)
     }
 }
+
+/// The classes of a script by name. One that was deleted or renamed has the responsible migration or export.
+type Classes<'a> = BTreeMap<&'a str, Option<String>>;
 
 impl WranglerScript {
-    /// Returns the script's classes, or `None` if it has neither exports nor migrations.
-    fn classes(&self) -> Option<Classes> {
-        let exported = self.exports.as_ref().map(Classes::from_exports);
-        exported.or_else(|| self.migrations.as_deref().map(Classes::from_migrations))
-    }
-}
-
-/// The existing and the deleted classes of a script.
-#[derive(Default)]
-struct Classes {
-    existing: BTreeSet<String>,
-    /// The classes that were deleted or renamed, each with the responsible migration or export.
-    deleted: BTreeMap<String, String>,
-}
-
-impl Classes {
-    fn from_exports(exports: &BTreeMap<String, Export>) -> Self {
-        let mut classes = Self::default();
-        for (name, export) in exports {
-            match export.state.as_deref() {
-                None | Some("created" | "expecting-transfer") => classes.create(name),
-                Some(_) => classes.delete(name, &format!("exports.{name}")),
+    /// Returns the classes in the script's exports, or else those that result from its migrations.
+    fn list_classes(&self) -> Classes<'_> {
+        let mut classes = Classes::new();
+        if let Some(exports) = &self.exports {
+            for (name, Export { state }) in exports {
+                let exists =
+                    matches!(state.as_deref(), None | Some("created" | "expecting-transfer"));
+                classes.insert(name, (!exists).then(|| format!("exports.{name}")));
             }
+            return classes;
         }
-        classes
-    }
-
-    fn from_migrations(migrations: &[Migration]) -> Self {
-        let mut classes = Self::default();
-        for (number, migration) in migrations.iter().enumerate() {
+        for (number, migration) in self.migrations.iter().flatten().enumerate() {
             let which = match &migration.tag {
                 Some(tag) => format!("the migration {tag:?}"),
                 None => format!("migration {}", number + 1),
             };
             let renamed = &migration.renamed_classes;
-            migration.deleted_classes.iter().for_each(|name| classes.delete(name, &which));
-            renamed.iter().for_each(|step| classes.delete(&step.from, &which));
-            renamed.iter().for_each(|step| classes.create(&step.to));
-            migration.transferred_classes.iter().for_each(|step| classes.create(&step.to));
-            migration.new_classes.iter().for_each(|name| classes.create(name));
-            migration.new_sqlite_classes.iter().for_each(|name| classes.create(name));
+            let deleted = renamed.iter().map(|step| &step.from).chain(&migration.deleted_classes);
+            classes.extend(deleted.map(|name| (name.as_str(), Some(which.clone()))));
+            let created = (renamed.iter().map(|step| &step.to))
+                .chain(migration.transferred_classes.iter().map(|step| &step.to))
+                .chain(&migration.new_classes)
+                .chain(&migration.new_sqlite_classes);
+            classes.extend(created.map(|name| (name.as_str(), None)));
         }
         classes
     }
+}
 
-    fn create(&mut self, name: &str) {
-        self.deleted.remove(name);
-        self.existing.insert(name.to_owned());
-    }
-
-    fn delete(&mut self, name: &str, migration: &str) {
-        self.existing.remove(name);
-        self.deleted.insert(name.to_owned(), migration.to_owned());
-    }
-
-    /// Checks that the class of a binding exists. Classes of other Worker scripts cannot be checked, and are accepted.
-    /// However, if the file has no `name`, any script name could refer to the file's own script. A class that the file
-    /// deletes is then rejected for every script.
-    fn check_exists(
-        &self,
-        class: Class,
-        script_name: Option<&str>,
-        own_name: Option<&str>,
-    ) -> Result<(), String> {
-        let class = class.name();
-        let own = script_name.is_none() || script_name == own_name;
-        match self.deleted.get(class) {
-            Some(migration) if own || own_name.is_none() => {
-                Err(format!("is of the class {class}, which {migration} deletes"))
-            }
-            _ if own && !self.existing.contains(class) => {
-                Err(format!("is of the class {class}, which neither migrations nor exports create"))
-            }
-            _ => Ok(()),
+/// Checks that the class of a binding exists. Classes of other Worker scripts cannot be checked, and are accepted.
+/// However, if the file has no `name`, any script name could refer to the file's own script. A class that the file
+/// deletes is then rejected for every script.
+fn check_class(
+    classes: &Classes<'_>,
+    class: Class,
+    script_name: Option<&str>,
+    own_name: Option<&str>,
+) -> Result<(), String> {
+    let class = class.name();
+    let own = script_name.is_none() || script_name == own_name;
+    match classes.get(class) {
+        Some(Some(migration)) if own || own_name.is_none() => {
+            Err(format!("is of the class {class}, which {migration} deletes"))
         }
+        None if own => {
+            Err(format!("is of the class {class}, which neither migrations nor exports create"))
+        }
+        _ => Ok(()),
     }
 }
 
