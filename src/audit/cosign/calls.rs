@@ -29,7 +29,7 @@ pub fn route(router: &mut Router, cosign: &Cosign) {
         Ok(timeout(REQUEST_TIMEOUT, inner.checkpoint(&request, false)).await??.to_text())
     });
     router.register(COSIGN, inner, async |inner, _, request| {
-        timeout(REQUEST_TIMEOUT, inner.cosigner.cosign(request)).await?
+        timeout(REQUEST_TIMEOUT, inner.cosign(request)).await?
     });
     router.register(LOG_KEY, inner, async |inner, _, theirs| {
         timeout(REQUEST_TIMEOUT, inner.keys.exchange_seeds(&inner.node, theirs)).await?

@@ -1,7 +1,6 @@
 //! Signs the trees that this node has computed itself.
 
 use std::io;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -18,9 +17,7 @@ use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
 use tallykeep_tlog::{Checkpoint, Hash, HashReader, Origin, Tree, verify_consistency};
 
-use super::keys::Keys;
-use super::shards::{self, PerShard};
-use super::{blocking, cosigner_name, origin, report_if_corrupt};
+use super::{Inner, blocking, cosigner_name, origin, report_if_corrupt, shards};
 
 /// A request to sign a shard's tree with at least `size` leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -124,18 +121,7 @@ fn log_changed_error() -> io::Error {
     Corruption::error("the audit log has changed since this node signed it")
 }
 
-pub(super) struct Cosigner {
-    node: Node,
-    keys: Arc<Keys>,
-    /// Locked from the comparison with the last signed tree until the new one is stored.
-    signing: PerShard<()>,
-}
-
-impl Cosigner {
-    pub(super) fn new(node: Node, keys: Arc<Keys>) -> Self {
-        Self { node, keys, signing: PerShard::default() }
-    }
-
+impl Inner {
     /// Records a log's current tree as if this node had signed it, so that the node later signs only extensions of that
     /// tree.
     pub(super) async fn persist_log_root(&self, object: &ObjectRef) -> io::Result<()> {

@@ -62,8 +62,8 @@ use tallykeep_tlog::{
 };
 
 pub use bundle::Bundle;
+use cosigner::CosignReply;
 pub use cosigner::SignRequest;
-use cosigner::{CosignReply, Cosigner};
 use keys::Keys;
 use shards::PerShard;
 pub use witness::{AddCheckpoint, Failure as WitnessFailure, HttpWitness, Witness, WitnessClient};
@@ -104,7 +104,8 @@ struct Inner {
     node: Node,
     proposer: Proposer,
     keys: Arc<Keys>,
-    cosigner: Cosigner,
+    /// Locked from the comparison with the last signed tree until the new one is stored.
+    signing: PerShard<()>,
     /// The newest signed checkpoint of each shard.
     newest: PerShard<Option<CachedCheckpoint>>,
     /// The external witnesses in this node's configuration file.
@@ -135,12 +136,11 @@ impl Cosign {
         tasks.spawn("erasure of redacted entries", erase::run(node.clone()));
         tasks
             .spawn("signing keys", keys::enroll_keys(node.clone(), proposer.clone(), keys.clone()));
-        let cosigner = Cosigner::new(node.clone(), keys.clone());
         let inner = Inner {
             node: node.clone(),
             proposer,
             keys,
-            cosigner,
+            signing: PerShard::default(),
             newest: PerShard::default(),
             witnesses,
             recovery_key,
@@ -185,8 +185,7 @@ impl Cosign {
                 let logs;
                 (logs, from) = blocking(move || shards::list_logs(&*snapshot, &first)).await?;
                 // Together, they share an fsync.
-                try_join_all(logs.iter().map(|object| inner.cosigner.persist_log_root(object)))
-                    .await?;
+                try_join_all(logs.iter().map(|object| inner.persist_log_root(object))).await?;
             }
             Ok(())
         })
@@ -455,7 +454,7 @@ impl Inner {
 
     async fn call_cosign(&self, id: u64, request: &SignRequest) -> (u64, io::Result<CosignReply>) {
         if id == self.node.id() {
-            return (id, self.cosigner.cosign(request.clone()).await);
+            return (id, self.cosign(request.clone()).await);
         }
         (id, self.node.call(id, calls::COSIGN, request).await.map_err(io::Error::from))
     }

@@ -168,20 +168,7 @@ impl<H: HashReader> Tree<H> {
         if index >= self.size {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let (mut from, mut to) = (0, self.size);
-        let mut proof = Vec::new();
-        while to - from > 1 {
-            let middle = from + split_point(to - from);
-            if index < middle {
-                proof.push(self.range_root(middle, to)?);
-                to = middle;
-            } else {
-                proof.push(self.range_root(from, middle)?);
-                from = middle;
-            }
-        }
-        proof.reverse();
-        Ok(proof)
+        self.collect_siblings(index, index + 1)
     }
 
     /// Builds the consistency proof from the tree of the first `size` leaves to this tree: at most 65 hashes. See
@@ -193,27 +180,32 @@ impl<H: HashReader> Tree<H> {
         if size > self.size {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let mut proof = Vec::new();
         if size == 0 || size == self.size {
-            return Ok(proof);
+            return Ok(Vec::new());
         }
+        // The proof begins with the old tree's last complete subtree. If that starts at the first leaf, its hash is the
+        // old root, which the verifier already knows.
+        let from = size - (1 << size.trailing_zeros());
+        let first = (from > 0).then(|| self.range_root(from, size)).transpose()?;
+        Ok(first.into_iter().chain(self.collect_siblings(from, size)?).collect())
+    }
+
+    /// Returns the hashes of the siblings on the path to the root from the complete subtree of the leaves `start..end`.
+    fn collect_siblings(&mut self, start: u64, end: u64) -> io::Result<Vec<Hash>> {
         let (mut from, mut to) = (0, self.size);
-        while size != to {
+        let mut siblings = Vec::new();
+        while (from, to) != (start, end) {
             let middle = from + split_point(to - from);
-            if size <= middle {
-                proof.push(self.range_root(middle, to)?);
+            if start < middle {
+                siblings.push(self.range_root(middle, to)?);
                 to = middle;
             } else {
-                proof.push(self.range_root(from, middle)?);
+                siblings.push(self.range_root(from, middle)?);
                 from = middle;
             }
         }
-        // If the subtree starts at the first leaf, its hash is the old root, which the verifier already knows.
-        if from > 0 {
-            proof.push(self.range_root(from, to)?);
-        }
-        proof.reverse();
-        Ok(proof)
+        siblings.reverse();
+        Ok(siblings)
     }
 
     /// Computes the root hash of the leaves `from..to`, which must form a subtree as RFC 9162 splits the tree.
