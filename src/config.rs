@@ -34,6 +34,7 @@ use serde_inline_default::serde_inline_default;
 
 use tallykeep_http::StandardHeaders;
 use tallykeep_http::bindings::Bindings;
+use tallykeep_http::bounds::{CLIENT_IDLE_TIMEOUT, DRAIN_TIMEOUT_MIN};
 use tallykeep_machine::format::{
     KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
 };
@@ -64,6 +65,8 @@ pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, RECOVERY_FILE, wrangler
 pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
 pub use tls::{CaFiles, CertificateFiles, ExposedListener, PeerFiles, TlsSettings};
+
+const DRAIN_TIMEOUT_MIN_MS: u64 = DRAIN_TIMEOUT_MIN.as_millis() as u64;
 
 /// The settings of one node.
 #[serde_inline_default]
@@ -119,6 +122,11 @@ pub struct Settings {
     /// from loopback are not limited. Behind a proxy, all connections come from the address of the proxy.
     #[schemars(range(min = 1, max = CLIENT_CONNECTIONS_MAX))]
     pub connections_per_address_max: Option<usize>,
+    /// How long a stopping node keeps idle connections open, so that its close does not race with a request. The
+    /// maximum is their usual idle timeout.
+    #[serde_inline_default(Millis(DRAIN_TIMEOUT_MIN_MS))]
+    #[schemars(range(min = DRAIN_TIMEOUT_MIN_MS, max = CLIENT_IDLE_TIMEOUT.as_millis() as u64))]
+    pub drain_timeout: Millis,
     /// Additional host names, without ports, by which clients reach this node, such as the name of a proxy or a
     /// service. Without `[auth]`, requests to unknown host names are rejected
     /// ([why](../operations/security.md#web-pages)). The names in `nodes`, IP addresses, `localhost` and names without

@@ -21,6 +21,7 @@ use tallykeep_archive::Archive;
 use tallykeep_backup_scheduler::Backups;
 use tallykeep_cosign::{Cosign, Witness};
 use tallykeep_http::bindings::Bindings;
+use tallykeep_http::bounds::DRAIN_TIMEOUT_MIN;
 use tallykeep_http::{self, Api, Auth, ConnectionLimits, HostNames, Monitored, Telemetry};
 use tallykeep_peer::{self, Dial, DnsCache, ResolvingDial, Router, Tcp, TlsDial, TlsListener};
 use tallykeep_primitives::corruption::Corruption;
@@ -259,11 +260,10 @@ async fn run_node(
     if let Some(exporter) = exporter {
         exporting.spawn(exporter.run());
     }
-    let (stop, stopping) = oneshot::channel::<()>();
+    let (stop, stopping) = oneshot::channel();
     let mut serving = node.essential_tasks().new_task_set();
     serving.spawn("listener for clients", async move {
-        // The sender is dropped to stop the server.
-        let shutdown = Box::pin(stopping.map(drop));
+        let shutdown = Box::pin(stopping.map(Result::unwrap_or_default));
         tallykeep_http::serve(clients, certificates.clients, connections, api, telemetry, shutdown)
             .await;
     });
@@ -307,7 +307,9 @@ async fn run_node(
         Some(ServeError::Stopped(_)) => transferred.await,
         Some(_) => {}
     }
-    drop(stop);
+    // A failed node cannot serve its clients, and its restart must not wait for them.
+    let drain_timeout = Duration::from_millis(settings.drain_timeout.0);
+    let _ = stop.send(if failure.is_none() { drain_timeout } else { DRAIN_TIMEOUT_MIN });
     serving.join_all().await;
     if failure.is_none() {
         let _ = timeout(ACCESS_FLUSH_TIMEOUT, guard.flush()).await;

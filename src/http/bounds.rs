@@ -91,7 +91,7 @@ pub(crate) const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const CLIENT_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed if no further request head arrives within this time. Most clients have a shorter idle
 /// timeout, so normally the client closes the connection first.
-pub(crate) const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// A connection is closed if its client reads nothing of a response for this long.
 pub(crate) const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a request's head: its target and headers, as HTTP/1.1 encodes them, or as HTTP/2 counts them (RFC
@@ -120,11 +120,11 @@ pub const REQUEST_BYTES: usize = 8 * 1024;
 pub const BODY_BYTES_FREE: usize = 4 * 1024;
 /// A response of up to this size is not charged to the memory budget: it fits into its connection's buffers.
 pub const RESPONSE_BYTES_FREE: usize = 16 * 1024;
-/// During shutdown, all connections are still served for this long after the listener is closed, even those without a
-/// request yet.
-pub(crate) const DRAIN_BUSY: Duration = Duration::from_millis(300);
-/// During shutdown, requests in flight get this long to finish after [`DRAIN_BUSY`]. Then their connections are closed.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The default and minimum `drain_timeout`. During shutdown, connections are still served for this long after the
+/// listener is closed, even those without a request yet.
+pub const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// During shutdown, requests in flight get this long to finish after the drain. Then their connections are closed.
+pub(crate) const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
 // --- rejected logins --------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 //! Assembles the server from the route table, the request pipeline, and the connection layer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -21,7 +22,7 @@ use tallykeep_tls::ClientTls;
 use crate::base::budget::Budget;
 use crate::base::error::Problem;
 use crate::bindings::Bindings;
-use crate::bounds::CLIENTS_BYTES_MIN;
+use crate::bounds::{CLIENTS_BYTES_MIN, DRAIN_TIMEOUT_MIN};
 use crate::connection::{self, ConnectionLimits};
 use crate::context::api::{Api, Budgets, Monitored, WorkBudgets};
 use crate::context::endpoints::MEMBERS;
@@ -77,15 +78,15 @@ impl Api {
     }
 }
 
-/// Serves the routes of `api` on `listener`, over TLS if `tls` is set. When `shutdown` completes, finishes the requests
-/// in flight and returns.
+/// Serves the routes of `api` on `listener`, over TLS if `tls` is set. When `shutdown` yields a timeout, waits that
+/// long for clients to close their connections, finishes the requests in flight, and returns.
 pub fn serve(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     connections: ConnectionLimits,
     api: Arc<Api>,
     telemetry: Telemetry,
-    shutdown: BoxFuture<'static, ()>,
+    shutdown: BoxFuture<'static, Duration>,
 ) -> BoxFuture<'static, ()> {
     let requests = RequestPipeline {
         router: &ROUTER,
@@ -119,6 +120,7 @@ pub fn serve_degraded(
         memory: Budget::new("requests", CLIENTS_BYTES_MIN),
         dispatch: degraded_dispatcher(reason),
     };
+    let shutdown = shutdown.map(|()| DRAIN_TIMEOUT_MIN).boxed();
     connection::serve(listener, tls, connections, requests, shutdown)
 }
 

@@ -23,6 +23,7 @@ const FULL: &str = r#"
     snapshot_log_bytes = 1000000
     version_max = 2
     connections_per_address_max = 7
+    drain_timeout = "5s"
     allowed_hosts = ["tally.example"]
     standard_headers = "draft-12"
     insecure = true

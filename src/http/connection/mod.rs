@@ -8,10 +8,11 @@
 //! Shutdown takes three steps, so that no request fails:
 //!
 //! 1. The listener is closed. New connections are refused, so their clients know that nothing was sent.
-//! 2. For [`DRAIN_BUSY`], connections are still served, but each HTTP/1.1 response includes `Connection: close`, so
-//!    that busy clients switch to another node between two requests.
+//! 2. The connections drain: HTTP/2 connections get a GOAWAY, and each HTTP/1.1 response includes `Connection: close`,
+//!    so that clients switch to another node between two requests. HTTP/1.1 cannot announce the close of an idle
+//!    connection, so such a connection stays open for its next request, until the drain timeout.
 //! 3. Idle connections are closed, and requests in flight are finished. A request that races with the close gets a
-//!    clean EOF (`lingering_close.rs`). Connections that are still open after [`DRAIN_TIMEOUT`] are aborted.
+//!    clean EOF (`lingering_close.rs`). Connections that are still open after [`FINISH_TIMEOUT`] are aborted.
 //!
 //! The listener is closed first because the OS then resets connections that were not accepted, and one can always
 //! arrive between the last `accept` and the close. Clients that received `Connection: close` would reconnect at exactly
@@ -44,20 +45,20 @@ use self::admission::Acceptor;
 pub use self::limits::ConnectionLimits;
 use self::limits::ServerOptions;
 use self::protocol::Server;
-use crate::bounds::{DRAIN_BUSY, DRAIN_TIMEOUT};
+use crate::bounds::FINISH_TIMEOUT;
 use crate::middleware::request::RequestPipeline;
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// Accepts connections on `listener` and passes their requests to `requests`. Returns after `shutdown` completes and
-/// the connections are drained.
+/// Accepts connections on `listener` and passes their requests to `requests`. Returns after `shutdown` yields the
+/// drain timeout, and the connections have ended.
 pub(crate) fn serve(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     connections: ConnectionLimits,
     requests: RequestPipeline,
-    shutdown: BoxFuture<'static, ()>,
+    shutdown: BoxFuture<'static, Duration>,
 ) -> BoxFuture<'static, ()> {
     // Boxed, so that axum and hyper are compiled in this crate only, and not in each crate that awaits this.
     Box::pin(serve_with_options(ServerOptions::new(connections), listener, tls, requests, shutdown))
@@ -68,14 +69,14 @@ async fn serve_with_options(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     requests: RequestPipeline,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = Duration>,
 ) {
     let server = Arc::new(Server::new(bounds, requests));
     let mut acceptor = Acceptor::new(tls, Arc::clone(&server));
     let mut shutdown = pin!(shutdown);
-    loop {
+    let drain_timeout = loop {
         select! {
-            () = &mut shutdown => break,
+            drain_timeout = &mut shutdown => break drain_timeout,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => acceptor.admit(stream, from),
                 Err(error) => handle_accept_error(&error).await,
@@ -83,20 +84,20 @@ async fn serve_with_options(
             Some(_) = acceptor.connections.join_next() => {}
         }
         acceptor.update_gauge();
-    }
+    };
 
     acceptor.drain_backlog(listener);
+    server.draining.store(true, Ordering::Release);
+    server.drain.cancel();
     // Otherwise `/admin/tail` responses and waiting feed requests would keep their connections open until they are
     // aborted.
     server.requests.traffic.tail.close();
-    server.draining.store(true, Ordering::Relaxed);
     // Returns earlier if all connections have ended.
-    let _ = timeout(DRAIN_BUSY, join_connections(&mut acceptor.connections)).await;
-    server.stopping.store(true, Ordering::Release);
+    let _ = timeout(drain_timeout, join_connections(&mut acceptor.connections)).await;
     server.stop.cancel();
-    if timeout(DRAIN_TIMEOUT, join_connections(&mut acceptor.connections)).await.is_err() {
+    if timeout(FINISH_TIMEOUT, join_connections(&mut acceptor.connections)).await.is_err() {
         let left = acceptor.connections.len();
-        tracing::warn!("{left} connections were still open {:?} after the stop", DRAIN_TIMEOUT);
+        tracing::warn!("{left} connections were still open {FINISH_TIMEOUT:?} after the stop");
         acceptor.connections.shutdown().await;
     }
 }

@@ -17,7 +17,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::select;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -90,10 +89,10 @@ pub(super) struct Server {
     builder: Builder<TokioExecutor>,
     pub(super) requests: RequestPipeline,
     pub(super) bounds: ServerOptions,
-    /// Whether responses ask clients to close their connections.
+    /// Whether clients are asked to close their connections. Set before `drain` wakes the idle connections.
     pub(super) draining: AtomicBool,
-    /// Whether connections should close. Set before `stop` wakes the idle connections.
-    pub(super) stopping: AtomicBool,
+    pub(super) drain: CancellationToken,
+    /// Cancelled when the server no longer waits for clients to close their connections.
     pub(super) stop: CancellationToken,
 }
 
@@ -104,7 +103,7 @@ impl Server {
             requests,
             bounds,
             draining: AtomicBool::new(false),
-            stopping: AtomicBool::new(false),
+            drain: CancellationToken::new(),
             stop: CancellationToken::new(),
         }
     }
@@ -159,10 +158,8 @@ impl Server {
             }
         };
         // No request can have arrived during the handshake, so shutdown does not wait for it.
-        let accepted = select! {
-            accepted = timeout(self.bounds.handshake, handshake) => accepted,
-            () = self.stop.cancelled() => return,
-        };
+        let handshake = timeout(self.bounds.handshake, handshake);
+        let Some(accepted) = self.stop.run_until_cancelled(handshake).await else { return };
         match accepted {
             Ok(Ok((stream, returned))) => {
                 self.serve_requests(stream, from).await;
@@ -211,6 +208,11 @@ impl Server {
                 Ok(ended) => ended,
                 // Requests in flight are finished. Shutdown applies its own timeout.
                 Err(CloseReason::Stopping) => {
+                    if !activity.is_http2.load(Ordering::Relaxed)
+                        && let Some(ended) = self.stop.run_until_cancelled(serving.as_mut()).await
+                    {
+                        return ended;
+                    }
                     serving.as_mut().graceful_shutdown();
                     serving.await
                 }
@@ -253,7 +255,7 @@ impl Server {
         mut serving: Pin<&mut impl Future<Output = T>>,
         activity: &ConnectionActivity,
     ) -> Result<T, CloseReason> {
-        let mut stop = pin!(self.stop.cancelled());
+        let mut drain = pin!(self.drain.cancelled());
         let mut silence = pin!(sleep(self.bounds.first_request));
         let mut idleness = pin!(sleep(self.bounds.idle));
         let mut woken_as: Option<Waker> = None;
@@ -261,7 +263,7 @@ impl Server {
             if let Poll::Ready(ended) = serving.as_mut().poll(context) {
                 return Poll::Ready(Ok(ended));
             }
-            if self.stopping.load(Ordering::Acquire) {
+            if self.draining.load(Ordering::Acquire) {
                 return Poll::Ready(Err(CloseReason::Stopping));
             }
             if !activity.has_request.load(Ordering::Relaxed) {
@@ -279,7 +281,7 @@ impl Server {
             }
             if !woken_as.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                 woken_as = Some(context.waker().clone());
-                return stop.as_mut().poll(context).map(|()| Err(CloseReason::Stopping));
+                return drain.as_mut().poll(context).map(|()| Err(CloseReason::Stopping));
             }
             Poll::Pending
         })

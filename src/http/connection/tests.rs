@@ -23,7 +23,7 @@ use super::limits::has_connection_limit;
 use super::*;
 use crate::base::budget::Budget;
 use crate::bindings::Bindings;
-use crate::bounds::{CLIENT_HEAD_BYTES_MAX, CLIENT_UNREAD_BYTES_MAX};
+use crate::bounds::{CLIENT_HEAD_BYTES_MAX, CLIENT_UNREAD_BYTES_MAX, DRAIN_TIMEOUT_MIN};
 use crate::middleware::tail::Tail;
 use crate::middleware::traffic::{Telemetry, Traffic};
 use crate::routes::{ROUTER, routes};
@@ -44,7 +44,8 @@ struct TestServer {
     asked: Arc<Notify>,
     /// Lets `/slow` respond and `/broken` abort.
     let_go: Arc<Notify>,
-    stop: oneshot::Sender<()>,
+    /// Takes the drain timeout.
+    stop: oneshot::Sender<Duration>,
     server: JoinHandle<()>,
 }
 
@@ -108,7 +109,7 @@ async fn start_as(bounds: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestSer
         guard: None,
         memory: Budget::new("requests", 4 * LARGE_BYTES),
     };
-    let stopped = stopped.map(|_| ());
+    let stopped = stopped.map(Result::unwrap_or_default);
     let server = tokio::spawn(serve_with_options(bounds, listener, tls, requests, stopped));
     TestServer { address, asked, let_go, stop, server }
 }
@@ -152,7 +153,7 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
     let mut late = TcpStream::connect(running.address).await.unwrap();
     late.write_all(ASK).await.unwrap();
 
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     assert!(read_to_end(&mut late).await.ends_with("now"));
     assert_eq!(read_to_end(&mut idle).await, "");
     assert!(TcpStream::connect(running.address).await.is_err());
@@ -167,7 +168,7 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
 async fn a_client_that_is_asked_to_close_cannot_reconnect() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     loop {
         client.write_all(ASK).await.unwrap();
         let response = read_until(&mut client, "now").await;
@@ -179,10 +180,24 @@ async fn a_client_that_is_asked_to_close_cannot_reconnect() {
 }
 
 #[tokio::test]
+async fn a_drain_keeps_an_idle_connection_for_its_next_request() {
+    let running = start(10, LONG).await;
+    let mut client = served_client(&running).await;
+    running.stop.send(LONG).unwrap();
+    sleep(2 * DRAIN_TIMEOUT_MIN).await;
+    client.write_all(ASK).await.unwrap();
+    let response = read_to_end(&mut client).await;
+    assert!(response.contains("connection: close") && response.ends_with("now"), "{response}");
+    // The drain ends with its last connection.
+    drop(client);
+    running.server.await.unwrap();
+}
+
+#[tokio::test]
 async fn a_request_that_crosses_the_close_finds_a_clean_end() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     // The node's half is closed now, but the client may not have noticed.
     assert_eq!(read_to_end(&mut client).await, "");
     client.write_all(ASK).await.unwrap();
@@ -363,7 +378,7 @@ async fn a_tls_client_is_served_and_closed_cleanly() {
             length += client.read(&mut response[length..]).await.unwrap();
         }
     }
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     // If the connection had been cut, this would be an error.
     assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
     drop(client);
@@ -392,7 +407,7 @@ async fn a_handshake_that_does_not_end_is_not_waited_for() {
         let ended = client.read(&mut [0]).await;
         assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     }
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     running.server.await.unwrap();
 }
 
@@ -402,7 +417,7 @@ async fn a_stop_does_not_wait_for_a_handshake() {
     let running = start_as(bounds, clients).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"\x16").await.unwrap();
-    running.stop.send(()).unwrap();
+    running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     running.server.await.unwrap();
     assert!(matches!(client.read(&mut [0]).await, Ok(0) | Err(_)));
 }

@@ -116,7 +116,7 @@ async fn an_unread_body_does_not_cause_a_stream_reset() {
         }
     }
     drop(client);
-    running.stop.send(()).unwrap();
+    running.stop.send(LONG).unwrap();
     running.server.await.unwrap();
 }
 
@@ -174,6 +174,16 @@ async fn an_idle_connection_is_closed_and_says_so() {
             client.write_all(&self::frame(PING, ACK, 0, &frame.payload)).await.unwrap();
         }
     }
+}
+
+#[tokio::test]
+async fn a_drain_is_announced_at_its_start() {
+    let running = start(10, LONG).await;
+    let mut client = TcpStream::connect(running.address).await.unwrap();
+    client.write_all(&[HELLO, &get_now(1, 0)].concat()).await.unwrap();
+    next_frame(&mut client, HEADERS).await.unwrap();
+    running.stop.send(LONG).unwrap();
+    assert!(next_frame(&mut client, GOAWAY).await.is_some());
 }
 
 #[tokio::test]
