@@ -4,17 +4,14 @@
 
 source "$(dirname "$0")/../scripts/lib.sh"
 
-program=tools/compare
-[[ " $* " != *" --scale "* ]] || program=tools/compare/scale.py
-[[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B "$program" --help
+[[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B tools/compare --help
 need_program release
 output=$target/bench
+measure=(python3 -B tools/compare "$@" --binary "$TALLYKEEP_BIN" --output "$output")
+[[ " $* " != *" --scale "* ]] || exec "${measure[@]}"
 
-if [ "$program" != tools/compare ]; then
-  exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output/scale"
-fi
-
-conda_install bench valkey-server=9.1.0 etcd=3.4.16 wrk=4.2.0 || fail "cannot install Valkey, etcd and wrk with micromamba"
+conda_install bench valkey-server=9.1.0 etcd=3.4.16 postgresql=18.6 wrk=4.2.0 ||
+  fail "cannot install Valkey, etcd, PostgreSQL and wrk with micromamba"
 PATH=$tools/bench/bin:$PATH
 
 # The applications install our clients as their READMEs say. workerd comes with the JavaScript client's tests.
@@ -23,11 +20,10 @@ rm -rf "$output/node"
 mkdir -p "$output/node"
 cp tools/compare/applications/{application.mjs,fixed_window.lua} "$output/node"
 npm pack ./clients/js --silent --ignore-scripts --pack-destination "$output/node" >/dev/null
-npm install --prefix "$output/node" --ignore-scripts --no-audit --no-fund --loglevel=error \
-  "$output"/node/tallykeep-client-*.tgz ioredis@6.2.0 >&2
+npm install --prefix "$output/node" --save-exact --ignore-scripts --no-audit --no-fund --loglevel=error \
+  "$output"/node/tallykeep-client-*.tgz ioredis@6.2.0 pg@8.23.1 >&2
 python_install "$output/python" tools/compare/applications/requirements.txt
 "$output/python/bin/pip" install --quiet --disable-pip-version-check --force-reinstall \
   --constraint clients/python/requirements.txt clients/python
 
-exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output" \
-  --node-application "$output/node" --python "$output/python/bin/python"
+exec "${measure[@]}"

@@ -1,68 +1,54 @@
-"""Measures tallykeep beside its peers. tools/compare.sh prepares what this needs, and runs it."""
+"""Measures three tallykeep nodes beside Valkey, PostgreSQL, etcd and workerd, in about 12 minutes.
 
-import contextlib
-import dataclasses
+A full run writes its tables into the manual and README.md; other runs only print them. Exits 1 if
+a request fails, a client's fallback decides a check, or a balance is wrong. The servers' data and
+the single measurements are below target/, which must be on a disk. TALLYKEEP_BIN names a binary to
+measure instead of building one."""
+
+import argparse
 import tempfile
 from pathlib import Path
 
-import load
 import machine
 import report
 import run
+import scale
+import scenarios
 import summary
-from run import ROOT, say
-from scenarios import SCENARIOS, Stage, versions
 
 
-def arguments():
-    parser = run.arguments(
-        "Measures what applications get from three tallykeep nodes, beside Valkey, etcd and "
-        "workerd, in turns of a few seconds. Under 10 minutes after the build."
-    )
-    parser.add_argument("--only", metavar="NAME,...", help=f"of {', '.join(SCENARIOS)}")
-    run.add_path(parser, "--node-application")
-    run.add_path(parser, "--python")
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="tools/compare.sh", description=__doc__)
+    add, either = parser.add_argument, parser.add_mutually_exclusive_group().add_argument
+    add("--quick", action="store_true", help="one short round; with --scale, only up to 10^5")
+    either("--only", nargs="+", choices=scenarios.SCENARIOS, help="measure only these tables")
+    either("--scale", action="store_true", help="10^4 to 10^7 identifiers and entries instead")
+    for name in ("--binary", "--output"):
+        add(name, type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.only and options.write:
-        parser.error("--write needs all scenarios")
-    run.complete(options, options.only, rounds=5, seconds=2, warm_up=3)
-    options.only = options.only.split(",") if options.only else list(SCENARIOS)
-    if unknown := set(options.only) - set(SCENARIOS):
-        parser.error(f"there is no scenario {', '.join(sorted(unknown))}")
+    durations = (1, 2, 1) if options.quick else (3, 6, 2) if options.scale else (5, 2, 3)
+    options.rounds, options.seconds, options.warm_up = durations
     return options
 
 
-def measure(scenario, options, directory):
-    """The rows of all rounds of a scenario, on systems that run only meanwhile."""
-    rows = []
-    directory.mkdir()
-    with contextlib.ExitStack() as stack:
-        turns = list(SCENARIOS[scenario](Stage(options, directory, stack)))
-        for _, wanted in turns:
-            load.warm_up(wanted, options.warm_up)
-        for number in range(1, options.rounds + 1):
-            # Back and forth, so that no load always meets what the same other one has left behind.
-            for system, wanted in turns if number % 2 else reversed(turns):
-                rows.append(load.measure(wanted, options.seconds, system.pids(), number))
-                say(report.line(rows[-1]))
-    return rows
-
-
 def main():
-    options = arguments()
+    options = parse_arguments()
+    benchmark = scale if options.scale else scenarios
+    options.output.mkdir(parents=True, exist_ok=True)
     # Not in /tmp, which may be in memory: a sync must reach a disk.
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
-        described = machine.describe(data, options) | versions(options)
-        rows = {name: measure(name, options, Path(data, name)) for name in options.only}
-
-    content = {name: [dataclasses.asdict(row) for row in some] for name, some in rows.items()}
-    run.save(options.output, "peers", {"machine": described} | content)
-    results = summary.Results(rows)
-    text = report.section(described, options, summary.tables(results))
-    print(text)
-    if options.write:
-        report.write(ROOT / "docs/reference/benchmarks.md", text)
-        report.write(ROOT / "README.md", summary.headline(results))
+        described = machine.describe(data, options) | benchmark.describe(options)
+        results = benchmark.measure(options, Path(data))
+    run.save(options.output, benchmark.__name__, {"machine": described, "results": results})
+    tables = (scale if options.scale else summary).format_tables(results)
+    print(text := report.section(described, options, tables))
+    if options.quick or options.only:
+        return
+    if options.scale:
+        report.write("docs/reference/benchmarks-scale.md", text)
+    else:
+        report.write("docs/reference/benchmarks.md", text)
+        report.write("README.md", summary.format_headline(results))
 
 
 if __name__ == "__main__":

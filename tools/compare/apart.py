@@ -51,13 +51,13 @@ def load(system, send, at_leader):
         nodes, leader, end = list(system.http), system.leader(), time.monotonic() + seconds
 
         def call(caller):
-            node, latencies_us = nodes[caller % len(nodes)], []
+            node, latencies_ms = nodes[caller % len(nodes)], []
             with contextlib.closing(Connection(system.http[node])) as connection:
                 while (pause_s := random.expovariate(1 / PAUSE_S)) < end - time.monotonic():
                     time.sleep(pause_s)
                     latency_s, _ = send(connection, caller)
-                    latencies_us.append(latency_s * 1e6)
-            return (node == leader) == at_leader, latencies_us
+                    latencies_ms.append(latency_s * 1000)
+            return (node == leader) == at_leader, latencies_ms
 
         with concurrent.futures.ThreadPoolExecutor(callers) as threads:
             found = list(threads.map(call, range(callers)))
@@ -65,8 +65,8 @@ def load(system, send, at_leader):
         return {
             "requests": sum(len(some) for _, some in found),
             "seconds": seconds,
-            "p50_us": percentile(wanted, 0.5),
-            "p99_us": percentile(wanted, 0.99),
+            "p50_ms": percentile(wanted, 0.5),
+            "p99_ms": percentile(wanted, 0.99),
         }
 
     return run

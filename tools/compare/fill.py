@@ -5,8 +5,7 @@ import random
 import string
 import time
 
-from generate import PREFIX, WINDOW_MS
-from nodes import NODES
+from load import BENCH_PREFIX, BENCH_WINDOW_MS
 from processes import Failure
 from reading import Connection
 
@@ -21,38 +20,38 @@ DETAILS_BYTES = 300
 TEXT = "".join(random.choices(string.ascii_letters + string.digits, k=1 << 20))
 
 
-def entries(first, count):
+def entries(nodes, first, count):
     """Logs `count` entries, numbered from `first` on, with each type in turn."""
     length = DETAILS_BYTES - len('{"text":""}')
 
     def entry(number):
         start = random.randrange(len(TEXT) - length)
         return (
-            f'{{"type":"{TYPE.format(number % TYPES)}","action":"read","userId":"{PREFIX}{number}",'
-            f'"ip":"10.1.2.3","details":{{"text":"{TEXT[start : start + length]}"}}}}'
+            f'{{"type":"{TYPE.format(number % TYPES)}","action":"read","ip":"10.1.2.3",'
+            f'"userId":"{BENCH_PREFIX}{number}","details":{{"text":"{TEXT[start : start + length]}"}}}}'
         )
 
-    _send("/log/batch", "entries", entry, range(first, first + count), b'"success":true')
+    _send(nodes, "/log/batch", "entries", entry, range(first, first + count), b'"success":true')
 
 
-def identifiers(count):
+def identifiers(nodes, count):
     """Checks each identifier of `tallykeep bench` once."""
 
     def check(number):
         return (
-            f'{{"identifier":"{PREFIX}{number}","type":"bench",'
-            f'"config":{{"requests":1000000,"windowMs":{WINDOW_MS}}}}}'
+            f'{{"identifier":"{BENCH_PREFIX}{number}","type":"bench",'
+            f'"config":{{"requests":1000000,"windowMs":{BENCH_WINDOW_MS}}}}}'
         )
 
-    _send("/check/batch", "checks", check, range(count), b'"allowed":true')
+    _send(nodes, "/check/batch", "checks", check, range(count), b'"allowed":true')
 
 
-def _send(path, field, item, numbers, good):
+def _send(nodes, path, field, item, numbers, good):
     """Sends an item for each number. The result of each item must contain `good`."""
     batches = [numbers[at : at + BATCH] for at in range(0, len(numbers), BATCH)]
 
     def work(place):
-        connection = Connection([*NODES.values()][place % len(NODES)])
+        connection = Connection(nodes.http[place % len(nodes.http) + 1])
         for batch in batches[place::CONNECTIONS]:
             body = f'{{"{field}":[{",".join(map(item, batch))}]}}'.encode()
             for attempt in range(ATTEMPTS):

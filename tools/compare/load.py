@@ -1,4 +1,4 @@
-"""Runs a load generator (an application, wrk or valkey-benchmark), and measures it."""
+"""Runs a load generator (an application, wrk, valkey-benchmark or ours), and measures it."""
 
 import csv
 import dataclasses
@@ -6,13 +6,15 @@ import json
 import os
 import re
 import select
+import statistics
 import subprocess
+import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from processes import CpuMeter, Failure, run_program
-from run import ROOT
+from processes import CpuMeter, Failure, Servers, run_program
+from run import ROOT, say
 
 IDENTIFIERS = 10_000
 # The guide's window.
@@ -26,32 +28,10 @@ WRK_SCRIPT = Path(__file__).with_name("wrk.lua")
 # Of the refused load, this part is over its limit; see wrk.lua.
 REFUSED_SHARE = 0.95
 WARM_UPS_MAX = 20
-
-
-@dataclasses.dataclass
-class Row:
-    """What one run of load measured."""
-
-    load: str
-    callers: int
-    round: int
-    # Checks, also if they came in batches; or log entries.
-    requests: int
-    # Those of them that were answered after `seconds`. The last WAITAOF of a run may take a second.
-    late: int
-    seconds: float
-    p50_ms: float
-    p99_ms: float
-    # User and system time for one of the requests: of all servers, and of what made the load.
-    servers_cpu_us: float
-    load_cpu_us: float
-    # The share of all cores' time that other processes used or the host stole.
-    others_share: float
-
-    @property
-    def rate(self):
-        """Requests a second."""
-        return (self.requests - self.late) / self.seconds
+# Begins the identifiers of `tallykeep bench`, so that each run meets those that were filled.
+BENCH_PREFIX = "user-"
+# Longer than any run: what is filled stays.
+BENCH_WINDOW_MS = 60 * 24 * 60 * 60 * 1000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,10 +40,12 @@ class Load:
 
     # The row's label in the report.
     name: str
+    servers: Servers
     callers: int
     # Takes a duration in seconds, whether to verify each response even if that is expensive, and the
-    # callers. Gives `requests`, `seconds`, `p50_us` and `p99_us`; perhaps how many were `refused` or
-    # `late`; and `cpu_s` if a process that goes on makes the load. Fails if a response is wrong.
+    # callers. Gives `requests`, `seconds`, `p50_ms` and `p99_ms`; perhaps how many were `refused`, or
+    # `late` (answered after `seconds`); and `cpu_s` if a process that goes on makes the load. Each
+    # check of a batch counts as a request. Fails if a response is wrong.
     run: Callable
     # Whether nearly all requests are to be refused.
     refused: bool = False
@@ -79,16 +61,20 @@ class Application:
         self.process = subprocess.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
         )
+        # Of all runs, including the warm-ups.
+        self.requests = 0
 
-    def run(self, seconds, _verify, callers):
+    def run(self, seconds, _verify, callers, identifiers=IDENTIFIERS):
         """A run of `Load`."""
-        turn = json.dumps({"callers": callers, "seconds": seconds})
+        turn = json.dumps({"callers": callers, "seconds": seconds, "identifiers": identifiers})
         self.process.stdin.write(f"{turn}\n".encode())
         if not select.select([self.process.stdout], [], [], seconds + GRACE_S)[0]:
             raise Failure("the application did not answer in time")
         if not (line := self.process.stdout.readline()):
             raise Failure("the application has ended; its error is above")
-        return json.loads(line)
+        report = json.loads(line)
+        self.requests += report["requests"]
+        return report
 
     def kill(self):
         self.process.kill()
@@ -147,14 +133,51 @@ def pipelines(valkey, waitaof):
         return {
             "requests": checks() - before,
             "seconds": seconds,
-            "p50_us": float(report["p50_latency_ms"]) * 1000,
-            "p99_us": float(report["p99_latency_ms"]) * 1000,
+            "p50_ms": float(report["p50_latency_ms"]),
+            "p99_ms": float(report["p99_latency_ms"]),
         }
 
     return run
 
 
-def warm_up(load, seconds):
+def bench(nodes, identifiers, *arguments, without=None):
+    """A run of `Load` by `tallykeep bench` with further `arguments`, on all nodes but `without`."""
+    targets = [node for node in nodes.http if node != without]
+
+    def run(seconds, _verify, callers):
+        command = [nodes.binary, "bench", "--json", *arguments, "--duration", f"{seconds}s"]
+        command += ["--connections", callers, "--identifiers", identifiers]
+        command += ["--prefix", BENCH_PREFIX, "--limit", f"1000000/{BENCH_WINDOW_MS}ms"]
+        command += [f"--endpoint=http://{nodes.http[node]}" for node in targets]
+        try:
+            summary = json.loads(run_program(command, seconds + GRACE_S))
+        finally:
+            nodes.check_alive(*targets)
+        checks = summary["operations"]["check"]
+        return checks | {"requests": checks["responses"], "seconds": summary["elapsed_ms"] / 1000}
+
+    return run
+
+
+def compare(loads, options):
+    """Warms the loads up, and measures them in turns. Returns a row for each load, with its `name`,
+    its `callers`, and the result of `_measure` for each of the `rounds`."""
+    for load in loads:
+        _warm_up(load, options.warm_up)
+    rounds = {load: [] for load in loads}
+    for number in range(options.rounds):
+        # Back and forth, so that no load always meets what the same other one has left behind.
+        for load in reversed(loads) if number % 2 else loads:
+            rounds[load].append(found := _measure(load, options.seconds))
+            say(f"round {number + 1}: {load}: {found['rate']:,.0f}/s, p50 {found['p50_ms']:.2f} ms")
+    return [{"name": it.name, "callers": it.callers, "rounds": rounds[it]} for it in loads]
+
+
+def median(reports, name):
+    return statistics.median(report[name] for report in reports)
+
+
+def _warm_up(load, seconds):
     """Runs a load briefly, and verifies each response. Raises `Failure` if one is wrong.
 
     It may take several runs, until a slow system responds and the limits of denied checks are
@@ -165,30 +188,24 @@ def warm_up(load, seconds):
     raise Failure(f"{load}: {report}")
 
 
-def measure(load, seconds, pids, number):
-    """Runs a load and measures it beside the CPU time of `pids`, in round `number`.
+def _measure(load, seconds):
+    """Runs a load, and adds the rate and the CPU time per request to the generator's report.
 
     Fails if requests failed, or if more or fewer were refused than should be."""
-    meter = CpuMeter(pids)
+    meter, began = CpuMeter(load.servers.pids()), time.monotonic()
     report = _run(load, seconds, verify=False)
-    servers, own, machine = meter.elapsed_s()
-    own = report.get("cpu_s", own)
-    others = machine - servers - own
+    servers_s, own_s, machine_s = meter.elapsed_s()
+    own_s = report.get("cpu_s", own_s)
+    available_s = os.cpu_count() * (time.monotonic() - began)
     if not _is_as_intended(load, report, 0.01):
         raise Failure(f"{load}: {report}")
-    return Row(
-        load=load.name,
-        callers=load.callers,
-        round=number,
-        requests=report["requests"],
-        late=report.get("late", 0),
-        seconds=report["seconds"],
-        p50_ms=report["p50_us"] / 1000,
-        p99_ms=report["p99_us"] / 1000,
-        servers_cpu_us=servers * 1e6 / report["requests"],
-        load_cpu_us=own * 1e6 / report["requests"],
-        others_share=max(0.0, others / (os.cpu_count() * report["seconds"])),
-    )
+    return report | {
+        "rate": (report["requests"] - report.get("late", 0)) / report["seconds"],
+        "servers_cpu_us": servers_s * 1e6 / report["requests"],
+        "load_cpu_us": own_s * 1e6 / report["requests"],
+        # The share of all cores' time that other processes used or the host stole.
+        "others_share": max(0, machine_s - servers_s - own_s) / available_s,
+    }
 
 
 def _is_as_intended(load, report, tolerance):

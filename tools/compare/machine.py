@@ -1,6 +1,5 @@
 """The machine and the programs of a run, as far as its figures depend on them."""
 
-import contextlib
 import os
 import platform
 import re
@@ -17,7 +16,7 @@ def describe(data, options):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    found = {
+    return {
         "processor": f"{os.cpu_count()} cores, {model[1] if model else platform.machine()}",
         "memory": f"{memory_bytes / 1024**3:.0f} GiB",
         "kernel": f"{platform.system()} {platform.release()}",
@@ -25,7 +24,6 @@ def describe(data, options):
         "system": platform.freedesktop_os_release()["PRETTY_NAME"],
         "tallykeep": f"{first_line([options.binary, '--version'])}, commit {_commit()}",
     }
-    return {what: which for what, which in found.items() if which}
 
 
 def first_line(command):
@@ -34,18 +32,6 @@ def first_line(command):
         return run_program(command, timeout_s=20).partition("\n")[0].strip()
     except Failure:
         return ""
-
-
-def page_cache():
-    """Whether this kernel takes file pages away though memory is free, which makes reads that a
-    larger machine's memory would serve go to the disk. Empty if it does not, or does not tell."""
-    for state in Path("/sys/kernel/mm/damon/admin/kdamonds").glob("*/state"):
-        with contextlib.suppress(OSError):
-            schemes = state.parent.glob("contexts/*/schemes/*/action")
-            actions = [scheme.read_text() for scheme in schemes]
-            if state.read_text().strip() == "on" and "pageout\n" in actions:
-                return "the kernel (DAMON) pages out file pages that are not used for a while"
-    return ""
 
 
 def _commit():

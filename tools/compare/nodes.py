@@ -11,9 +11,10 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from processes import Failure, Servers, free_address, run_program, wait_until
+from processes import Servers, free_address, run_program, wait_until
 from run import ROOT
 
+NODES = (1, 2, 3)
 READY_TIMEOUT_S = 600
 RESPONSE_TIMEOUT_S = 10
 # A disk is quiet once what it holds has not changed for so long; it may never be, under load.
@@ -23,11 +24,7 @@ QUIET_TIMEOUT_S = 90
 
 def free_addresses():
     """An address for each of three nodes."""
-    return {node: free_address() for node in (1, 2, 3)}
-
-
-# Where clients reach the nodes in runs that have one cluster at a time.
-NODES = free_addresses()
+    return {node: free_address() for node in NODES}
 
 
 class Nodes(Servers):
@@ -36,7 +33,7 @@ class Nodes(Servers):
     `relay` takes the address at which a node listens for the others, and gives the one at which
     they reach it."""
 
-    def __init__(self, binary, directory, http=NODES, relay=None):
+    def __init__(self, binary, directory, http, relay=None):
         super().__init__(directory)
         self.binary = binary
         self.http = http
@@ -131,18 +128,12 @@ class Nodes(Servers):
         """Returns a node's resident memory: the current (VmRSS) or the peak (VmHWM)."""
         (pid,) = self.pids(node)
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
-        if found := re.search(rf"(?m)^{figure}:\s*(\d+) kB", status):
-            return int(found[1]) * 1024
-        raise Failure(f"no {figure} of node {node}")
+        return int(re.search(rf"(?m)^{figure}:\s*(\d+) kB", status)[1]) * 1024
 
     def counts_bytes(self):
         """The memory for the counts of limiters, of the node where they take most."""
-        name = "tallykeep_limiter_cache_bytes"
         metrics = "".join(self.get(node, "/metrics") for node in NODES)
-        found = re.findall(rf"(?m)^{name} (\d+)$", metrics)
-        if len(found) != len(NODES):
-            raise Failure(f"{len(found)} nodes have the metric {name}")
-        return max(map(int, found))
+        return max(map(int, re.findall(r"(?m)^tallykeep_limiter_cache_bytes (\d+)$", metrics)))
 
     def max_memory_bytes(self, figure):
         """Returns the maximum resident memory of any node."""

@@ -3,13 +3,15 @@
 docs/reference/benchmarks.md says what each of them promises."""
 
 import json
+import os
 import socket
 import subprocess
 import urllib.request
+from functools import partial
 
 from load import wrk
 from nodes import RESPONSE_TIMEOUT_S, free_addresses
-from processes import Failure, free_port
+from processes import Failure, free_port, run_program
 from run import ROOT
 
 START_TIMEOUT_S = 60
@@ -19,7 +21,7 @@ class Valkey:
     """A primary and two replicas, each of which syncs its log on every write."""
 
     def __init__(self, servers):
-        self.pids = servers.pids
+        self.servers = servers
         ports = [address.rpartition(":")[2] for address in free_addresses().values()]
         self.port = ports[0]
         self.url = f"redis://127.0.0.1:{self.port}"
@@ -39,16 +41,37 @@ class Valkey:
         )
 
     def send(self, *command):
-        """The answer of the primary, as text; empty if there is none."""
-        command = ["valkey-cli", "-p", self.port, *command]
-        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+        return _ask("valkey-cli", "-p", self.port, *command)
+
+
+class Postgres:
+    """A primary and two standbys. A commit waits until the primary and one standby have synced it."""
+
+    def __init__(self, servers):
+        self.servers, port = servers, free_port()
+        self.url = f"postgresql://postgres@127.0.0.1:{port}"
+        # PostgreSQL refuses to run as root. In a user namespace it can still reach root's files.
+        user = ["unshare", "--map-user=nobody"] if os.getuid() == 0 else []
+        serve = [*user, "postgres", "-h", "127.0.0.1", "-k", ""]
+        run_program([*user, "initdb", "-D", servers.data(1), "-U", "postgres", "--no-locale"])
+        synchronous = "--synchronous_standby_names=ANY 1 (*)"
+        servers.spawn(1, [*serve, "-D", servers.data(1), "-p", port, synchronous])
+        servers.wait_until(lambda: self.send("select 1"), START_TIMEOUT_S, "PostgreSQL starts")
+        for node in (2, 3):
+            run_program(["pg_basebackup", "-d", self.url, "-D", servers.data(node), "-Rcfast"])
+            servers.spawn(node, [*serve, "-D", servers.data(node), "-p", free_port()])
+        standbys = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
+        servers.wait_until(lambda: self.send(standbys) == "2", START_TIMEOUT_S, "two standbys")
+
+    def send(self, sql):
+        return _ask("psql", "-XAt", "-c", sql, self.url)
 
 
 class Etcd:
     """Three nodes with default settings. They reach each other through `relay`, as `Nodes` do."""
 
     def __init__(self, servers, relay=None):
-        self.pids = servers.pids
+        self.servers = servers
         self.http, peers = free_addresses(), free_addresses()
         reached = {node: relay(peer) if relay else peer for node, peer in peers.items()}
         members = ",".join(f"node{node}=http://{peer}" for node, peer in reached.items())
@@ -82,7 +105,7 @@ class Workerd:
     """The guide's Durable Object in one process: a file of SQLite for each object."""
 
     def __init__(self, servers):
-        self.pids = servers.pids
+        self.servers = servers
         port = free_port()
         address = f"127.0.0.1:{port}"
         config = ROOT / "tools/compare/applications/workerd/config.capnp"
@@ -92,7 +115,8 @@ class Workerd:
             f"--directory-path=objects={servers.directory}",
         ]
         servers.spawn(1, command)
-        servers.wait_until(lambda: _is_listening(port), START_TIMEOUT_S, "workerd listens")
+        connect = partial(socket.create_connection, ("127.0.0.1", port))
+        servers.wait_until(connect, START_TIMEOUT_S, "workerd listens")
         # Its best case: so few objects that their files stay open, and no alarm rings.
         self.load = wrk([address], "check", identifiers=100, window_ms=24 * 60 * 60 * 1000)
 
@@ -102,6 +126,6 @@ class Workerd:
         return next(ROOT.glob("clients/js/node_modules/@cloudflare/workerd-*/bin/workerd"))
 
 
-def _is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+def _ask(*command):
+    """Returns the response that a server's client prints, which is empty if there is none."""
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()

@@ -85,18 +85,19 @@ class CpuMeter:
         ticks = Path("/proc/stat").read_text(encoding="ascii").split()[1:9]
         user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, ticks)
         machine_s = (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
-        return sum(map(_process_cpu_s, self.pids)), own_s, machine_s
+        return _read_cpu_s(self.pids), own_s, machine_s
 
 
-def _process_cpu_s(pid):
-    """Returns the user and system time of a process and of the children that it has reaped."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError) as error:
-        raise Failure(f"process {pid} has exited") from error
-    # The second field, the command's name in parentheses, can contain spaces and parentheses.
-    fields = text.rpartition(")")[2].split()
-    return sum(map(int, fields[11:15])) / TICKS_PER_SECOND
+def _read_cpu_s(pids):
+    """Returns the user and system time of the processes and of their children."""
+    ticks = 0
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            # The second field, the command's name in parentheses, can contain any byte.
+            fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
+            if int(process.name) in pids or int(fields[1]) in pids:
+                ticks += sum(map(int, fields[11:15]))
+    return ticks / TICKS_PER_SECOND
 
 
 class Servers:

@@ -32,14 +32,10 @@ class Connection(http.client.HTTPConnection):
         return time.perf_counter() - began, body
 
     def download(self, path):
-        """Streams a response. Returns its size in bytes, its number of lines, and the seconds."""
-        buffer, began = bytearray(READ_BYTES), time.perf_counter()
+        """Yields the body of a response in pieces."""
         response = self._send("GET", path)
-        total = lines = 0
-        while read := response.readinto(buffer):
-            lines += buffer.count(b"\n", 0, read)
-            total += read
-        return total, lines, time.perf_counter() - began
+        while piece := response.read(READ_BYTES):
+            yield piece
 
     def _send(self, method, path, body=None):
         try:

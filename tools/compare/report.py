@@ -1,26 +1,13 @@
 """Tables, for the terminal and for docs/reference/benchmarks.md alike: Markdown that reads well as it is."""
 
-from run import STARTED, say
+from run import ROOT, STARTED, say
 
 BEGIN = "<!-- tools/compare.sh writes from here -->"
 END = "<!-- to here -->"
-# Something else took so much of the machine that a row says little.
-OTHERS_SHARE_MAX = 0.15
-
-
-def line(row):
-    """One row, as it is measured."""
-    return (
-        f"round {row.round}  {row.load:<40} {row.callers:>3} {row.rate:>8,.0f}/s"
-        f"  p50 {row.p50_ms:>6.2f}  p99 {row.p99_ms:>6.2f} ms  CPU {row.load_cpu_us:>5.0f} µs"
-        + (f"  others {row.others_share:.0%}" if row.others_share > OTHERS_SHARE_MAX else "")
-    )
 
 
 def figure(number):
-    """Formats a number with about three significant digits, or None as an empty string."""
-    if number is None:
-        return ""
+    """Formats a number with about three significant digits."""
     if number >= 100 or number == 0:
         return f"{number:,.0f}"
     if number >= 10:
@@ -54,12 +41,13 @@ def section(described, options, text):
     )
 
 
-def write(document, text, begin=BEGIN, end=END):
-    """Replaces the text between the markers `begin` and `end` in a document."""
+def write(path, text):
+    """Replaces the text between the markers in the repository's document `path`."""
+    document = ROOT / path
     content = document.read_text(encoding="utf-8")
-    before, begins, rest = content.partition(begin)
-    _, ends, after = rest.partition(end)
+    before, begins, rest = content.partition(BEGIN)
+    _, ends, after = rest.partition(END)
     if not begins or not ends:
-        raise ValueError(f"{document} has no lines {begin} and {end}")
-    document.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}", encoding="utf-8")
+        raise ValueError(f"{document} has no lines {BEGIN} and {END}")
+    document.write_text(f"{before}{BEGIN}\n\n{text}\n\n{END}{after}", encoding="utf-8")
     say(f"Written to {document}.")

@@ -1,82 +1,30 @@
-"""What the rows of the scenarios come to: medians over rounds, ratios, and their tables."""
+"""The tables of the scenarios. Each figure is a median over the rounds."""
 
 import statistics
 
 import scenarios as names
 from apart import ROUND_TRIP_MS
-from report import OTHERS_SHARE_MAX, figure, table
+from load import median
+from report import figure, table
 
-# The title of each scenario's table, and what makes its load.
-TITLES = {
-    "node": ("From Node", "application"),
-    "python": ("From Python", "application"),
-    "server": ("Without our clients", "load"),
-}
+# Something else took so much of the machine that a row says little.
+OTHERS_SHARE_MAX = 0.15
 
 
-class Results:
-    """The rows of all rounds, by the key (scenario, load, callers)."""
-
-    def __init__(self, rows):
-        self.rounds = {}
-        for scenario, some in rows.items():
-            for row in some:
-                self.rounds.setdefault((scenario, row.load, row.callers), []).append(row)
-
-    def of(self, scenario):
-        return [key for key in self.rounds if key[0] == scenario]
-
-    def each(self, name, key):
-        """A figure of each round; none if the scenario did not run."""
-        return [getattr(row, name) for row in self.rounds.get(key, [])]
-
-    def median(self, name, key):
-        return statistics.median(self.each(name, key))
-
-    def ratios(self, name, scenario, ours, theirs, callers):
-        """A figure of the first load over that of the second, in each round."""
-        figures = [self.each(name, (scenario, load, callers)) for load in (ours, theirs)]
-        return [one / other for one, other in zip(*figures, strict=True)]
-
-
-def _ratios(results):
-    """Returns a row for each ratio whose scenario ran."""
-    rows = []
-
-    def add(what, rounds):
-        if rounds:
-            rows.append([what, figure(statistics.median(rounds))])
-
-    for callers in (16, 256):
-        ratios = results.ratios("rate", "node", names.OURS, names.IOREDIS_WAITAOF, callers)
-        add(f"checks/s from Node ÷ {names.IOREDIS_WAITAOF}, {callers} callers", ratios)
-    for scenario, theirs in (("node", names.IOREDIS), ("python", names.REDIS_PY)):
-        ratios = results.ratios("load_cpu_us", scenario, names.OURS, theirs, 1)
-        add(f"client CPU per check, one caller, ÷ {theirs}", ratios)
-    ratios = results.ratios("rate", "python", names.OURS_ASYNCIO, names.REDIS_PY_ASYNCIO, 256)
-    add("checks/s from asyncio ÷ redis-py, 256 callers", ratios)
-    ratios = results.ratios("rate", "server", names.CHECK_KEY, names.CHECK, 256)
-    add(f"checks/s of {names.CHECK_KEY} ÷ without", ratios)
-    return rows
-
-
-def tables(results):
-    """All tables of a run."""
-    parts = []
-    if rows := _ratios(results):
-        parts += ["### Ratios", table(["", "ratio"], rows, left=1)]
-    for scenario, (title, maker) in TITLES.items():
-        if keys := results.of(scenario):
-            if maker == "application":
-                keys.sort(key=lambda key: key[2])
-            header = ["", "callers", "checks/s", "range", "p50 ms", "p99 ms"]
-            header += [f"{maker}'s CPU µs", "servers' CPU µs"]
-            parts += [f"### {title}", table(header, [_speed(results, key) for key in keys], left=1)]
-    if keys := results.of("apart"):
-        header = ["", "p50 in round trips", "range", "p50 ms", "p99 ms"]
-        rows = [_latency(results, key) for key in keys]
-        parts += [f"### Nodes {ROUND_TRIP_MS} ms apart", table(header, rows, left=1)]
-    shares = [results.median("others_share", key) for key in results.rounds]
+def format_tables(results):
+    """Returns the tables of the scenarios that ran."""
+    formats = {
+        "node": ("From Node", _format_application),
+        "python": ("From Python", _format_application),
+        "credits": ("Credits", _format_credits),
+        "server": ("Without our clients", _format_speed),
+        "distant": (f"Nodes {ROUND_TRIP_MS} ms apart", _format_latency),
+    }
+    parts, shares = [], []
+    for scenario, rows in results.items():
+        title, format_table = formats[scenario]
+        parts += [f"### {title}", format_table(rows)]
+        shares += [median(row["rounds"], "others_share") for row in rows]
     if disturbed := [share for share in shares if share > OTHERS_SHARE_MAX]:
         parts.append(
             f"In {len(disturbed)} of the {len(shares)} rows, other processes or VMs used between"
@@ -85,23 +33,48 @@ def tables(results):
     return "\n\n".join(parts)
 
 
-def _speed(results, key):
+def _format_application(rows):
+    return _format_speed(sorted(rows, key=lambda row: row["callers"]), "application")
+
+
+def _format_speed(rows, generator="load"):
+    header = ["", "callers", "checks/s", "range", "p50 ms", "p99 ms"]
+    header += [f"{generator}'s CPU µs", "servers' CPU µs"]
     rest = ("p50_ms", "p99_ms", "load_cpu_us", "servers_cpu_us")
-    cells = [key[1], str(key[2]), *_spread(results.each("rate", key))]
-    return cells + [figure(results.median(name, key)) for name in rest]
+    cells = [
+        [it["name"], str(it["callers"]), *_spread(it, "rate"), *_medians(it, *rest)] for it in rows
+    ]
+    return table(header, cells, left=1)
 
 
-def _latency(results, key):
-    round_trips = [p50_ms / ROUND_TRIP_MS for p50_ms in results.each("p50_ms", key)]
-    cells = [key[1], *_spread(round_trips)]
-    return cells + [figure(results.median(name, key)) for name in ("p50_ms", "p99_ms")]
+def _format_credits(rows):
+    header, cells = ["", "callers"], []
+    for system in ("tallykeep", "PostgreSQL"):
+        header += [f"{system} per s", "p50 ms"]
+    for pair in zip(rows[::2], rows[1::2], strict=True):
+        ours, theirs = (_medians(row, "rate", "p50_ms") for row in pair)
+        cells.append([pair[0]["name"], str(pair[0]["callers"]), *ours, *theirs])
+    return table(header, cells, left=1)
 
 
-def _spread(rounds):
-    return figure(statistics.median(rounds)), f"{figure(min(rounds))} to {figure(max(rounds))}"
+def _format_latency(rows):
+    cells = [
+        [row["name"], *_spread(row, "p50_ms", ROUND_TRIP_MS), *_medians(row, "p50_ms", "p99_ms")]
+        for row in rows
+    ]
+    return table(["", "p50 in round trips", "range", "p50 ms", "p99 ms"], cells, left=1)
 
 
-def headline(results):
+def _medians(row, *names):
+    return [figure(median(row["rounds"], name)) for name in names]
+
+
+def _spread(row, name, unit=1):
+    values = [found[name] / unit for found in row["rounds"]]
+    return figure(statistics.median(values)), f"{figure(min(values))} to {figure(max(values))}"
+
+
+def format_headline(results):
     """The table of README.md. The best figure of each row is bold, whoever has it."""
     node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
     asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
@@ -117,9 +90,10 @@ def headline(results):
         ("Python, 256 callers with asyncio: checks/s", "rate", "python", asyncio, 256),
         ("Python, one caller: client CPU per check, µs", "load_cpu_us", "python", lone_python, 1),
     ):
-        found = {load: results.median(name, (scenario, load, callers)) for load in loads if load}
+        rounds = {it["name"]: it["rounds"] for it in results[scenario] if it["callers"] == callers}
+        found = {load: median(rounds[load], name) for load in loads if load}
         best = (max if name == "rate" else min)(found, key=found.get)
-        cells = {load: figure(median) for load, median in found.items()}
+        cells = {load: figure(value) for load, value in found.items()}
         cells[best] = f"**{cells[best]}**"
         rows.append([what, *(cells.get(load, "–") for load in loads)])
     header = ["in the application", "tallykeep", "Valkey with `WAITAOF`", "Valkey without it"]

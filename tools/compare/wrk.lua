@@ -129,8 +129,9 @@ function done(summary, latency)
    end
    local errors = summary.errors
    io.write(string.format(
-      '\n{"requests":%d,"seconds":%.6f,"p50_us":%d,"p99_us":%d,'
+      '\n{"requests":%d,"seconds":%.6f,"p50_ms":%.3f,"p99_ms":%.3f,'
          .. '"broken":%d,"refused":%d,"wrong":%d,"example":"%s"}\n',
-      summary.requests * checks, summary.duration / 1e6, latency:percentile(50), latency:percentile(99),
+      summary.requests * checks, summary.duration / 1e6,
+      latency:percentile(50) / 1e3, latency:percentile(99) / 1e3,
       errors.connect + errors.read + errors.write + errors.timeout, errors.status, wrong, example))
 end

@@ -1,18 +1,29 @@
-// A Node application that does nothing but check limits, for tools/compare.sh: node application.mjs CLIENT ADDRESS...
+// A Node application that does nothing but check limits or spend credits, for tools/compare.sh:
+// node application.mjs CLIENT ADDRESS...
 //
-// It stays warm between its turns. For each line {"callers", "seconds"} that it reads, it prints a line of figures.
-// It ends with an error if a check is refused, or if anything but the server has decided it.
+// It stays warm between its turns. For each line {"callers", "seconds", "identifiers"} that it reads, it prints a line
+// of figures. It ends with an error if a check is refused, or if anything but the server has decided it.
 
 import { readFileSync } from "node:fs";
 import { connect } from "node:http2";
 import { createInterface } from "node:readline";
 
 import Redis from "ioredis";
+import pg from "pg";
 import { Client } from "tallykeep-client";
 
 const [client, ...addresses] = process.argv.slice(2);
 const LIMIT = { requests: 1_000_000_000, windowMs: 60_000 };
 const IDENTIFIERS = Array.from({ length: 10_000 }, (_, number) => `user-${number}`);
+// The credits that a request reserves, and those that it spends. scenarios.py checks the balances.
+const [ESTIMATE, PRICE] = [20, 7];
+const DEBIT = "update wallet set balance = balance - $2 where id = $1 and balance >= $2 returning id";
+const STATEMENTS = {
+  debit: DEBIT,
+  reserve: `with w as (${DEBIT}) insert into hold (wallet, amount) select id, $2 from w returning id`,
+  settle: `with h as (delete from hold where id = $1 returning *)
+    update wallet set balance = balance + h.amount - $2 from h where wallet.id = h.wallet returning wallet.id`,
+};
 
 // Each gives a function that makes a caller: a function that resolves with whether the server has admitted an identifier.
 const CLIENTS = {
@@ -46,6 +57,31 @@ const CLIENTS = {
     };
   },
 
+  "tallykeep-debit"() {
+    const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
+    return () => async (identifier) =>
+      (await tallykeep.check({ identifier, type: "plan", cost: { tokens: PRICE } })).allowed;
+  },
+
+  "tallykeep-reserve"() {
+    const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
+    return () => async (identifier) => {
+      const result = await tallykeep.reserve({ identifier, type: "plan", cost: { tokens: ESTIMATE } });
+      await result.reservation?.commit({ tokens: PRICE });
+      return result.allowed;
+    };
+  },
+
+  "postgres-debit"() {
+    const call = connectToPostgres();
+    return () => (identifier) => call("debit", identifier, PRICE);
+  },
+
+  "postgres-reserve"() {
+    const call = connectToPostgres();
+    return () => async (identifier) => call("settle", await call("reserve", identifier, ESTIMATE), PRICE);
+  },
+
   envoy: () =>
     grpc(
       "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
@@ -64,6 +100,14 @@ const CLIENTS = {
 
 function loadScript(redis) {
   return redis.script("LOAD", readFileSync(new URL("fixed_window.lua", import.meta.url), "utf8"));
+}
+
+/** Returns a function that runs a statement of STATEMENTS, and resolves with the `id` of the row that it changed. */
+function connectToPostgres() {
+  // More connections than these only compete for the cores and the locks.
+  const pool = new pg.Pool({ connectionString: addresses[0], max: 32, idleTimeoutMillis: 0 });
+  // A statement with a name is prepared once for each connection.
+  return async (name, ...values) => (await pool.query({ name, text: STATEMENTS[name], values })).rows[0]?.id;
 }
 
 /** A field of Protocol Buffers with a text or a message of less than 128 bytes. */
@@ -97,13 +141,13 @@ function grpc(path, fieldsOf, isAdmitted) {
     });
 }
 
-async function measure(callers, seconds) {
+async function measure(callers, seconds, identifiers) {
   const latenciesMs = [];
   const cpuBefore = process.cpuUsage();
   const end = performance.now() + seconds * 1000;
   const repeat = async (check) => {
     for (let sent = performance.now(); sent < end; ) {
-      const identifier = IDENTIFIERS[Math.floor(Math.random() * IDENTIFIERS.length)];
+      const identifier = IDENTIFIERS[Math.floor(Math.random() * identifiers)];
       if (!(await check(identifier))) throw new Error("a check was refused, or not decided by the server");
       const answered = performance.now();
       latenciesMs.push(answered - sent);
@@ -113,22 +157,22 @@ async function measure(callers, seconds) {
   await Promise.all(callers.map(repeat));
   const { user, system } = process.cpuUsage(cpuBefore);
   const sorted = Float64Array.from(latenciesMs).sort();
-  const percentileUs = (part) => sorted[Math.ceil(sorted.length * part) - 1] * 1000;
+  const percentileMs = (part) => sorted[Math.ceil(sorted.length * part) - 1];
   return {
     requests: sorted.length,
     late: callers.length,
     seconds,
     cpu_s: (user + system) / 1e6,
-    p50_us: percentileUs(0.5),
-    p99_us: percentileUs(0.99),
+    p50_ms: percentileMs(0.5),
+    p99_ms: percentileMs(0.99),
   };
 }
 
 const makeCaller = await CLIENTS[client]();
 const made = [];
 for await (const line of createInterface({ input: process.stdin })) {
-  const { callers, seconds } = JSON.parse(line);
+  const { callers, seconds, identifiers } = JSON.parse(line);
   while (made.length < callers) made.push(makeCaller(made.length));
-  console.log(JSON.stringify(await measure(made.slice(0, callers), seconds)));
+  console.log(JSON.stringify(await measure(made.slice(0, callers), seconds, identifiers)));
 }
 process.exit();

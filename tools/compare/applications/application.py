@@ -17,7 +17,6 @@ import tallykeep
 
 CLIENT, *ADDRESSES = sys.argv[1:]
 REQUESTS, WINDOW_MS = 1_000_000_000, 60_000
-IDENTIFIERS = [f"user-{number}" for number in range(10_000)]
 SCRIPT = Path(__file__).with_name("fixed_window.lua").read_text(encoding="utf-8")
 CONNECTIONS_MAX = 256
 
@@ -86,14 +85,14 @@ CLIENTS = {
 }
 
 
-async def measure(check, callers, seconds):
-    latencies_s = []
+async def measure(check, callers, seconds, identifiers):
+    names, latencies_s = [f"user-{number}" for number in range(identifiers)], []
     cpu_before_s, end = time.process_time(), time.perf_counter() + seconds
 
     async def repeat():
         sent = time.perf_counter()
         while sent < end:
-            if not await check(random.choice(IDENTIFIERS)):
+            if not await check(random.choice(names)):
                 raise RuntimeError("a check was refused, or not decided by the server")
             answered = time.perf_counter()
             latencies_s.append(answered - sent)
@@ -107,8 +106,8 @@ async def measure(check, callers, seconds):
         "late": callers,
         "seconds": seconds,
         "cpu_s": cpu_s,
-        "p50_us": latencies_s[math.ceil(len(latencies_s) * 0.5) - 1] * 1e6,
-        "p99_us": latencies_s[math.ceil(len(latencies_s) * 0.99) - 1] * 1e6,
+        "p50_ms": latencies_s[math.ceil(len(latencies_s) * 0.5) - 1] * 1000,
+        "p99_ms": latencies_s[math.ceil(len(latencies_s) * 0.99) - 1] * 1000,
     }
 
 
