@@ -75,14 +75,14 @@ END
   done
 }
 
-# The program with the libraries that it was linked with: no shell, no package manager. `kubectl cp` needs tar, and the
-# Helm chart's `maintenance` needs sleep.
+# The program with the libraries that it was linked with: no shell, no package manager. The Helm chart needs sleep, and
+# its restore needs rm and, for `kubectl cp`, tar.
 make_image() {
   local umoci library image=$out/image root=$out/root name=tallykeep:$version
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
   rm -rf "$image" "$root"
   mkdir -p "$root"/{etc/ssl/certs,etc/tallykeep,tmp,usr/bin,var/lib/tallykeep}
-  cp "$program" "$(type -P sleep)" "$(type -P tar)" "$root/usr/bin/"
+  cp "$program" "$(type -P rm)" "$(type -P sleep)" "$(type -P tar)" "$root/usr/bin/"
   ldd "$root"/usr/bin/* | grep -o '/[^ ]* (' | sort -u | while read -r library _; do
     mkdir -p "$root${library%/*}"
     cp -L "$library" "$root$library"

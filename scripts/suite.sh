@@ -36,11 +36,9 @@ suite=${1:-}
 [[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|year)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
-if [ "$suite" = volume ]; then
-  need_program release
-  # Its files do not fit into memory.
-  export TMPDIR=${TMPDIR:-/var/tmp}
-fi
+[[ ! $suite =~ ^(helm|volume)$ ]] || need_program release
+# Its files do not fit into memory.
+[ "$suite" != volume ] || export TMPDIR=${TMPDIR:-/var/tmp}
 [ "$suite" = monitoring ] || need_program test
 keep_temporary_files_in_memory
 
@@ -125,10 +123,9 @@ case $suite in
     PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s -o "pythonpath=tests/install tools/compare" "$@"
     ;;
   helm)
-    isolated=(unshare --map-root-user --net --mount --pid --kill-child --mount-proc)
-    "${isolated[@]}" true || { not_checked "the Helm chart: allow user namespaces" && exit; }
-    conda_install kubernetes bubblewrap=0.11.1 etcd=3.4.16 kubernetes-{client,server}=1.34.3 kubernetes-helm=4.2.0 ||
-      fail "micromamba is needed, to install helm and Kubernetes"
-    PATH=$tools/kubernetes/bin:$PATH pytest_in helm "$@"
+    if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the Helm chart: the test needs root, on Debian" && exit; fi
+    source tests/helm/tools.sh
+    isolated=(unshare --net --mount --pid --cgroup --ipc --uts --kill-child --mount-proc catatonit --)
+    pytest_in helm "$@"
     ;;
 esac

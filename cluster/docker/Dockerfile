@@ -1,5 +1,3 @@
-# syntax=docker/dockerfile:1
-#
 # docker build -f cluster/docker/Dockerfile -t tallykeep .
 #
 # From the repository's root. The first build takes about 17 minutes on two cores.

@@ -7,13 +7,12 @@ name: tallykeep
 
 x-node: &node
   image: tallykeep
+  pull_policy: never # that name in Docker Hub is not ours
   restart: unless-stopped
   stop_grace_period: 60s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  ulimits:
-    nofile: 65536
 
 services:
   node1:

@@ -27,6 +27,9 @@ operatorSha256: []
 
 # Any setting of docs/reference/settings.md, except those that follow from the other values.
 settings:
+  # A pod waits this long for clients to leave their idle connections. With less, updates are faster, but a request can
+  # fail if it is sent just as its connection is closed.
+  drain_timeout: 75s
   # On the nodes' volumes, or s3://bucket/prefix. It also takes `interval` and `keep`. `backups: null` turns them off.
   backups:
     url: file:///var/lib/tallykeep/backups

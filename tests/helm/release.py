@@ -3,89 +3,61 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import time
-from base64 import b64decode
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-CHART = Path(__file__).parents[2] / "cluster/helm"
-TIMEOUT_S = 180
+from commands import ROOT, run
 
-T = TypeVar("T")
-
-
-class CommandError(Exception):
-    """A command has failed. The message is its output."""
-
-
-def run(*command: str | Path, stdin: bytes = b"") -> str:
-    """Returns a command's standard output, or raises `CommandError`."""
-    done = subprocess.run(command, input=stdin, capture_output=True, timeout=TIMEOUT_S)
-    if done.returncode != 0:
-        raise CommandError((done.stdout + done.stderr).decode())
-    return done.stdout.decode()
-
-
-def succeeds(*command: str | Path) -> bool:
-    return subprocess.run(command, capture_output=True, timeout=TIMEOUT_S).returncode == 0
-
-
-def wait_for(condition: Callable[[], T]) -> T:
-    """Returns the first result of `condition` that is true."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
-    return result
+CHART = ROOT / "cluster/helm"
+REQUIRED = {
+    "cluster": "prod",
+    "image": {"repository": "registry.example/tallykeep"},
+    "tls": {"caSecret": "tallykeep-ca"},
+}
 
 
 class Release:
-    """The release `tallykeep`, in a new namespace that admits only `restricted` pods."""
+    """The release `tallykeep` in a namespace."""
 
-    def __init__(self, namespace: str, folder: Path) -> None:
+    def __init__(self, namespace: str) -> None:
         self.namespace = namespace
-        self.folder = folder
+
+    @classmethod
+    def create(cls, namespace: str) -> Release:
+        """Creates the namespace, which admits only `restricted` pods."""
         run("kubectl", "create", "namespace", namespace)
         levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
         run("kubectl", "label", "namespace", namespace, *levels)
+        return cls(namespace)
 
     def kubectl(self, *arguments: str, stdin: bytes = b"") -> str:
         return run("kubectl", "--namespace", self.namespace, *arguments, stdin=stdin)
 
-    def helm(self, command: str, values: dict[str, Any]) -> str:
+    def helm(self, command: str, values: dict[str, Any], *options: str) -> str:
         """Runs `helm install`, `upgrade` or `template`, with `values` as a file."""
-        arguments = ("tallykeep", CHART, "--namespace", self.namespace, "--values=-")
+        arguments = ("tallykeep", CHART, "--namespace", self.namespace, "--values=-", *options)
         return run("helm", command, *arguments, stdin=json.dumps(values).encode())
 
+    def apply_strictly(self, values: dict[str, Any]) -> None:
+        """Has the API server validate the manifests, without storing them."""
+        options = ("--dry-run=server", "--validate=strict", "--warnings-as-errors")
+        self.kubectl("apply", *options, "-f-", stdin=self.helm("template", values).encode())
+
     def uninstall(self) -> None:
-        run("helm", "uninstall", "tallykeep", "--namespace", self.namespace)
+        run("helm", "uninstall", "tallykeep", "--namespace", self.namespace, "--wait")
 
     def get(self, *what: str) -> Any:
         return json.loads(self.kubectl("get", *what, "--output=json"))
 
-    def secret(self, name: str) -> dict[str, str]:
-        data = self.get("secret", name)["data"]
-        return {key: b64decode(value).decode() for key, value in data.items()}
+    def ready_pods(self) -> list[str]:
+        """Returns the names of the pods that are ready, and are not being deleted."""
+        return [
+            pod["metadata"]["name"]
+            for pod in self.get("pods")["items"]
+            if "deletionTimestamp" not in pod["metadata"]
+            and any(it["ready"] for it in pod["status"].get("containerStatuses", []))
+        ]
 
-    def create_secret(self, name: str, *files: Path) -> None:
-        self.kubectl("create", "secret", "generic", name, *(f"--from-file={f}" for f in files))
-
-    def pods(self) -> list[Any]:
-        """Waits until the controller has created all pods from the StatefulSet as it is now."""
-
-        def current() -> list[Any]:
-            owner = self.get("statefulset", "tallykeep")
-            if owner["status"].get("observedGeneration") != owner["metadata"]["generation"]:
-                return []
-            wanted = (owner["metadata"]["uid"], owner["status"]["updateRevision"])
-            pods = [pod for pod in self.get("pods")["items"] if origin(pod) == wanted]
-            return pods if len(pods) == owner["spec"]["replicas"] else []
-
-        def origin(pod: Any) -> tuple[str, str]:
-            metadata = pod["metadata"]
-            revision = metadata["labels"]["controller-revision-hash"]
-            return metadata["ownerReferences"][0]["uid"], revision
-
-        return wait_for(current)
+    def settings(self) -> Any:
+        """Returns the settings that are in force in the first pod."""
+        command = "tallykeep config check /etc/tallykeep/node.toml --json"
+        return json.loads(self.kubectl("exec", "tallykeep-1", "--", *command.split()))

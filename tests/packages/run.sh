@@ -53,5 +53,3 @@ else
   inside=(unshare --map-root-user chroot "$folder/bundle/rootfs")
 fi
 answers "the container image" "${inside[@]}" /usr/bin/tallykeep dev --data /var/lib/tallykeep
-# For the Helm chart.
-for program in sleep tar; do "${inside[@]}" "/usr/bin/$program" --version >/dev/null; done

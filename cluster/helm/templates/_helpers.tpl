@@ -22,7 +22,7 @@ labels:
 {{- define "tallykeep.hosts" -}}
 {{- $name := include "tallykeep.name" . -}}
 {{- range until (int .Values.replicas) }}
-- {{ $name }}-{{ add1 . }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc
+- {{ $name }}-{{ add1 . }}.{{ $.Release.Namespace }}.svc
 {{- end }}
 {{- end }}
 

@@ -12,17 +12,21 @@ spec:
   selector: {{- include "tallykeep.selector" . | nindent 4 }}
   ports:
     - { name: https, port: 7001, targetPort: https }
+{{- range until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" (include "tallykeep.name" $) (add1 .) }}
 ---
-# Between nodes: a name for each pod, also before it is ready. Nodes must find each other to become ready.
+# One node, also before it is ready and while it stops. A headless Service would give a replaced pod a new address, and
+# DNS caches would hide that from the other nodes while a rolling update stops the next one.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "tallykeep.name" . }}-peers
-  {{- include "tallykeep.metadata" . | nindent 2 }}
+  name: {{ $pod }}
+  {{- include "tallykeep.metadata" $ | nindent 2 }}
 spec:
-  clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "tallykeep.selector" . | nindent 4 }}
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
   ports:
     - { name: https, port: 7001, targetPort: https }
     - { name: peer, port: 7101, targetPort: peer }
+{{- end }}

@@ -8,7 +8,7 @@ spec:
   replicas: {{ .Values.replicas }}
   # A pod's number is its node's id.
   ordinals: { start: 1 }
-  serviceName: {{ $name }}-peers
+  serviceName: {{ $name }}
   # At the first start all pods start together, because no node is ready alone. Updates go one by one.
   podManagementPolicy: Parallel
   # Without a partition, a pod that is deleted during an update would come back unchanged.
@@ -29,8 +29,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Time to give leadership away, finish requests and flush. `sleep` ignores SIGTERM as process 1.
-      terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 60 }}
+      # Time for `preStop` and `drain_timeout`, and a minute to flush. `sleep` ignores SIGTERM as process 1.
+      terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 150 }}
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" }}
       {{- with $value }}
@@ -66,6 +66,11 @@ spec:
           command: [sleep, infinity]
           {{- else }}
           args: [serve, --config, /etc/tallykeep/node.toml, --log-format, json]
+          # New connections arrive until every machine has learned that the pod left the Service. The action `sleep`
+          # would need Kubernetes 1.30.
+          lifecycle:
+            preStop:
+              exec: { command: [sleep, "10"] }
           # A start applies the log since the last flush.
           startupProbe:
             httpGet: { path: /healthz, port: https, scheme: HTTPS }
@@ -78,12 +83,12 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          {{- end }}
           readinessProbe:
             httpGet: { path: /readyz, port: https, scheme: HTTPS }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
+          {{- end }}
           ports:
             - { name: https, containerPort: 7001 }
             - { name: peer, containerPort: 7101 }

@@ -1,0 +1,61 @@
+"""The container images that the machines have. There is no registry."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from pathlib import Path
+
+from commands import ROOT, TALLYKEEP, run
+
+PAUSE = "registry.example/pause:1"
+# The page installs the chart's default tag, and upgrades to another.
+OLD_TAG = re.findall(r"appVersion: (\S+)", (ROOT / "cluster/helm/Chart.yaml").read_text())[0]
+NEW_TAG = re.findall(r"image\.tag=(\S+)", (ROOT / "docs/operations/kubernetes.md").read_text())[0]
+OLD_BIN = os.environ.get("TALLYKEEP_OLD_BIN")
+
+
+def build_all(folder: Path) -> list[Path]:
+    """Returns the archives of the images.
+
+    The new image is the one that we would publish. The old one has TALLYKEEP_OLD_BIN. By default it
+    has the same program, limited to the previous command version, so that the upgrade activates one.
+    """
+    assert OLD_TAG != NEW_TAG, "the page must upgrade to another version"
+    folder.mkdir()
+    older = [] if OLD_BIN else ["--config.env=TALLYKEEP__VERSION_MAX=1"]
+    return [
+        build_pause(folder / "pause"),
+        build_tallykeep(folder / "old", OLD_BIN or TALLYKEEP, OLD_TAG, *older),
+        build_tallykeep(folder / "new", TALLYKEEP, NEW_TAG),
+    ]
+
+
+def build_tallykeep(layout: Path, program: str | Path, tag: str, *options: str) -> Path:
+    run("env", f"TALLYKEEP_BIN={program}", ROOT / "scripts/package.sh", "image")
+    version = run(program, "--version").split()[1]
+    layout.mkdir()
+    run("tar", "-C", layout, "-xf", ROOT / f"target/package/tallykeep-{version}-oci.tar")
+    built = f"--image={layout}:tallykeep:{version}"
+    run("umoci", "config", built, f"--tag=registry.example/tallykeep:{tag}", *options)
+    run("umoci", "remove", built)
+    return pack(layout)
+
+
+def build_pause(layout: Path) -> Path:
+    """Builds the image of the process that holds a pod's namespaces."""
+    program, layer = Path(shutil.which("catatonit")), layout.with_name("layer.tar")
+    run("tar", "-C", program.parent, "-cf", layer, program.name)
+    image = f"--image={layout}:{PAUSE}"
+    run("umoci", "init", f"--layout={layout}")
+    run("umoci", "new", image)
+    run("umoci", "raw", "add-layer", image, layer)
+    run("umoci", "config", image, "--config.entrypoint=/catatonit", "--config.cmd=-P")
+    return pack(layout)
+
+
+def pack(layout: Path) -> Path:
+    archive = layout.with_suffix(".tar")
+    run("tar", "-C", layout, "-cf", archive, ".")
+    return archive

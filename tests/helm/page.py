@@ -1,0 +1,73 @@
+"""Runs the commands of a page of the manual, as a reader would."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import textwrap
+import time
+from pathlib import Path
+
+from commands import ROOT, TALLYKEEP, TIMEOUT_S, CommandError
+
+# Gives the next command the variables that this one has exported, as one terminal would.
+SCRIPT = "touch .exported; . ./.exported\n{}\nexport -p > .exported"
+
+
+class Page:
+    """The `sh` blocks of a page, and the commands in its text.
+
+    They run in `folder`, which looks like a clone of the repository. `not_run` has those that have
+    not succeeded yet.
+    """
+
+    def __init__(self, path: str, folder: Path) -> None:
+        text = (ROOT / path).read_text()
+        block = re.compile(r"(?ms)^ *```sh\n(.*?)^ *```")
+        in_text = re.findall(r"`((?:docker|helm|kubectl|tallykeep)\s[^`]+)`", block.sub("", text))
+        self.commands = {textwrap.dedent(it).strip() for it in block.findall(text) + in_text}
+        self.not_run = set(self.commands)
+        self.folder = folder
+        for name in ("cluster/docker", "cluster/helm"):
+            shutil.copytree(ROOT / name, folder / name)
+        (folder / "bin").mkdir()
+        (folder / "bin/tallykeep").symlink_to(TALLYKEEP)
+
+    def find(self, part: str) -> str:
+        """Returns the only block or command that contains `part`."""
+        found = [command for command in self.commands if part in command]
+        assert len(found) == 1, f"{part!r} is in {found}"
+        return found[0]
+
+    def run(self, part: str, replace: dict[str, str] | None = None) -> str:
+        """Runs what `find` returns, with the reader's replacements. Returns its output."""
+        script = command = self.find(part)
+        for old, new in (replace or {}).items():
+            assert old in script, f"{old!r} is not in {script}"
+            script = script.replace(old, new)
+        output = self.shell(script)
+        self.not_run.discard(command)
+        return output
+
+    def shell(self, script: str) -> str:
+        """Runs a script in the reader's terminal. Raises `CommandError` if any command fails."""
+        started = time.monotonic()
+        # A file, because a pipe would stay open while a background job runs.
+        with open(self.folder / ".output", "w+") as file:
+            done = subprocess.run(
+                ["bash", "-euo", "pipefail", "-c", SCRIPT.format(script)],
+                cwd=self.folder,
+                env=os.environ | {"PATH": f"{self.folder}/bin:{os.environ['PATH']}"},
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                timeout=2 * TIMEOUT_S,
+            )
+            file.seek(0)
+            output = file.read()
+        print(f"$ {script}\n{output}({time.monotonic() - started:.0f} s)\n", flush=True)
+        if done.returncode != 0:
+            raise CommandError(output)
+        return output

@@ -1,0 +1,116 @@
+"""Keeps container engines from changing the machine.
+
+scripts/suite.sh runs pytest in new network, mount, process, cgroup, IPC and UTS namespaces. So fixed
+ports are free, firewall rules are private, and no process or mount outlives the tests. This module
+makes the rest read-only: the cgroups, and all sysctls except those of the new network. Containers
+therefore get no cgroups, and no limits on memory or CPU.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+from commands import run, wait_for
+
+# The only address of the sandbox, besides loopback. Pods reach it too.
+ADDRESS = "10.0.0.1"
+
+# The kubelet insists on these values. It reads them from plain files, and the machine keeps its own.
+PRETENDED_SYSCTLS = {
+    "kernel/keys/root_maxbytes": 25_000_000,
+    "kernel/keys/root_maxkeys": 1_000_000,
+    "kernel/panic": 10,
+    "kernel/panic_on_oops": 1,
+    "vm/overcommit_memory": 1,
+    "vm/panic_on_oom": 0,
+}
+
+
+class Sandbox:
+    """`state` is a folder in memory. `logs` has the output of each server, and outlives the tests."""
+
+    def __init__(self, folder: Path) -> None:
+        is_isolated = os.getppid() == 1 and len(run("ip", "-o", "addr").splitlines()) == 0
+        assert is_isolated, "this changes the network and the mounts: use scripts/suite.sh helm"
+        self.state, self.logs = folder / "state", folder / "logs"
+        self.logs.mkdir()
+        self.state.mkdir()
+        run("mount", "-t", "tmpfs", "none", self.state)
+        os.environ["HOME"] = str(self.state)
+        self._protect_sysctls()
+        protect_cgroups()
+        self._create_network()
+        # With this option, runc does without cgroups if it cannot create them.
+        self.runc = self.write(
+            "runc", f'#!/bin/sh\nexec {shutil.which("runc")} --rootless=true "$@"\n'
+        )
+        self.runc.chmod(0o755)
+
+    def write(self, name: str, text: str) -> Path:
+        """Creates a file below `state`."""
+        file = self.state / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        return file
+
+    def start(self, name: str, *command: str | Path) -> subprocess.Popen[bytes]:
+        """Starts a server in `state`. It ends with the process namespace."""
+        with open(self.logs / f"{name}.log", "w") as log:
+            return subprocess.Popen(command, cwd=self.state, stdout=log, stderr=log)
+
+    def hold_mounts(self, name: str, *folders: str) -> list[str]:
+        """Creates a mount namespace in which `folders` are empty. Returns a command that enters it."""
+        holder = self.start(name, "unshare", "--mount", "sleep", "infinity")
+        wait_for(lambda: Path(f"/proc/{holder.pid}/comm").read_text() == "sleep\n")
+        enter = ["nsenter", "--mount", f"--target={holder.pid}"]
+        for folder in folders:
+            run(*enter, "mount", "-t", "tmpfs", "none", folder)
+        # Containers must see what is mounted for them later.
+        run(*enter, "mount", "--make-rshared", "/")
+        return enter
+
+    def _protect_sysctls(self) -> None:
+        for path in ("/proc/sys", "/proc/sys/net"):
+            run("mount", "--bind", path, path)
+        make_read_only("/proc/sys")
+        for name, value in PRETENDED_SYSCTLS.items():
+            run("mount", "--bind", self.write(f"sysctl/{name}", f"{value}\n"), f"/proc/sys/{name}")
+
+    def _create_network(self) -> None:
+        # Packets for a Service need a route, although they are redirected before they take it.
+        commands = f"""link set lo up
+            link add eth0 up type veth peer name eth1
+            link set eth1 up
+            address add {ADDRESS}/24 dev eth0
+            route add default via 10.0.0.2
+            """
+        run("ip", "-batch", "-", stdin=commands.encode())
+        resolver = f"nameserver {ADDRESS}\nsearch cluster.local\noptions ndots:5\n"
+        run("mount", "--bind", self.write("resolv.conf", resolver), "/etc/resolv.conf")
+
+
+def make_read_only(path: str | Path) -> None:
+    """Because of `bind`, this changes only the mount in this namespace, and not its file system."""
+    run("mount", "-o", "remount,bind,ro", path)
+
+
+def protect_cgroups() -> None:
+    """Mounts /sys again, read-only, with the new network's devices and this process's cgroups."""
+    run("umount", "--recursive", "--lazy", "/sys")
+    run("mount", "-t", "sysfs", "none", "/sys")
+    make_read_only("/sys")
+    root = Path("/sys/fs/cgroup")
+    listed = [line.split(":")[1] for line in Path("/proc/self/cgroup").read_text().splitlines()]
+    version_1 = [name for name in listed if name and not name.startswith("name=")]
+    if version_1:
+        run("mount", "-t", "tmpfs", "none", root)
+    else:
+        run("mount", "-t", "cgroup2", "none", root)
+    for name in version_1:
+        (root / name).mkdir()
+        run("mount", "-t", "cgroup", "-o", name, "none", root / name)
+        make_read_only(root / name)
+    make_read_only(root)
