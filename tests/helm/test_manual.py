@@ -174,7 +174,7 @@ def drill(page: Page) -> None:
 def restore(page: Page, replace: dict[str, str] | None = None) -> None:
     page.run("helm uninstall tallykeep")
     page.run("-f values.yaml --set maintenance=true")
-    hashes = re.findall(r"hash +(\w{64})", page.run("--successor", replace))
+    hashes = re.findall(r"(?m)^hash +(\w{64})", page.run("--successor", replace))
     assert len(hashes) == 3 and len(set(hashes)) == 1
     page.run("--reset-then-reuse-values --set maintenance=false\nkubectl delete")
     assert production.ready_pods() == PODS
