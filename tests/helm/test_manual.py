@@ -218,7 +218,8 @@ def reinstall(page: Page) -> None:
         production.helm("install", REQUIRED | {"cluster": "other"})
     more = {"storage": {"block_cache_bytes": 1 << 29}, "telemetry": {"sampling_ratio": 0.5}}
     settings = more | {"allowed_hosts": ["tally.example"]}
-    production.helm("install", REQUIRED | {"settings": settings}, "--wait")
+    tag = f"--set=image.tag={images.NEW_TAG}"
+    production.helm("install", REQUIRED | {"settings": settings}, tag, "--wait")
     assert "fourth" in wait_for(lambda: call(page, "policy list"))
     in_force = production.settings()
     assert all(more[table].items() <= in_force[table].items() for table in more)
