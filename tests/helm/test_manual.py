@@ -20,7 +20,6 @@ from sandbox import ADDRESS, Sandbox
 ONLY_NAMED = {
     "helm template",
     "helm uninstall",
-    "kubectl port-forward",
     "kubectl scale",
     "tallykeep members add",
     "tallykeep members remove",
@@ -49,6 +48,13 @@ def test_every_command_of_the_page(sandbox: Sandbox, tmp_path: Path) -> None:
     lose_two_volumes(page)
     reinstall(page)
     assert page.not_run == ONLY_NAMED
+
+
+def test_no_command_waits_for_the_deletion_of_a_pod(tmp_path: Path) -> None:
+    """A pod returns with the same name. If kubectl misses the moment between, it waits for ever."""
+    commands = "\n".join(Page("docs/operations/kubernetes.md", tmp_path).commands)
+    deletions = re.findall(r"kubectl delete .*\bpod.*", commands)
+    assert deletions and all("--wait=false" in command for command in deletions)
 
 
 def call(page: Page, command: str) -> str:
