@@ -72,13 +72,14 @@ fn parse_detail(text: &str) -> Result<(String, String), &'static str> {
     Ok((path.to_owned(), value.to_owned()))
 }
 
-/// Parses a boolean or a plain decimal number, but only if formatting the value yields exactly `text` again. For
-/// example, `0e12345` may be an id, and is not parsed as 0.
+/// Parses a boolean or a plain decimal number, but only if formatting the value yields `text` again, apart from zeros at
+/// the end of a fraction. For example, `10.50` is a price, but `0e12345` may be an id, and is not parsed as 0.
 fn parse_scalar(text: &str) -> Option<Value> {
     let value: Value = text.parse().ok()?;
     let is_plain = value.is_boolean() || value.is_number() && !text.contains('e');
     let printed = value.to_string();
-    (is_plain && printed == text).then_some(value)
+    let zero = |it| it == '0' && text.contains('.');
+    (is_plain && printed.trim_end_matches(zero) == text.trim_end_matches(zero)).then_some(value)
 }
 
 impl Conditions {
@@ -133,7 +134,12 @@ mod tests {
         for text in ["17", "-1.5", "18446744073709551615", "true"] {
             assert_eq!(parse_scalar(text).unwrap().to_string(), text);
         }
-        for text in ["0e12345", "1e21", "1.10", "18446744073709551617", " 1", "null"] {
+        for (text, number) in [("10.50", 10.5), ("99.00", 99.0), ("0.10", 0.1), ("100.0", 100.0)] {
+            assert_eq!(parse_scalar(text), Some(json!(number)), "{text}");
+        }
+        for text in
+            ["0e12345", "1e21", "0.10000000000000000001", "18446744073709551617", " 1", "null"]
+        {
             assert_eq!(parse_scalar(text), None, "{text}");
         }
     }
