@@ -4,6 +4,7 @@ The data is stored in TMPDIR, which should be on a disk. Nothing else should run
 """
 
 import argparse
+import contextlib
 import itertools
 import json
 import os
@@ -24,6 +25,7 @@ from workload import (
     SHIPPERS,
     TIMEOUT_S,
     Entries,
+    Unavailable,
     create_cluster,
     encode_request_id,
     list_backups,
@@ -148,9 +150,13 @@ class Measurement:
             path, body = queries[reader % len(queries)]
             with self.cluster.connect(node) as client:
                 for log in itertools.cycle(self.logs[reader::16] or self.logs):
-                    for _ in client.read_pages(log + path, body):
-                        if time.monotonic() > deadline:
-                            return
+                    # On a slow machine, a query may wait for its turn until the node rejects it.
+                    with contextlib.suppress(Unavailable):
+                        for _ in client.read_pages(log + path, body):
+                            if time.monotonic() > deadline:
+                                break
+                    if time.monotonic() > deadline:
+                        return
 
         with ThreadPoolExecutor(16) as pool:
             readers = pool.map(run, range(16))
