@@ -12,11 +12,10 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 import zlib
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from statistics import mean, median
 
@@ -24,6 +23,7 @@ from workload import (
     BATCH_ENTRIES,
     SHIPPERS,
     TIMEOUT_S,
+    Client,
     Entries,
     Unavailable,
     create_cluster,
@@ -158,11 +158,9 @@ class Measurement:
                     if time.monotonic() > deadline:
                         return
 
-        with ThreadPoolExecutor(16) as pool:
-            readers = pool.map(run, range(16))
-            check_ms = self.time_checks_ms(lambda: time.monotonic() > deadline)
-            list(readers)
-        self.record("a check beside 16 queries, ms", check_ms)
+        with self.time_checks("a check beside 16 queries, ms", deadline):
+            with ThreadPoolExecutor(16) as pool:
+                list(pool.map(run, range(16)))
         self.record("peak memory, MiB", self.cluster.max_memory_bytes("VmHWM") / 2**20)
 
     def measure_catch_up(self):
@@ -195,23 +193,21 @@ class Measurement:
                 self.record(f"a single {kind}, ms", median(time_ms(client, *it) for it in requests))
                 self.record(f"a single {kind}, CPU µs", read_cpu_s() / SINGLE_REQUESTS * 1e6)
 
-    def time_checks_ms(self, is_done):
-        times_ms = []
-        for node in itertools.cycle(self.cluster.http):
-            with self.cluster.connect(node) as client:
-                time.sleep(0.02)
-                times_ms.append(time_ms(client, "/check", CHECK))
-            if is_done():
-                return median(times_ms)
+    @contextlib.contextmanager
+    def time_checks(self, name, deadline):
+        """Times checks in another process, so that they do not wait for this one's interpreter."""
+        with ProcessPoolExecutor(1) as pool:
+            median_ms = pool.submit(time_checks_ms, self.cluster.http, deadline)
+            yield
+            self.record(name, median_ms.result())
 
     def measure_checks_beside_bulk(self):
-        began = time.monotonic() + 3
-        self.record("a check alone, ms", self.time_checks_ms(lambda: time.monotonic() > began))
-        with ThreadPoolExecutor(1) as pool:
-            bulk = pool.submit(self.log, self.total, lambda _: time.monotonic() < began + LOAD_S)
-            self.record("a check beside bulk, ms", self.time_checks_ms(bulk.done))
-        elapsed_s = time.monotonic() - began
-        self.record("bulk beside checks, µs per entry", elapsed_s / bulk.result() * 1e6)
+        alone_ms = time_checks_ms(self.cluster.http, time.monotonic() + 3)
+        self.record("a check alone, ms", alone_ms)
+        began = time.monotonic()
+        with self.time_checks("a check beside bulk, ms", began + LOAD_S):
+            logged = self.log(10**7, lambda _: time.monotonic() < began + LOAD_S)
+        self.record("bulk beside checks, µs per entry", (time.monotonic() - began) / logged * 1e6)
 
     def measure_scheduled_backups(self):
         """Moves the clock to the next interval whenever a backup is wanted."""
@@ -252,6 +248,18 @@ def time_ms(client, path, body):
     client.waited_s = 0
     client.call(path, body)
     return client.waited_s * 1000
+
+
+def time_checks_ms(addresses, deadline):
+    """Returns the median time of checks at all nodes, until a time of the monotonic clock."""
+    times_ms = []
+    for address in itertools.cycle(addresses.values()):
+        with contextlib.closing(Client(address, timeout=TIMEOUT_S)) as client:
+            client.connect()
+            time.sleep(0.02)
+            times_ms.append(time_ms(client, "/check", CHECK))
+        if time.monotonic() > deadline:
+            return median(times_ms)
 
 
 def measure_build(build, entries, options, record):
@@ -373,8 +381,6 @@ def main():
     if options.postgres and not options.logs:
         systems.append("postgres")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # A thread that generates entries must not delay one that times a check.
-    sys.setswitchinterval(0.0005)
     entries, saved = Entries(), {}
     if options.figures and options.figures.exists():
         saved = json.loads(options.figures.read_text())
