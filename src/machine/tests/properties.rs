@@ -66,7 +66,8 @@ proptest! {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
                 // A tick refunds what expired reservations have counted, and fixes the allowance that late usage finds.
-                // It also rewrites the terms that name a previous plan, which can be deleted only then.
+                // It also rewrites the terms that name a previous plan, which can be deleted only then, and it ends the terms
+                // and periods for which the deletion of a policy needs a confirmation.
                 !matches!(group.commands[..], [Command::Configure { .. }])
                     && !operations.any(|operation| {
                         matches!(
@@ -74,6 +75,7 @@ proptest! {
                             Operation::CheckAll(_)
                                 | Operation::Charge(Charge { at_ms: Some(_), .. })
                                 | Operation::SetPlan(SetPlan { limits: None, .. })
+                                | Operation::SetPolicy(SetPolicy { limits: None, confirm: false, .. })
                         )
                     })
             });
@@ -87,11 +89,6 @@ proptest! {
             prop_assert_eq!(without_imports(outcomes), without_imports(without));
         }
     }
-
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
 
     /// The tables stay sound however the clock is moved, and a tick is due only if it has something to do.
     #[test]
@@ -147,22 +144,26 @@ fn is_modelled(group: &Group) -> bool {
     })
 }
 
-/// The outcomes of all commands but imports and redactions. Entry ids are cleared, because statements use up ids too.
+/// The outcomes of all commands but imports and redactions. Entry ids are cleared, because statements use up ids too,
+/// and so is the use of a deleted policy, which includes expired terms until the next tick.
 fn without_imports(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
     for group in &mut groups {
         if let GroupOutcome::Done(outcomes) = group {
             outcomes
                 .retain(|outcome| !matches!(outcome, Outcome::Imported(_) | Outcome::Redacted(_)));
-            outcomes.iter_mut().for_each(clear_ids);
+            outcomes.iter_mut().for_each(clear_effects_of_ticks);
         }
     }
     groups
 }
 
-fn clear_ids(outcome: &mut Outcome) {
+fn clear_effects_of_ticks(outcome: &mut Outcome) {
     match outcome {
         Outcome::Logged { id } => *id = [0; 16],
-        Outcome::Several(results) => results.iter_mut().for_each(|one| clear_ids(&mut one.outcome)),
+        Outcome::PolicySet { removed, .. } => *removed = None,
+        Outcome::Several(results) => {
+            results.iter_mut().for_each(|one| clear_effects_of_ticks(&mut one.outcome))
+        }
         _ => {}
     }
 }
