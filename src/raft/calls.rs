@@ -35,8 +35,8 @@ tallykeep_peer::calls! {
     SNAPSHOT_CHUNK = 6: Chunk => ();
     /// Completes a snapshot transfer, installs the snapshot, and returns the peer's vote.
     SNAPSHOT_END = 7: EndSnapshot => Vote;
-    /// Returns the peer's status. The request contains the caller's addresses.
-    STATUS = 8: NodeAddress => Json<Status>, periodic();
+    /// Returns the peer's status.
+    STATUS = 8: StatusRequest => Json<Status>, periodic();
     /// Returns the log index that must be applied before a linearizable read. Sent to the leader.
     READ_INDEX = 9: () => ReadIndex;
     /// Checks whether the caller and the peer have applied the same log entries, with the same results.
@@ -86,8 +86,8 @@ pub fn add_routes(
     router.register(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {
         inner.end_snapshot(from, end, before_install()).await
     });
-    router.register(STATUS, inner, async |inner, from, address| {
-        inner.addresses.set_self_reported(from, address);
+    router.register(STATUS, inner, async |inner, from, request| {
+        inner.addresses.set_self_reported(from, request.caller);
         Ok(Json(Status { memory: inner.peer_record(from), ..inner.status() }))
     });
     router
@@ -106,6 +106,22 @@ pub fn add_routes(
     router.register(LEADER_GONE, inner, async |inner, _, ()| {
         inner.confirm_leader_gone().await.map(Json)
     });
+}
+
+/// The request of [`STATUS`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatusRequest {
+    caller: NodeAddress,
+    /// Makes the request larger than an Ethernet frame. Otherwise a peer would count as reachable over a link with a wrong
+    /// MTU, although most other requests do not arrive.
+    padding: Vec<u8>,
+}
+
+impl StatusRequest {
+    /// Creates the request of the node with the addresses `caller`.
+    pub fn new(caller: NodeAddress) -> Self {
+        Self { caller, padding: vec![0; 1_500] }
+    }
 }
 
 /// A value that is sent as JSON, so that builds with more or fewer fields remain compatible.

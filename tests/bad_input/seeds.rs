@@ -278,7 +278,7 @@ fn messages() -> Vec<Seed> {
     add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), encoded(&chunk));
     add("snapshot-end", calls::SNAPSHOT_END.kind(), encoded(&vote()));
     add("forward", FORWARD.kind(), encoded(&forwarded));
-    add("asks", calls::STATUS.kind(), encoded(&members()[&2]));
+    add("asks", calls::STATUS.kind(), encoded(&calls::StatusRequest::new(members()[&2].clone())));
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
     add("change", calls::CHANGE.kind(), encoded(&change));
     add("unknown-kind", 99, Vec::new());

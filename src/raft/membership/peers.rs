@@ -24,7 +24,7 @@ use tallykeep_runtime::task_monitor::TaskMonitor;
 use super::addresses::AddressBook;
 use super::join::{DurableWatermark, Grant, JoinReport, PeerRecord, PeerWatermarks};
 use super::members::Members;
-use crate::calls::{REJOIN, STATUS};
+use crate::calls::{REJOIN, STATUS, StatusRequest};
 use crate::clock::{PeerClock, SteadyTime};
 use crate::recovery::history::History;
 use crate::types::NodeAddress;
@@ -120,8 +120,7 @@ struct Peer {
 /// links connected.
 pub(crate) struct Peers {
     identity: Identity,
-    /// This node's addresses, which are sent with each status request.
-    own: NodeAddress,
+    status_request: StatusRequest,
     addresses: AddressBook,
     /// The last known start counter, term and commit index on each peer's disk.
     remembered: PeerWatermarks,
@@ -149,8 +148,9 @@ impl Peers {
         dial: Arc<dyn Dial>,
         essential: TaskMonitor,
     ) -> Self {
+        let own = members.nodes.get(&identity.id()).cloned().unwrap_or_default();
         let peers = Self {
-            own: members.nodes.get(&identity.id()).cloned().unwrap_or_default(),
+            status_request: StatusRequest::new(own),
             identity,
             addresses,
             remembered,
@@ -417,7 +417,7 @@ impl Peers {
     }
 
     async fn status_with_timeout(&self, limit: Duration, link: &Link) -> io::Result<Status> {
-        Ok(timeout(limit, link.call(STATUS, &self.own)).await??.0)
+        Ok(timeout(limit, link.call(STATUS, &self.status_request)).await??.0)
     }
 }
 

@@ -28,7 +28,7 @@ use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_storage::Quarantine;
 
 use crate::RaftSettings;
-use crate::calls::{Json, READ_INDEX, STATUS};
+use crate::calls::{Json, READ_INDEX, STATUS, StatusRequest};
 use crate::membership::members::read_members_file;
 use crate::node::{Inner, Node};
 use crate::types::NodeAddress;
@@ -156,9 +156,10 @@ impl PeerProbe {
     /// Returns true if another node is the leader, and a majority has confirmed its leadership during this call.
     async fn has_confirmed_leader(&mut self) -> bool {
         self.update_links();
-        let own = &self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
+        let own = self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
+        let request = &StatusRequest::new(own);
         let asked = self.links.values().map(|link| async move {
-            let Json(status) = link.call(STATUS, own).await?;
+            let Json(status) = link.call(STATUS, request).await?;
             // Only a leader replies to this call, after a round of heartbeats.
             let is_confirmed = link.call(READ_INDEX, &()).await.is_ok();
             io::Result::Ok((status, is_confirmed))

@@ -32,8 +32,10 @@ pub struct Network {
 /// A connection's number, and whether this is the direction back to the node that opened it.
 pub type PipeId = (u64, bool);
 
-/// Size of the largest piece that passes a link that drops large packets.
-const PACKET_BYTES_MAX: usize = 1_400;
+/// An MTU that is too small for Ethernet frames, and therefore for status requests.
+pub const SMALL_MTU_BYTES: usize = 1_400;
+/// An MTU that suffices for status requests, but not for the workload's large entries.
+pub const LARGE_MTU_BYTES: usize = 1_900;
 
 /// What a firewall does with connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +66,8 @@ pub(crate) struct NetworkState {
     firewall: BTreeMap<(u64, u64), Rule>,
     /// Directed links on which nothing arrives.
     pub(crate) cut: BTreeSet<(u64, u64)>,
-    /// Directed links that drop pieces larger than [`PACKET_BYTES_MAX`].
-    narrow: BTreeSet<(u64, u64)>,
+    /// Directed links that drop large pieces, with the size of the largest piece that passes.
+    narrow: BTreeMap<(u64, u64), usize>,
     /// See [`crate::environment::world::Plan::distance`].
     distance: Duration,
     /// Latencies of directed links, which override `distance`.
@@ -101,7 +103,7 @@ impl NetworkState {
         let link = (pipe.from, pipe.to);
         self.cut.contains(&link)
             || self.firewall.get(&pipe.endpoints(id)) == Some(&Rule::Drop)
-            || (self.narrow.contains(&link) && pipe.next_bytes() > PACKET_BYTES_MAX)
+            || self.narrow.get(&link).is_some_and(|mtu_bytes| pipe.next_bytes() > *mtu_bytes)
     }
 
     /// Every machine that has listened.
@@ -171,7 +173,7 @@ impl Network {
             moves: BTreeMap::new(),
             dark: BTreeSet::new(),
             firewall: BTreeMap::new(),
-            narrow: BTreeSet::new(),
+            narrow: BTreeMap::new(),
             distance: world.plan.distance,
             latencies: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -273,8 +275,8 @@ impl Network {
     }
 
     /// Drops large packets from one node to another, like a misconfigured MTU.
-    pub fn drop_large_packets(&self, from: u64, to: u64) {
-        lock(&self.wires).narrow.insert((from, to));
+    pub fn drop_large_packets(&self, from: u64, to: u64, mtu_bytes: usize) {
+        lock(&self.wires).narrow.insert((from, to), mtu_bytes);
     }
 
     /// Makes a round trip between two nodes this much longer.

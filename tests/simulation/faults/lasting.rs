@@ -19,7 +19,7 @@ use tallykeep_raft::Leadership;
 
 use crate::clients::send_request;
 use crate::environment::host::Host;
-use crate::environment::network::{NameServers, Network, Rule};
+use crate::environment::network::{NameServers, Network, Rule, SMALL_MTU_BYTES};
 use crate::environment::world::{World, lock};
 use crate::history::{Request, Response};
 use crate::invariants::liveness::{OBSERVER, RECOVERY_TIMEOUT};
@@ -129,7 +129,9 @@ impl Faults<'_> {
             }
             6..8 => {
                 world.record_fault("large packets lost", format_args!("{links:?}"));
-                links.iter().for_each(|(from, to)| network.drop_large_packets(*from, *to));
+                links
+                    .iter()
+                    .for_each(|(from, to)| network.drop_large_packets(*from, *to, SMALL_MTU_BYTES));
             }
             8 => {
                 let round_trip = self.rng.random_range(ROUND_TRIP_MAX..=10 * ROUND_TRIP_MAX);

@@ -11,7 +11,7 @@ use tallykeep_peer::{Call, Message, Router};
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_propose::{LeaderQueue, SubmitError};
 use tallykeep_raft::NodeAddress;
-use tallykeep_raft::calls::{Json, LEADER_GONE, STATUS};
+use tallykeep_raft::calls::{Json, LEADER_GONE, STATUS, StatusRequest};
 use tallykeep_tlog::SignedCheckpoint;
 
 /// The planted bugs.
@@ -78,22 +78,22 @@ impl Planted {
             });
         }
         if self.remembers_nothing {
-            router.register(STATUS, real, async |real, from, address| {
-                let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
+            router.register(STATUS, real, async |real, from, request| {
+                let Json(mut status) = call_router(&real, from, STATUS, &request).await?;
                 (status.memory.watermark, status.memory.displaced) = Default::default();
                 Ok(Json(status))
             });
         }
         if self.never_steps_down {
-            router.register(STATUS, real, async |real, from, address| {
-                let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
+            router.register(STATUS, real, async |real, from, request| {
+                let Json(mut status) = call_router(&real, from, STATUS, &request).await?;
                 status.reaches.clear();
                 Ok(Json(status))
             });
         }
         if self.trusts_one_guess {
             router.register(LEADER_GONE, real, async |real, from, ()| {
-                call_router(&real, from, STATUS, &NodeAddress::default()).await
+                call_router(&real, from, STATUS, &StatusRequest::new(NodeAddress::default())).await
             });
         }
         if self.signs_alone {

@@ -10,7 +10,7 @@ use tallykeep_api_types::Change;
 use tallykeep_primitives::error::Code;
 
 use crate::environment::host::{Host, NODES};
-use crate::environment::network::{NameServers, Network, Rule};
+use crate::environment::network::{LARGE_MTU_BYTES, NameServers, Network, Rule, SMALL_MTU_BYTES};
 use crate::faults::lasting::{AvailabilityMonitor, ROUND_TRIP_MAX, highest_term};
 use crate::faults::planted::Planted;
 use crate::invariants::liveness;
@@ -101,8 +101,8 @@ fn a_leader_that_stays_although_it_cannot_commit_is_found() {
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
             let narrow = |network: &Network| {
-                network.drop_large_packets(leader.id, one.id);
-                network.drop_large_packets(leader.id, other.id);
+                network.drop_large_packets(leader.id, one.id, LARGE_MTU_BYTES);
+                network.drop_large_packets(leader.id, other.id, LARGE_MTU_BYTES);
             };
             let found = cluster.watch(&[leader], narrow).await;
             assert!(
@@ -162,7 +162,15 @@ fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
 #[test]
 fn a_leader_whose_large_packets_are_lost_is_replaced() {
     assert_leader_is_replaced(|network, leader, follower| {
-        network.drop_large_packets(leader.id, follower.id)
+        network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES)
+    });
+}
+
+/// Found by seed 752026000090. The leader commits its own clients' requests, but receives few of the forwarded ones.
+#[test]
+fn a_leader_that_receives_no_large_packets_is_replaced() {
+    assert_leader_is_replaced(|network, leader, follower| {
+        network.drop_large_packets(follower.id, leader.id, SMALL_MTU_BYTES)
     });
 }
 
@@ -271,7 +279,7 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
         let [leader, follower, down] = cluster.roles().await;
         let before = highest_term(&cluster.all());
         down.kill(true);
-        cluster.network.drop_large_packets(leader.id, follower.id);
+        cluster.network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES);
         let proposer = leader.process().expect("the node runs").proposer.clone();
         assert!(proposer.execute(None, workload::log(0)).await.is_err(), "the entry is large");
         for _ in 0..100 {
