@@ -59,15 +59,15 @@ impl Summary {
         }
         if self.expired > 0 && !args.skip_expired {
             advice.push(
-                "entries older than the retention were skipped: raise retention in every node's \
-                 configuration, keep them for one more retention with --keep-expired, or accept \
+                "entries older than the retention were skipped: raise it with `tallykeep settings \
+                 set --retention`, keep them for one more retention with --keep-expired, or accept \
                  this with --skip-expired",
             );
         }
         if self.over_quota > 0 {
             advice.push(
-                "the import stopped at a quota: raise object_max_bytes or objects_max in every \
-                 node's configuration, and run it again",
+                "the import stopped at a quota: raise it with `tallykeep settings set`, and run the \
+                 import again",
             );
         }
         if self.rejected > 0 {
