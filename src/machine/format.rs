@@ -80,8 +80,8 @@ pub const TICK_TERMS_MAX: usize = 2_000;
 /// How long a token bucket and the row of ended terms are kept at most in case the rate has changed, in ms.
 pub const RATE_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 /// The retry delay if only open reservations are in the way, in ms. A reservation can end at any moment, so waiting for
-/// its expiry would often take far too long.
-pub const RESERVED_RETRY_MS: u64 = 1_000;
+/// its expiry would often take far too long. A freed slot stays unused for up to this long while callers wait for it.
+pub const RESERVED_RETRY_MS: u64 = 100;
 /// Maximum number of active legal holds.
 pub const LEGAL_HOLDS_MAX: usize = 100;
 /// The interval at which an expired shard is inspected again while a legal hold covers it, in ms.

@@ -147,7 +147,7 @@ async fn items_of_a_batch_are_reserved_and_settled_in_order(api: &Api) {
     let reserved = json!({"status": 200, "limit": 10, "allowed": true, "remaining": 4, "resetTime": first["resetTime"],
         "reservation": first["reservation"], "state": "open", "expiresTime": first["expiresTime"]});
     let denied = json!({"status": 429, "limit": 10, "allowed": false, "remaining": 4, "resetTime": first["resetTime"],
-        "retryAfter": 1, "retryAfterMs": 1000});
+        "retryAfter": 1, "retryAfterMs": 100});
     assert_eq!([first, &made[2]], [&reserved, &denied]);
     assert_eq!(summarize(made[4]["results"].as_array().expect("results")), ["200", "429"]);
     let has_index = |at: usize| made[at]["detail"].as_str().unwrap().starts_with("checks[1]: ");

@@ -531,7 +531,7 @@ impl Oracle {
             false => limit.soft || self.remaining(limit) >= (*cost).max(1),
         };
         if is_plain && self.terms().blocked_until_ms.is_none() && costs.iter().all(is_covered) {
-            prop_assert!(retry_ms <= now_ms + 1000, "only holds are in the way: {denial:?}");
+            prop_assert!(retry_ms <= now_ms + 100, "only holds are in the way: {denial:?}");
         }
         let ends_ms = Vec::from_iter(denial.limits.iter().map(|(_, one)| one.reset_ms));
         if retry_ms == LimitDecision::NEVER_MS {

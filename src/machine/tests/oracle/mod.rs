@@ -551,7 +551,7 @@ impl Oracle {
             true => times_ms[0] - 1,
             false => times_ms[times_ms.len() - 1] - 1000,
         };
-        let soonest_ms = now_ms + if retry.was_held { 1000 } else { 1 };
+        let soonest_ms = now_ms + if retry.was_held { 100 } else { 1 };
         // One bucket under two rates at once may be told to wait for the slower one.
         if is_earliest && !is_estimate && !requests.iter().any(is_mixed) && before_ms >= soonest_ms
         {
