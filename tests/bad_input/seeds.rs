@@ -114,10 +114,7 @@ fn the_messages_and_stored_values_of_a_release_are_decoded() {
     let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(SAMPLES));
     let text: String =
         paths.filter(|path| path.exists()).map(|path| fs::read_to_string(path).unwrap()).collect();
-    assert!(
-        !text.is_empty() || env!("CARGO_PKG_VERSION") == "0.2.0",
-        "releases since 0.3.0 have samples"
-    );
+    assert!(!text.is_empty(), "a release has samples");
     for line in text.lines() {
         let words: Vec<_> = line.split(' ').collect();
         assert!(is_accepted(words[0], &hex::decode(words[2]).unwrap()), "{line}");

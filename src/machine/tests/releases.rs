@@ -44,10 +44,7 @@ fn replay(batches: &[String]) -> String {
 fn the_raft_logs_of_a_release_produce_the_same_state_hashes() {
     let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(FILE));
     let paths: Vec<_> = paths.filter(|path| path.exists()).collect();
-    assert!(
-        !paths.is_empty() || env!("CARGO_PKG_VERSION") == "0.2.0",
-        "releases since 0.3.0 have samples"
-    );
+    assert!(!paths.is_empty(), "a release has samples");
     for path in paths {
         let text = io::read_to_string(GzDecoder::new(File::open(&path).unwrap())).unwrap();
         for log in serde_json::from_str::<Vec<Log>>(&text).unwrap() {

@@ -28,10 +28,7 @@ struct Responses {
 pub(super) fn find_releases(file: &str) -> Vec<PathBuf> {
     let dirs = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
     let dirs: Vec<_> = dirs.filter(|dir| dir.join(file).exists()).collect();
-    assert!(
-        !dirs.is_empty() || env!("CARGO_PKG_VERSION") == "0.2.0",
-        "releases since 0.3.0 have samples"
-    );
+    assert!(!dirs.is_empty(), "a release has samples");
     dirs
 }
 
