@@ -211,7 +211,7 @@ async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
 
     let id = reserve(api, 1, &paid(10)).await;
     let held = api.post(1, "/check", paid(1).to_string()).await;
-    assert_eq!((held.header("retry-after"), &held.json()["retryAfterMs"]), ("1", &json!(1000)));
+    assert_eq!((held.header("retry-after"), &held.json()["retryAfterMs"]), ("1", &json!(100)));
     settle(api, 1, &id, "commit", json!({})).await;
     let spent = api.post(1, "/check", paid(1).to_string()).await;
     assert!(spent.json()["retryAfter"].as_u64() > Some(3000), "{}", spent.text());

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Incarnation, Link, Tcp};
 use tallykeep_raft::NodeAddress;
-use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
+use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, StatusRequest, VOTE};
 use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_tls::{Certificate, node_dns_name};
 
@@ -253,7 +253,8 @@ async fn ask_all(
         let (silence, essential) = (Duration::from_secs(2), TaskMonitor::default());
         let link = Link::new(dial.clone(), identity, 2, there, silence, &essential);
         // An empty address: node 1 keeps its known one.
-        responses.push(link.call(Call::new("ANY", kind), &NodeAddress::default()).await);
+        let request = StatusRequest::new(NodeAddress::default());
+        responses.push(link.call(Call::new("ANY", kind), &request).await);
     }
     responses
 }
