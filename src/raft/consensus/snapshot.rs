@@ -30,6 +30,8 @@ use crate::wire::{SnapshotMeta, Vote};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after each chunk while the sender is under load, as a multiple of the time that the chunk took.
 const CHUNK_PAUSE_FACTOR: u32 = 3;
+/// The longest such pause. A chunk that takes seconds has waited for the network, and used no CPU or disk meanwhile.
+const CHUNK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a peer to verify and install a snapshot.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -143,7 +145,7 @@ pub(crate) async fn send(
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
-                sleep(began.elapsed() * CHUNK_PAUSE_FACTOR).await;
+                sleep(CHUNK_PAUSE_MAX.min(began.elapsed() * CHUNK_PAUSE_FACTOR)).await;
             }
         }
     }

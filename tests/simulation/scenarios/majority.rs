@@ -294,6 +294,37 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
     });
 }
 
+/// Found by seed 762026000725. A busy leader pauses after each chunk of a snapshot, the longer the more time it took.
+#[test]
+fn a_snapshot_that_the_network_has_delayed_continues_promptly() {
+    run_scenario(async |cluster: Cluster| {
+        let [leader, follower, _] = cluster.roles().await;
+        let proposer = leader.process().expect("the node runs").proposer.clone();
+        let writes = async {
+            for number in 0.. {
+                proposer.execute(None, workload::log(number)).await.expect("it is logged");
+                sleep(SECOND / 100).await;
+            }
+        };
+        let rebuild = async {
+            // The leader purges the entries that the follower needs.
+            follower.kill(false);
+            sleep(LASTS).await;
+            cluster.network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES);
+            follower.start().await;
+            sleep(8 * SECOND).await;
+            cluster.network.heal_all();
+            sleep(5 * SECOND).await;
+            assert_eq!(ready(follower), Ok(()));
+        };
+        tokio::select! {
+            biased;
+            () = writes => unreachable!("it runs forever"),
+            () = rebuild => {}
+        }
+    });
+}
+
 /// Every sync takes up to a second, and there are always pending requests.
 #[test]
 fn a_slow_cluster_keeps_its_leader() {
