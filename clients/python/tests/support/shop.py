@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from unittest import mock
 
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
@@ -30,8 +31,11 @@ def page(request: HttpRequest, action: str) -> JsonResponse:
     if action == "subprocess":
         subprocess.run(["true"], check=True)
     elif action == "fork":
+        arbiter = os.getppid()
         if not (child := os.fork()):
-            os._exit(count("child"))
+            # The child inherits the worker's loop, which exits if its parent has changed.
+            with mock.patch("os.getppid", return_value=arbiter):
+                os._exit(count("child"))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     elif action == "outage":
         unreachable.log(TYPE, "undelivered")
