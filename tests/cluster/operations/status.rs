@@ -59,7 +59,7 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
         (&report["canLoseNode"], &report["nodes"][2]["ready"]),
         (&json!(false), &json!(false))
     );
-    says(&[&first[..], &["--wait-ready", "30s"]].concat(), 0, &["node 3: down"]).await;
+    says(&[&first[..], &["--wait-ready", "30s"]].concat(), 0, &[api.url(1)]).await;
 
     cluster.reconfigure(3, "disk_reserve_bytes = 0", "disk_reserve_bytes = 1000000000000000000");
     cluster.expect("the disk is full");

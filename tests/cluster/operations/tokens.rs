@@ -63,6 +63,8 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     let wait = ["status", "--wait-ready", "5s", "--endpoint", operator.url(1)];
     let (code, _, complaint) = run(&wait).output().await;
     assert_eq!(code, Some(0), "{complaint}");
+    let metrics = operator.get(1, "/metrics").await.text();
+    assert!(!metrics.contains(r#"status="401""#), "a health check is not a rejected login");
     let missing = nobody.get(1, "/metrics").await;
     missing.problem(401, "unauthenticated");
     assert_eq!(missing.header("www-authenticate"), "Bearer");

@@ -49,33 +49,38 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let connection = args.endpoints.resolve()?;
     let client = build_client(connection.clone(), STATUS_TIMEOUT)?;
     let deadline = Instant::now() + args.wait_ready.unwrap_or_default();
+    let is_waiting = args.wait_ready.is_some();
+    let has_token = connection.token.is_some();
     let mut probes = loop {
-        let probes = probe::probe_all_nodes(&client).await;
+        // A health check must not fill the admin audit log with rejected logins.
+        let probes = match is_waiting && !has_token {
+            true => probe::probe_readiness(&client).await,
+            false => probe::probe_all_nodes(&client).await,
+        };
         if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {
             break probes;
         }
         sleep(CLIENT_RETRY_INTERVAL).await;
     };
-    let is_waiting = args.wait_ready.is_some();
     // The health check of one node must not wait for the others.
     if !is_waiting {
         probes.extend(probe::query_other_members(&connection, &probes).await?);
     }
-    let has_token = connection.token.is_some();
     let report = diagnose(&probes, Context { now_ms: time::now_ms(), has_token, is_waiting });
     print_summary(&report, args.json)?;
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }
 
 /// Returns the exit code of `tallykeep status`. It is 0 if the report has no critical finding or, with `--wait-ready`
-/// (`is_waiting`), if all nodes are ready. Otherwise it is 3 if no node responds, 4 if no node accepts the request, and
-/// 1 in all other cases.
+/// (`is_waiting`), if all nodes are ready. Otherwise it is 3 if no node responds, 4 if no node accepts the request for
+/// the report and the command is not waiting, and 1 in all other cases.
 fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
     let is_good = match is_waiting {
         true => probes.iter().all(Probe::is_ready),
         false => report.findings.iter().all(|finding| finding.severity < Severity::Critical),
     };
-    let is_rejected = |probe: &Probe| probe.failure().is_some_and(Failure::is_rejection);
+    let is_rejected =
+        |probe: &Probe| !is_waiting && probe.failure().is_some_and(Failure::is_rejection);
     if is_good {
         exit::DONE
     } else if probes.iter().all(|probe| probe.failure().is_some_and(Failure::is_unreachable)) {

@@ -42,7 +42,7 @@ pub(super) enum Failure {
     NeedsTls,
     /// The request was not sent, because it would carry the token to another machine without TLS.
     Withheld,
-    /// The node responded with 401.
+    /// The node responded with 401, or the request was not sent for lack of a token.
     Unauthenticated,
     /// The node responded with a 4xx status other than 401.
     Rejected(String),
@@ -112,11 +112,23 @@ pub(super) async fn probe_all_nodes(client: &Client) -> Vec<Probe> {
     join_all(client.nodes().map(|(endpoint, node)| probe_node(endpoint, node))).await
 }
 
+/// Like [`probe_all_nodes`], but sends only the request that needs no token.
+pub(super) async fn probe_readiness(client: &Client) -> Vec<Probe> {
+    let probe = async |(endpoint, node): (&str, Client)| {
+        let ready = get::<IgnoredAny>(&node, &["readyz"]).await.map(drop);
+        let unreachable = ready.clone().err().filter(Failure::is_unreachable);
+        let cluster = Err(unreachable.unwrap_or(Failure::Unauthenticated));
+        Probe { endpoint: endpoint.to_owned(), discovered: None, ready, cluster, clock: None }
+    };
+    join_all(client.nodes().map(probe)).await
+}
+
+async fn get<T: DeserializeOwned>(node: &Client, path: &[&str]) -> Result<T, Failure> {
+    let response = node.call(&Request::get(path)).await;
+    response.and_then(|response| response.json()).map_err(|error| Failure::from_error(&error))
+}
+
 async fn probe_node(endpoint: &str, node: Client) -> Probe {
-    async fn get<T: DeserializeOwned>(node: &Client, path: &[&str]) -> Result<T, Failure> {
-        let response = node.call(&Request::get(path)).await;
-        response.and_then(|response| response.json()).map_err(|error| Failure::from_error(&error))
-    }
     let (ready, cluster, clock) = tokio::join!(
         get::<IgnoredAny>(&node, &["readyz"]),
         get(&node, &["admin", "cluster"]),

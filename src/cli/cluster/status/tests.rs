@@ -240,6 +240,8 @@ fn waiting_needs_no_token_and_ignores_other_problems() {
     probes[0].cluster = Err(Failure::Unauthenticated);
     let report = diagnose(&probes, waiting);
     assert_eq!((exit_code(&probes, &report, true), report.findings.len()), (0, 0));
+    probes[0].ready = Err(Failure::Unavailable("no leader".to_owned()));
+    assert_eq!(exit_code(&probes, &diagnose(&probes, waiting), true), 1);
 }
 
 #[test]
