@@ -26,7 +26,8 @@ use tallykeep_primitives::bounds;
 
 use crate::Transaction;
 use crate::audit::redaction;
-use crate::command::{IdempotencyKey, Operation};
+use crate::command::{IdempotencyKey, Operation, Reserve};
+use crate::format::RESERVATION_KEPT_MS;
 use crate::keys::{self, Alarm};
 use crate::limits::gateway::GatewayMode;
 use crate::limits::limiter::Rule;
@@ -135,6 +136,10 @@ struct PendingKeys {
     ids: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
+fn reservation_terms(operation: &Operation) -> Option<&Reserve> {
+    if let Operation::CheckAll(all) = operation { all.reserve.as_ref() } else { None }
+}
+
 /// Returns true if `outcome` is a denial that a repeated request must get too.
 fn is_final_denial(
     tx: &Transaction,
@@ -146,7 +151,10 @@ fn is_final_denial(
         return Ok(false);
     }
     // A key with a time to live covers the attempts of one call, which may overlap. If a later attempt were admitted, it
-    // would bill a request that the caller has denied.
+    // would bill a request that the caller has denied, or make a reservation that nobody settles.
+    if key.ttl_ms.is_some() && reservation_terms(operation).is_some() {
+        return Ok(true);
+    }
     for check in operation.checks().iter().filter(|_| key.ttl_ms.is_some()) {
         if Rule::for_check(&tx.rows, check, tx.now_ms())?.is_ok_and(|rule| rule.is_metered()) {
             return Ok(true);
@@ -174,7 +182,10 @@ impl KeyStore {
         let known = stored.filter(|record| now_ms < record.expires_ms);
         let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
         let mut record = known.unwrap_or_else(|| {
-            let retention_ms = ttl_ms.unwrap_or(u64::MAX).min(settings.retention_ms).max(1);
+            // A key ends no later than the rows of its reservations, so that a retry never returns a removed one.
+            let reserved = operations.iter().filter_map(reservation_terms);
+            let kept_ms = reserved.map(|terms| terms.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
+            let retention_ms = kept_ms.chain(*ttl_ms).fold(settings.retention_ms, u64::min).max(1);
             let expires_ms = now_ms.saturating_add(retention_ms);
             KeyRecord {
                 fingerprint: *fingerprint,

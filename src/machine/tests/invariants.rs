@@ -225,7 +225,10 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
         assert!(!record.outcomes.is_empty(), "a key keeps something");
-        assert!(record.outcomes.values().all(Outcome::must_be_stored), "no refusal is kept");
+        // The denial of a reservation can be stored too.
+        let may_be_stored =
+            |it: &Outcome| it.must_be_stored() || matches!(it, Outcome::CheckedAll { .. });
+        assert!(record.outcomes.values().all(may_be_stored), "no other denial is stored");
         assert!(record.outcomes.keys().all(|position| *position < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
         let lists_it = |(alarm, ids): (&[u8], &[u8])| {

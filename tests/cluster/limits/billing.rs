@@ -293,6 +293,9 @@ async fn a_delayed_attempt_of_a_denied_check_is_not_billed() {
     let body = r#"{"type":"api","identifier":"acme"}"#;
     let attempt = async |key| api.post_with_key(1, "/check", key, body).await.status;
     assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 429]);
+    let reserve = async || api.post_with_key(1, "/reserve", "task", body).await.status;
+    assert_eq!(reserve().await, 429);
     post(api, "/grants", grant("p", 50)).await;
+    assert_eq!(reserve().await, 200, "a job can be repeated after a top-up");
     assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 200]);
 }

@@ -263,6 +263,19 @@ async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
     .await;
 }
 
+#[tokio::test]
+async fn a_delayed_attempt_of_a_denied_reservation_reserves_nothing() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let held = reserve(api, 1, &costing("u", 10)).await;
+    let body = costing("u", 1).to_string();
+    let attempt = async |key| api.post_with_key(1, "/reserve", key, body.clone()).await.status;
+    assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 429]);
+    settle(api, 1, &held, "release", json!({})).await;
+    assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 200]);
+    assert_eq!(remaining(api, 1, "u").await, 9);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_belong_to_their_token_and_outlive_the_leader() {
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;

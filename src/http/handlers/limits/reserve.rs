@@ -15,7 +15,6 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::{
     AtomicDecision, ReserveResult, SettleResult, SettlementAction, parse_strict,
 };
-use tallykeep_machine::format::RESERVATION_KEPT_MS;
 use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
@@ -40,21 +39,21 @@ use crate::middleware::tail::{self, Subject};
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
     api: ClientApi,
-    WriteRequest { scope, mut key, body }: WriteRequest,
+    WriteRequest { scope, key, body }: WriteRequest,
 ) -> HttpResult {
     let body = body.parse_strict()?;
-    let (all, is_single) = build_reservation(&scope, api.client, &mut key, body)?;
+    let (all, is_single) = build_reservation(&scope, api.client, body)?;
     Ok(check_atomically(&api, key, all, is_single).await)
 }
 
 /// `POST /reserve/batch`: makes several reservations, independently.
 pub(crate) async fn reserve_batch(
     api: ClientApi,
-    WriteRequest { scope, mut key, body }: WriteRequest,
+    WriteRequest { scope, key, body }: WriteRequest,
 ) -> HttpResult {
     let items = body.parse_items(
         |text| Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0),
-        |item| build_reservation(&scope, api.client, &mut key, parse_strict(item)?),
+        |item| build_reservation(&scope, api.client, parse_strict(item)?),
     )?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = check::read_policy_limits(&api, checks.collect()).await?;
@@ -86,12 +85,9 @@ pub(crate) async fn reserve_batch(
 }
 
 /// Validates a reservation, and builds its command. Also returns whether it is a single check rather than `checks`.
-///
-/// Ends `key` no later than the row of the reservation. A later retry would return a reservation that has been removed.
 fn build_reservation(
     scope: &ObjectScope,
     client: Client,
-    key: &mut Option<IdempotencyKey>,
     body: api::Reserve,
 ) -> Result<(CheckAll, bool)> {
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } = body;
@@ -117,10 +113,6 @@ fn build_reservation(
         ttl_ms: ttl_ms.map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get()),
         on_expiry: on_expiry.unwrap_or_default(),
     };
-    if let Some(key) = key {
-        let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
-        key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
-    }
     Ok((CheckAll { checks, reserve: Some(reserve) }, is_single))
 }
 

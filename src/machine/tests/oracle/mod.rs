@@ -142,7 +142,7 @@ fn a_throttle_leaves_the_month() {
 struct KnownReservation {
     id: [u8; 16],
     request: (IdempotencyKey, Operation),
-    made_ms: u64,
+    key_expires_ms: u64,
     expires_ms: u64,
     on_expiry: OnExpiry,
     state: ReservationState,
@@ -448,10 +448,11 @@ impl Oracle {
         {
             let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
             let (request, state) = ((key, operation), ReservationState::Active);
+            let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
             let made = KnownReservation {
                 id,
                 request,
-                made_ms: now_ms,
+                key_expires_ms: now_ms + kept_ms.min(KeySettings::default().retention_ms),
                 expires_ms,
                 on_expiry,
                 state,
@@ -607,7 +608,7 @@ impl Oracle {
 
     fn repeat(&mut self, back: usize) -> Verdict {
         let Some(made) = self.reservations.iter().rev().nth(back) else { return Ok(()) };
-        if made.made_ms + KeySettings::default().retention_ms <= self.server.now_ms {
+        if made.key_expires_ms <= self.server.now_ms {
             return Ok(());
         }
         let (key, operation) = made.request.clone();
