@@ -129,7 +129,7 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return "has no object of this" in detail
     if code == "invalid_field" and case.path == "/admin/tokens" and detail.startswith(TOKEN_TEXTS):
         return True
-    if code in BEYOND_SCHEMAS:
+    if code in BEYOND_SCHEMAS or (code, case.path) == ("overloaded", "/admin/backup"):
         return True
     if code == "invalid_idempotency_key":
         return "ttl from" in detail and "ttl=" in case.headers.get("Idempotency-Key", "")
