@@ -136,7 +136,8 @@ struct PendingKeys {
     ids: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
-fn reservation_terms(operation: &Operation) -> Option<&Reserve> {
+/// Returns the parameters of the reservation that `operation` requests, if any.
+fn as_reservation(operation: &Operation) -> Option<&Reserve> {
     if let Operation::CheckAll(all) = operation { all.reserve.as_ref() } else { None }
 }
 
@@ -151,8 +152,8 @@ fn is_final_denial(
         return Ok(false);
     }
     // A key with a time to live covers the attempts of one call, which may overlap. If a later attempt were admitted, it
-    // would bill a request that the caller has denied, or make a reservation that nobody settles.
-    if key.ttl_ms.is_some() && reservation_terms(operation).is_some() {
+    // would bill a request that the caller has denied, or create a reservation that is never settled.
+    if key.ttl_ms.is_some() && as_reservation(operation).is_some() {
         return Ok(true);
     }
     for check in operation.checks().iter().filter(|_| key.ttl_ms.is_some()) {
@@ -183,8 +184,8 @@ impl KeyStore {
         let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
         let mut record = known.unwrap_or_else(|| {
             // A key ends no later than the rows of its reservations, so that a retry never returns a removed one.
-            let reserved = operations.iter().filter_map(reservation_terms);
-            let kept_ms = reserved.map(|terms| terms.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
+            let reserved = operations.iter().filter_map(as_reservation);
+            let kept_ms = reserved.map(|it| it.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
             let retention_ms = kept_ms.chain(*ttl_ms).fold(settings.retention_ms, u64::min).max(1);
             let expires_ms = now_ms.saturating_add(retention_ms);
             KeyRecord {
