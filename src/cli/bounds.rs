@@ -22,6 +22,9 @@ pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `tallykeep status` waits for a node. The node itself waits up to a second for its peers.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `tallykeep status --wait-ready` waits for the peers of a ready node to reach it, before it reports that
+/// they cannot.
+pub const PEERS_NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an idempotency key stays valid after its command has timed out, so that the user can retry the request.
 pub const COMMAND_KEY_MARGIN: Duration = Duration::from_secs(600);
 /// Number of entries that `tallykeep query` requests per page.

@@ -68,6 +68,20 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_for_a_restarted_node_reports_no_broken_link() {
+    let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
+    for id in 1..=3 {
+        cluster.kill(id);
+        let other = cluster.api().url(id % 3 + 1).to_owned();
+        says(&["--endpoint", &other], 1, &[&format!("node {id}: down")]).await;
+        cluster.restart(id);
+        let wait = ["status", "--wait-ready", "60s", "--endpoint", cluster.api().url(id)];
+        let (code, report, _) = run_with(&wait, &[]).output().await;
+        assert!(code == Some(0) && !report.contains("cannot reach"), "{report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_is_reached_in_one_direction_only() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
     // Node 3 calls the others, but does not listen where they call it.
@@ -80,6 +94,8 @@ async fn a_peer_that_is_reached_in_one_direction_only() {
     let line =
         format!("nodes 1, 2: cannot reach node 3 at {peer}, though the other direction works");
     says(&["--endpoint", cluster.api().url(1)], 1, &[&line, "cannot lose a node"]).await;
+    says(&["--endpoint", cluster.api().url(1), "--wait-ready", "1h"], 0, &["cannot reach node 3"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tallykeep_api_types::{FindingKind, Severity};
 use tallykeep_client::Client;
 
-use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
+use crate::bounds::{CLIENT_RETRY_INTERVAL, PEERS_NOTICE_TIMEOUT, STATUS_TIMEOUT};
 use crate::nodes::build_client;
 use crate::terminal::{print_summary, sanitize};
 use crate::{Endpoints, Error, errln, exit, time};
@@ -48,16 +48,24 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let connection = args.endpoints.resolve()?;
     let client = build_client(connection.clone(), STATUS_TIMEOUT)?;
-    let deadline = Instant::now() + args.wait_ready.unwrap_or_default();
+    let mut deadline = Instant::now() + args.wait_ready.unwrap_or_default();
     let is_waiting = args.wait_ready.is_some();
     let has_token = connection.token.is_some();
+    let context = || Context { now_ms: time::now_ms(), has_token, is_waiting };
     let mut probes = loop {
         // A health check must not fill the admin audit log with rejected logins.
         let probes = match is_waiting && !has_token {
             true => probe::probe_readiness(&client).await,
             false => probe::probe_all_nodes(&client).await,
         };
-        if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {
+        if probes.iter().all(Probe::is_ready) {
+            if !diagnose(&probes, context()).contains(FindingKind::PeerUnreachable) {
+                break probes;
+            }
+            // The peers of a restarted node notice it a moment after it has become ready.
+            deadline = deadline.min(Instant::now() + PEERS_NOTICE_TIMEOUT);
+        }
+        if Instant::now() >= deadline {
             break probes;
         }
         sleep(CLIENT_RETRY_INTERVAL).await;
@@ -66,7 +74,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if !is_waiting {
         probes.extend(probe::query_other_members(&connection, &probes).await?);
     }
-    let report = diagnose(&probes, Context { now_ms: time::now_ms(), has_token, is_waiting });
+    let report = diagnose(&probes, context());
     print_summary(&report, args.json)?;
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }

@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use serde::Serialize;
 
-use tallykeep_api_types::{Disk, Role, Severity};
+use tallykeep_api_types::{Disk, FindingKind, Role, Severity};
 
 use crate::terminal::{format_optional, format_table, sanitize};
 
@@ -47,6 +47,13 @@ pub(super) struct Finding {
     pub(super) endpoints: Vec<String>,
     /// One sentence: what is wrong, and what to do.
     pub(super) message: String,
+}
+
+impl Report {
+    /// Whether any finding is of this kind.
+    pub(super) fn contains(&self, kind: FindingKind) -> bool {
+        self.findings.iter().any(|finding| finding.kind == kind.code())
+    }
 }
 
 impl Display for Report {
