@@ -11,6 +11,7 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 60s
   read_only: true
+  tmpfs: [/tmp] # for commands such as `salvage` and `import`
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 

@@ -207,10 +207,25 @@ def lose_two_volumes(page: Page) -> None:
     wait_for(lambda: production.ready_pods() == ["tallykeep-3"])
     page.run("tallykeep backup")
     page.run("tallykeep restore --check")
+    call(page, "log --type=late --action=salvage-me")
+    page.run("--reset-then-reuse-values --set maintenance=true")
+    page.run("tar -cf -")
     restore(page)
     assert "fourth" in call(page, "policy list")
+    salvage(page)
     with pytest.raises(CommandError, match="No such file"):
         production.kubectl("exec", "tallykeep-1", "--", "rm", "/var/lib/tallykeep/restore")
+
+
+def salvage(page: Page) -> None:
+    page.run("tallykeep salvage")
+    assert "salvage-me" in page.shell("cat salvaged/*")
+    # A quarantined copy is salvaged inside its pod, whose root file system is read-only.
+    inside = "kubectl exec -i tallykeep-1 --"
+    assert "tallykeep import" in page.shell(f"""
+        tar -cf - -C tallykeep-3 data | {inside} tar -xf - -C /var/lib/tallykeep --one-top-level=old
+        {inside} tallykeep salvage /var/lib/tallykeep/old/data /var/lib/tallykeep/salvaged \\
+            --token-file /dev/stdin < operator.token""")
 
 
 def reinstall(page: Page) -> None:

@@ -130,10 +130,13 @@ spec:
             - { name: data, mountPath: /var/lib/tallykeep }
             - { name: config, mountPath: /etc/tallykeep, readOnly: true }
             - { name: tls, mountPath: /etc/tallykeep-tls, readOnly: true }
+            # For commands that `kubectl exec` runs, such as `salvage` and `import`.
+            - { name: tmp, mountPath: /tmp }
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
+        - { name: tmp, emptyDir: {} }
         - name: config
           downwardAPI:
             items:
