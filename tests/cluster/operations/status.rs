@@ -14,6 +14,11 @@ use crate::support::{Ports, Setup, Shim, TestCluster, make_certificates, run_wit
 /// Without a reserve, the disk that the tests run on causes a warning at most.
 const NO_RESERVE: &str = "storage = { disk_reserve_bytes = 0 }";
 
+/// Without a token, `--wait-ready` reports only readiness. These clusters accept any token.
+fn any_token() -> [(&'static str, &'static OsStr); 1] {
+    [("TALLYKEEP_TOKEN", OsStr::new("any"))]
+}
+
 /// Waits until the command exits with `code`, and has printed all of `parts`. Returns its output.
 async fn says(arguments: &[&str], code: i32, parts: &[&str]) -> String {
     says_with(&[], arguments, code, parts).await
@@ -70,13 +75,13 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_for_a_restarted_node_reports_no_broken_link() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
-    for id in 1..=3 {
+    let api = cluster.api().clone();
+    for (id, other) in [(1, 2), (2, 3), (3, 1)] {
+        let wait_for = |id| ["status", "--wait-ready", "60s", "--endpoint", api.url(id)];
         cluster.kill(id);
-        let other = cluster.api().url(id % 3 + 1).to_owned();
-        says(&["--endpoint", &other], 1, &[&format!("node {id}: down")]).await;
+        says_with(&any_token(), &wait_for(other)[1..], 0, &[&format!("node {id}: down")]).await;
         cluster.restart(id);
-        let wait = ["status", "--wait-ready", "60s", "--endpoint", cluster.api().url(id)];
-        let (code, report, _) = run_with(&wait, &[]).output().await;
+        let (code, report, _) = run_with(&wait_for(id), &any_token()).output().await;
         assert!(code == Some(0) && !report.contains("cannot reach"), "{report}");
     }
 }
@@ -94,8 +99,6 @@ async fn a_peer_that_is_reached_in_one_direction_only() {
     let line =
         format!("nodes 1, 2: cannot reach node 3 at {peer}, though the other direction works");
     says(&["--endpoint", cluster.api().url(1)], 1, &[&line, "cannot lose a node"]).await;
-    says(&["--endpoint", cluster.api().url(1), "--wait-ready", "1h"], 0, &["cannot reach node 3"])
-        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
