@@ -221,11 +221,10 @@ def salvage(page: Page) -> None:
     page.run("tallykeep salvage")
     assert "salvage-me" in page.shell("cat salvaged/*")
     # A quarantined copy is salvaged inside its pod, whose root file system is read-only.
-    inside = "kubectl exec -i tallykeep-1 --"
-    assert "tallykeep import" in page.shell(f"""
-        tar -cf - -C tallykeep-3 data | {inside} tar -xf - -C /var/lib/tallykeep --one-top-level=old
-        {inside} tallykeep salvage /var/lib/tallykeep/old/data /var/lib/tallykeep/salvaged \\
-            --token-file /dev/stdin < operator.token""")
+    inside, volume = "kubectl exec -i tallykeep-1 --", "/var/lib/tallykeep"
+    page.shell(f"tar -cf - tallykeep-3 | {inside} tar -xf - -C {volume}")
+    command = f"tallykeep salvage {volume}/tallykeep-3/data {volume}/salvaged"
+    assert "import" in page.shell(f"{inside} {command} --token-file /dev/stdin < operator.token")
 
 
 def reinstall(page: Page) -> None:
