@@ -37,7 +37,9 @@ pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
 }
 
 pub(crate) fn describe_reserve(operation: Operation<'_>) -> Operation<'_> {
-    add_decision_responses::<api::AtomicDecision>(operation.strict_request_body::<api::Reserve>())
+    // A retry gets a 409 if its reservation has ended in the meantime.
+    let operation = operation.strict_request_body::<api::Reserve>().error_statuses(&[409]);
+    add_decision_responses::<api::AtomicDecision>(operation)
 }
 
 /// Adds the path parameter and the response of the routes for one reservation.
