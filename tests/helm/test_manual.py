@@ -20,6 +20,7 @@ from sandbox import ADDRESS, Sandbox
 ONLY_NAMED = {
     "helm template",
     "helm uninstall",
+    "kubectl cp",
     "kubectl scale",
     "tallykeep members add",
     "tallykeep members remove",
