@@ -220,7 +220,7 @@ def lose_two_volumes(page: Page) -> None:
 
 def salvage(page: Page) -> None:
     page.run("tallykeep salvage")
-    assert "salvage-me" in page.shell("cat salvaged/*")
+    assert "salvage-me" in page.shell("cat salvaged-3/*")
     # A quarantined copy is salvaged inside its pod, whose root file system is read-only.
     inside, volume = "kubectl exec -i tallykeep-1 --", "/var/lib/tallykeep"
     page.shell(f"tar -cf - tallykeep-3 | {inside} tar -xf - -C {volume}")
