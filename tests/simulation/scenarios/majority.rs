@@ -440,3 +440,23 @@ fn a_transfer_to_a_node_that_cannot_take_over_is_not_reported_as_done() {
         assert!(changed.is_err(), "node {} leads", cluster.leader().id);
     });
 }
+
+/// Heartbeats and entries use separate connections. So the reply to a heartbeat can report an empty log after the leader
+/// has already refilled that log.
+#[test]
+fn a_late_reply_from_a_rejoining_node_does_not_stop_the_leader() {
+    run_scenario(async |cluster: Cluster| {
+        let [leader, follower, _] = cluster.roles().await;
+        let term = highest_term(&cluster.all());
+        cluster.network.slow_down(follower.id, leader.id, 45);
+        for _ in 0..150 {
+            follower.kill(false);
+            follower.wipe().expect("the disk can be wiped");
+            assert!(write(leader).await);
+            follower.start().await;
+            wait_for_readiness(follower, true).await;
+            sleep(SECOND / 5).await;
+            assert_eq!(highest_term(&cluster.all()), term);
+        }
+    });
+}

@@ -301,9 +301,6 @@ impl Inner {
         let committed = self.read_index_as_leader().await?;
         let logged = self.raft.metrics().borrow_watched().last_log_index;
         let index = committed.max(logged.unwrap_or(0));
-        // Otherwise openraft would not accept that the node's log has become shorter.
-        let allowed = self.raft.trigger().allow_next_revert(&from, true).await;
-        allowed.map_err(io::Error::other)?.map_err(io::Error::other)?;
         if self.leadership() != was {
             return Ok(None);
         }
