@@ -154,7 +154,8 @@ def bench(nodes, identifiers, *arguments, without=None):
         finally:
             nodes.check_alive(*targets)
         checks = summary["operations"]["check"]
-        return checks | {"requests": checks["responses"], "seconds": summary["elapsed_ms"] / 1000}
+        checks |= {"requests": checks["responses"], "refused": checks["denied"]}
+        return checks | {"seconds": summary["elapsed_ms"] / 1000}
 
     return run
 
@@ -209,7 +210,7 @@ def _measure(load, seconds):
 
 
 def _is_as_intended(load, report, tolerance):
-    if report["requests"] == 0:
+    if report["requests"] == 0 or report.get("errors"):
         return False
     share = report.get("refused", 0) / report["requests"]
     return abs(share - REFUSED_SHARE) < tolerance if load.refused else share == 0

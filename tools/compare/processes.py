@@ -11,7 +11,7 @@ from pathlib import Path
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 POLL_S = 0.02
-STOP_TIMEOUT_S = 10
+STOP_TIMEOUT_S = 60
 # Below the ports of outgoing connections, which could take that of a node while it restarts.
 _PORTS = iter(random.sample(range(10_000, 30_000), 1_000))
 

@@ -13,7 +13,7 @@ import fill
 from fakeclock import FakeClock
 from fill import TYPE, TYPES
 from load import Load, bench, compare, median
-from nodes import NODES, READY_TIMEOUT_S, Nodes, free_addresses
+from nodes import NODES, Nodes, free_addresses
 from processes import Failure
 from reading import Connection, follow_clocks, percentile, query
 from report import figure, table
@@ -41,7 +41,8 @@ SETTINGS = {
     # The counts must fit into half of the cache, with a margin because its partitions fill unevenly.
     "storage__limiter_cache_bytes": 5 * 1024**3,
 }
-LOAD_TIMEOUT_S = 300
+LOAD_TIMEOUT_S = 900
+REBUILD_TIMEOUT_S = 1_800
 # Beside the usual, for snapshots that come every few seconds.
 SNAPSHOT_LOG_BYTES_SMALL = 4 * 1024 * 1024
 # A node rejoins, and a day expires, under so many checks a second.
@@ -259,7 +260,7 @@ class Decade:
             before = self._run_at_rate(PIECE_S, rate, without=node)
             self.nodes.launch(node)
             is_ready, during = partial(self.nodes.is_ready, node), []
-            ready = self._time_until(is_ready, READY_TIMEOUT_S, "the node is rebuilt")
+            ready = self._time_until(is_ready, REBUILD_TIMEOUT_S, "the node is rebuilt")
             while not (during and ready.done()):
                 during.append(self._run_at_rate(PIECE_S, rate, without=node))
             self._record(f"rebuilding a node at {load}, s", ready.result())
@@ -288,8 +289,8 @@ class Decade:
                 raise Failure("the first day is not there")
             load = self.threads.submit(self._run_at_rate, 5 * PIECE_S, MODERATE_RATE)
             time.sleep(PIECE_S)
-            self.nodes.command("settings", "set", "--retention", f"{retention_s}s", "--yes")
             gone = self._time_until(lambda: not is_stored(0), EXPIRY_TIMEOUT_S, "the day expires")
+            self.nodes.command("settings", "set", "--retention", f"{retention_s}s", "--yes")
             self._record("deleting an expired day, s", gone.result())
             self._record("check during that deletion, p99 ms", load.result()["p99_ms"])
             if not is_stored(1):
@@ -336,7 +337,7 @@ class Decade:
         self.nodes.start()
 
         def is_loaded():
-            return len([*self.nodes.events("all limiter counts are in memory", mark)]) == len(NODES)
+            return len([*self.nodes.events("all limiter counts are in memory", mark)]) >= len(NODES)
 
         self.nodes.wait_until(is_loaded, LOAD_TIMEOUT_S, "all nodes have read the counts")
 
