@@ -198,8 +198,12 @@ impl Meter {
             // After the clock was set back, a later period may be open.
             let next_ms = periods.next().map_or(u64::MAX, |next| next.start_ms);
             let new_end_ms = (!limit.shares_counter(&self.limit))
-                .then(|| calendar::window_range_ms(limit, now_ms).1.min(next_ms));
-            match new_end_ms.filter(|end_ms| *end_ms != period.end_ms) {
+                .then(|| calendar::window_range_ms(limit, now_ms))
+                .map(|(start_ms, end_ms)| start_ms..end_ms.min(next_ms))
+                // The same end is not enough, or a month's usage would count against the allowance of its last day.
+                .filter(|new| new.start > period.start_ms || new.end != period.end_ms)
+                .map(|new| new.end);
+            match new_end_ms {
                 Some(_) if period.start_ms < now_ms => {
                     (period.end_ms, period.has_ended, has_ended) = (now_ms, true, true)
                 }

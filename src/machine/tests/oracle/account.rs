@@ -110,10 +110,11 @@ impl Account {
         let (now_ms, is_same) = (self.now_ms, *limit == self.limit || self.has_period_of(limit));
         self.limit = limit.clone();
         let has_ended = self.current().is_some_and(|period| {
-            let end_ms = if is_same { period.during.end } else { find_period(limit, now_ms).end };
-            if end_ms == period.during.end || period.during.start == now_ms {
+            let new = if is_same { period.during.clone() } else { find_period(limit, now_ms) };
+            let continues = new.contains(&period.during.start) && new.end == period.during.end;
+            if continues || period.during.start == now_ms {
                 period.is_exhausted &= period.allowance == limit.requests;
-                (period.during.end, period.allowance) = (end_ms, limit.requests);
+                (period.during.end, period.allowance) = (new.end, limit.requests);
             } else {
                 (period.during.end, period.has_ended) = (now_ms, true);
             }

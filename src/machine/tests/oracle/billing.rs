@@ -53,6 +53,19 @@ fn a_pending_plan_does_not_wait_for_a_week_that_outlasts_the_month() {
     follow(1_806_494_400_000, "a=3/month,metered b=3/week,metered u=12/1h", steps).unwrap();
 }
 
+#[test]
+fn the_usage_of_a_week_does_not_count_against_its_last_day() {
+    let steps = vec![
+        Step::Request(Kind::Check, "5"),
+        Step::Policy("a=6/day,metered b=6/day,metered u=12/1h".to_owned()),
+        Step::Request(Kind::Check, "2"),
+        Step::Wait { ms: 12 * HOUR_MS },
+        Step::Request(Kind::Check, "6"),
+    ];
+    // Saturday, 2027-10-30T12:00Z.
+    follow(1_824_897_600_000, "a=6/week,metered b=6/day,metered u=12/1h", steps).unwrap();
+}
+
 /// Verifies the steps and the usage log, and returns the number of operations.
 fn follow(start_ms: u64, policy: &str, steps: Vec<Step>) -> Verdict<u64> {
     let mut oracle = Oracle::new(start_ms, policy)?;
