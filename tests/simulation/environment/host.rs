@@ -352,12 +352,25 @@ impl Host {
 
     /// Waits until the node's marked data may be quarantined, then quarantines it. Call this while the process is held.
     pub async fn quarantine(&self) {
+        // The node does not listen meanwhile. If it cannot call any peer either, the operator has to correct its file.
+        if !self.knows_any_peer_address() {
+            self.reconfigure();
+        }
         let lifecycle = Arc::new(Lifecycle::new());
         let dialer = self.dialer(lifecycle.clone());
         let waiting = tokio::sync::watch::Sender::default();
         tallykeep_raft::quarantine_when_safe(&self.settings(), dialer, &waiting).await;
         lifecycle.end();
         self.disk.wipe();
+    }
+
+    /// Whether its configuration or its data directory contains the current address of another node.
+    fn knows_any_peer_address(&self) -> bool {
+        let stored = fs::read_to_string(self.dir.join("MEMBERS")).unwrap_or_default();
+        self.settings().members.iter().filter(|(id, _)| **id != self.id).any(|(id, node)| {
+            let current = address(*id, self.network.moves(*id));
+            node.peer == current || stored.contains(&current)
+        })
     }
 
     /// Deletes everything on its disk. Call this while the process is down.
