@@ -1,4 +1,7 @@
-//! This node's proposal queue: collects waiting requests into groups, and fails requests that time out in the queue.
+//! This node's proposal queue: collects waiting requests into groups, and rejects those that cannot be sent.
+//!
+//! A request cannot be sent if it has timed out, or if the quorum is lost. A leader without a quorum remains the
+//! leader, so its groups in flight could otherwise block the queue until their deadlines.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -10,7 +13,7 @@ use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use tallykeep_primitives::error::Error;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_raft::Node;
 use tallykeep_runtime::metrics::metrics;
 
@@ -22,7 +25,7 @@ use crate::bounds::{
     GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
 
-/// Interval between checks for timed-out requests, while the limit of groups in flight is reached.
+/// Interval between checks for requests to reject, while the limit of groups in flight is reached.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number and total size of the requests in this node's proposal queue.
@@ -60,7 +63,7 @@ pub(super) struct QueueSender {
 
 impl QueueSender {
     /// Queues a request. Fails if the queue is full, or this node is stopping.
-    pub(super) fn try_send(&self, pending: Pending) -> Result<(), Error> {
+    pub(super) fn try_send(&self, pending: Pending) -> Result<()> {
         if !self.backlog.try_reserve(pending.bytes) {
             return Err(Error::overloaded("this node's queue is full"));
         }
@@ -93,7 +96,8 @@ pub(super) struct Queue {
 /// in flight is reached form the next group. Runs until the queue is closed.
 pub(super) async fn send_groups(node: Node, forwarder: Arc<Forwarder>, mut queue: Queue) {
     let mut window = Window::new(GROUP_BYTES_MAX);
-    while let Some(group) = window.drive_until(queue.next_group()).await {
+    let check_quorum = || node.check_quorum();
+    while let Some(group) = window.drive_until(queue.next_group(check_quorum)).await {
         if group.is_empty() {
             continue;
         }
@@ -103,7 +107,7 @@ pub(super) async fn send_groups(node: Node, forwarder: Arc<Forwarder>, mut queue
         tokio::select! {
             biased;
             () = window.wait_for_capacity(node.round_trip()) => {}
-            never = queue.fail_timed_out() => match never {},
+            never = queue.reject_unsendable(check_quorum) => match never {},
         }
     }
 }
@@ -116,9 +120,9 @@ impl Queue {
         (sender, Self { arriving, waiting: VecDeque::new(), backlog, group_bytes_max })
     }
 
-    /// Waits for a request, and groups it with the other queued requests, up to the size limits. Omits requests whose
-    /// callers are no longer waiting. Returns `None` once the queue is closed.
-    async fn next_group(&mut self) -> Option<Vec<Pending>> {
+    /// Waits for a request, and groups it with the other queued requests, up to the size limits. Rejects requests
+    /// that cannot be sent. Returns `None` once the queue is closed.
+    async fn next_group(&mut self, check_quorum: impl Fn() -> Result<()>) -> Option<Vec<Pending>> {
         let first = match self.waiting.pop_front() {
             Some(first) => first,
             None => self.arriving.recv().await?,
@@ -139,46 +143,55 @@ impl Queue {
             group.push(next);
         }
         self.backlog.release(group.len(), bytes);
-        let now = Instant::now();
-        Some(group.into_iter().filter_map(|pending| keep_if_awaited(pending, now)).collect())
+        let (now, quorum) = (Instant::now(), check_quorum());
+        Some(
+            group
+                .into_iter()
+                .filter_map(|pending| keep_if_sendable(pending, now, &quorum))
+                .collect(),
+        )
     }
 
-    /// Fails requests that time out in the queue. Runs until dropped.
-    async fn fail_timed_out(&mut self) -> Infallible {
+    /// Rejects queued requests once they cannot be sent. Runs until dropped.
+    async fn reject_unsendable(&mut self, check_quorum: impl Fn() -> Result<()>) -> Infallible {
         loop {
             sleep(EXPIRY_INTERVAL).await;
             while let Ok(pending) = self.arriving.try_recv() {
                 self.waiting.push_back(pending);
             }
-            let now = Instant::now();
-            if !self.waiting.iter().any(|pending| pending.is_abandoned(now)) {
+            let (now, quorum) = (Instant::now(), check_quorum());
+            if self.waiting.iter().all(|pending| check_sendable(pending, now, &quorum).is_ok()) {
                 continue;
             }
             let waiting = std::mem::take(&mut self.waiting).into_iter();
             let still_waiting = waiting.filter_map(|pending| {
-                if !pending.is_abandoned(now) {
+                if check_sendable(&pending, now, &quorum).is_ok() {
                     return Some(pending);
                 }
                 self.backlog.release(1, pending.bytes);
-                keep_if_awaited(pending, now)
+                keep_if_sendable(pending, now, &quorum)
             });
             self.waiting = still_waiting.collect();
         }
     }
 }
 
-/// Records how long a request was queued, and returns the request. If the request has timed out or its caller has
-/// disconnected, sends an error and returns `None`.
-fn keep_if_awaited(pending: Pending, now: Instant) -> Option<Pending> {
+/// Checks that this node has a `quorum`, and that the request's caller is still waiting.
+fn check_sendable(pending: &Pending, now: Instant, quorum: &Result<()>) -> Result<()> {
+    quorum.clone()?;
+    if pending.is_abandoned(now) { Err(queue_timeout_error()) } else { Ok(()) }
+}
+
+/// Records how long a request was queued, and returns the request. If the request cannot be sent, replies with an error
+/// and returns `None`.
+fn keep_if_sendable(pending: Pending, now: Instant, quorum: &Result<()>) -> Option<Pending> {
     metrics().queue_seconds.observe(now.duration_since(pending.since).as_secs_f64());
     if let Some(traced) = &pending.traced {
         traced.add_child("queue", pending.since.into_std(), now.into_std(), None);
     }
-    if !pending.is_abandoned(now) {
-        return Some(pending);
-    }
+    let Err(error) = check_sendable(&pending, now, quorum) else { return Some(pending) };
     // The receiver is gone if the client has disconnected.
-    let _ = pending.reply.send(Err(queue_timeout_error()));
+    let _ = pending.reply.send(Err(error));
     None
 }
 
@@ -210,15 +223,30 @@ mod tests {
         }
         let second = receivers.pop().unwrap();
         tokio::select! {
-            never = queue.fail_timed_out() => match never {},
+            never = queue.reject_unsendable(|| Ok(())) => match never {},
             result = second => assert_eq!(result.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
         assert_eq!(size(&sender.backlog), (1, 10));
         assert!(receivers[0].try_recv().is_err(), "it has time left");
-        let group = queue.next_group().await.unwrap();
+        let group = queue.next_group(|| Ok(())).await.unwrap();
         assert_eq!((group.len(), size(&sender.backlog)), (1, (0, 0)));
-        assert!(queue.next_group().now_or_never().is_none());
+        assert!(queue.next_group(|| Ok(())).now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_quorum_no_request_is_sent_or_blamed_on_overload() {
+        let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
+        let error = Error::unavailable("no majority");
+        for timeout in [Duration::from_secs(3), Duration::ZERO] {
+            let ((reply, receiver), since) = (oneshot::channel(), Instant::now());
+            let (command, deadline) = (Command::Raise { version: 1 }, since + timeout);
+            let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
+            sender.try_send(pending).unwrap();
+            assert!(queue.next_group(|| Err(error.clone())).await.unwrap().is_empty());
+            assert_eq!(receiver.await.unwrap().unwrap_err(), error);
+            assert_eq!(size(&sender.backlog), (0, 0));
+        }
     }
 
     #[test]

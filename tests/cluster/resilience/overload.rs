@@ -112,6 +112,8 @@ async fn excess_requests_are_rejected_at_once_and_the_rest_are_applied() {
                 match response.json()["code"].as_str() {
                     Some("overloaded") => refused += 1,
                     Some("unknown_outcome") => unknown += 1,
+                    // On a slow machine, the flood can make the status requests to both peers time out.
+                    Some("no_leader") => {}
                     _ => panic!("{}", response.text()),
                 }
             }

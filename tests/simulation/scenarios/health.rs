@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 use tallykeep_api_types::Change;
 use tallykeep_machine::{Table, View};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
-use tallykeep_primitives::error::Code;
+use tallykeep_primitives::error::{Code, Error};
+use tallykeep_propose::bounds::IN_FLIGHT_MAX;
 use tallykeep_raft::Leadership;
 
 use crate::environment::host::{Host, NODES};
@@ -192,6 +193,44 @@ fn each_request_gets_a_response_by_its_own_deadline() {
         }
         assert!(admitted > 0 && unknown > 0, "{admitted} admitted, {unknown} unknown");
     });
+}
+
+/// The leader loses both followers while some writes are in flight and others are queued. The clients of the queued
+/// writes need time to try another node. A write in flight may still commit, so it waits for its outcome.
+#[test]
+fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
+    for without_power in [false, true] {
+        run_scenario(async move |cluster: Cluster| {
+            let process = cluster.leader().process().expect("the node runs");
+            let write = || {
+                let proposer = process.proposer.clone();
+                async move { proposer.check(None, workload::count_check(0)).await.map(drop) }
+            };
+            write().await.expect("the cluster is healthy");
+            for follower in cluster.followers() {
+                follower.kill(without_power);
+            }
+            // These writes fill the window, whatever its size.
+            let mut first = JoinSet::new();
+            for _ in 0..IN_FLIGHT_MAX {
+                first.spawn(write());
+                sleep(POLL_INTERVAL / 4).await;
+            }
+            let mut queued = JoinSet::new();
+            while process.node.check_quorum().is_ok() {
+                queued.spawn(write());
+                sleep(POLL_INTERVAL).await;
+            }
+            let lost_at = Instant::now();
+            let results = queued.join_all().await;
+            assert!(!results.is_empty());
+            for result in results {
+                assert_eq!(result.map_err(|error| error.code), Err(Code::NoLeader));
+            }
+            assert!(lost_at.elapsed() < SECOND / 10, "rejected after {:?}", lost_at.elapsed());
+            assert!(first.join_all().await.contains(&Err(Error::unknown_outcome())));
+        });
+    }
 }
 
 /// A leadership transfer cannot be cancelled. The cluster would have no leader until the target takes over or an
