@@ -107,6 +107,19 @@ impl Timekeeper {
         self.steady = self.steady.max(stamp);
     }
 
+    /// See [`Node::on_batch_applied`].
+    fn record_own_batch(&mut self, stamp: BatchTime, progress: &Progress) {
+        self.stamped_term = stamp.term;
+        let passed = self.read_at.saturating_sub(stamp.made_at);
+        // A batch that sets the clock is in flight alone, so within its term, `progress` has the time that it set. The
+        // timestamps of a later leader already include the time that has passed.
+        let has_set_clock = progress.term == stamp.term && progress.clock.moves > stamp.moves;
+        if has_set_clock && to_millis(passed) <= CLOCK_ERROR_MS_MAX {
+            self.steady = Duration::from_millis(progress.steady_ms) + passed;
+            self.is_known = true;
+        }
+    }
+
     /// Copies the steady time from a peer. A node that has lost track of the time copies it from any peer that has not.
     /// Otherwise the node copies the leader's time, unless only the leader has lost track of the time.
     fn adopt_peer_time(&mut self, peers: &[PeerClock], leader: Option<u64>) {
@@ -225,12 +238,7 @@ impl Node {
     /// measured from the new value.
     pub fn on_batch_applied(&self, stamp: BatchTime) {
         let (mut keeper, progress) = self.inner.lock_timekeeper();
-        keeper.stamped_term = stamp.term;
-        let passed = keeper.read_at.saturating_sub(stamp.made_at);
-        if progress.clock.moves > stamp.moves && to_millis(passed) <= CLOCK_ERROR_MS_MAX {
-            keeper.steady = Duration::from_millis(progress.steady_ms) + passed;
-            keeper.is_known = true;
-        }
+        keeper.record_own_batch(stamp, &progress);
     }
 }
 
@@ -396,6 +404,22 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS - HOUR_MS));
         keeper.adopt_peer_time(&[peer(NOW_MS, 0), peer(NOW_MS - 7, 1)], None);
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
+    }
+
+    /// A batch that sets the clock is applied after three seconds. If a successor has committed it, the successor's own
+    /// batches are applied with it.
+    #[test]
+    fn the_time_that_a_batch_took_to_commit_is_counted_once() {
+        let (start_at_ms, made_at) = (Some(NOW_MS), Duration::ZERO);
+        let stamp = BatchTime { steady_ms: NOW_MS - 500, start_at_ms, term: 4, moves: 0, made_at };
+        for (term, steady_ms, is_known) in [(4, NOW_MS, true), (5, NOW_MS + 3000, false)] {
+            let mut progress = Progress { term, steady_ms, ..Progress::default() };
+            progress.clock.moves = 1;
+            let mut keeper = Timekeeper::default();
+            keeper.advance(Duration::from_secs(3), &progress);
+            keeper.record_own_batch(stamp, &progress);
+            assert_eq!((keeper.steady_ms(), keeper.is_known), (NOW_MS + 3000, is_known));
+        }
     }
 
     #[test]
