@@ -16,7 +16,7 @@ run() {
   if have "$1"; then "$@" || code=1; else not_checked "$1 $2: install $1, or micromamba"; fi
 }
 
-shell=(.ci/* scripts/* tools/*.sh tests/*.sh tests/*/*.sh examples/*/*.sh cluster/debian/post*)
+shell=(.ci/* scripts/* tools/*.sh tests/support/*.sh tests/e2e/*/*.sh examples/*/*.sh cluster/debian/post*)
 if [ "${1:-}" = --fix ]; then
   run cargo fmt --all
   run ruff check --fix-only --quiet
@@ -32,7 +32,7 @@ run biome ci --error-on-warnings
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml
-run git apply --check tests/upgrade/next.patch
+run git apply --check tests/e2e/upgrade/next.patch
 run mdbook build
 run cargo-deny --locked check bans licenses sources
 # Fetched apart from the check, to tell an unreachable network from an advisory.

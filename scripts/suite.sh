@@ -11,10 +11,10 @@ export PYTHONDONTWRITEBYTECODE=1
 # A command that runs pytest in namespaces of its own, if a suite needs them.
 isolated=()
 
-# Runs tests/$1 in the virtual environment target/$1. The nodes are started by the Python client's test support.
+# Runs tests/e2e/$1 in the virtual environment target/$1. The nodes are started by the Python client's test support.
 pytest_in() {
-  [ ! -e "tests/$1/requirements.txt" ] || python_install "$target/$1" "tests/$1/requirements.txt"
-  "${isolated[@]}" "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/$1" "${@:2}"
+  [ ! -e "tests/e2e/$1/requirements.txt" ] || python_install "$target/$1" "tests/e2e/$1/requirements.txt"
+  "${isolated[@]}" "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/e2e/$1" "${@:2}"
 }
 
 # One file at a time: each starts nodes.
@@ -70,8 +70,8 @@ case $suite in
     CHROMIUM_BIN=${CHROMIUM_BIN:-$(type -P chromium || type -P chromium-browser || type -P google-chrome)} ||
       { not_checked "the web page: install Chromium, or set CHROMIUM_BIN" && exit; }
     export CHROMIUM_BIN
-    npm_install tests/ui
-    [ $# != 0 ] || set -- tests/ui/*.test.js
+    npm_install tests/e2e/ui
+    [ $# != 0 ] || set -- tests/e2e/ui/*.test.js
     node_test "$@"
     ;;
   chaos)
@@ -97,8 +97,8 @@ case $suite in
       LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} pytest_in shipper "$@"
     ;;
   volume)
-    python_install "$target/volume" tests/volume/requirements.txt
-    PATH=$target/volume/bin:$PATH python3 tests/volume/three_days.py "$@"
+    python_install "$target/volume" tests/e2e/volume/requirements.txt
+    PATH=$target/volume/bin:$PATH python3 tests/e2e/volume/three_days.py "$@"
     ;;
   bucket)
     conda_install bucket minio-server=2025.01.20.14.49.07 duckdb-{cli,extension-httpfs}=1.5.1 ||
@@ -114,17 +114,17 @@ case $suite in
   install)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the installation page: the test needs root, on Debian" && exit; fi
     scripts/package.sh deb
-    TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) unshare --net python3 -m unittest discover tests/install "$@"
+    TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) unshare --net python3 -m unittest discover tests/e2e/install "$@"
     ;;
   year)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the test of a year: it needs root, on Debian" && exit; fi
     npm_install clients/js
     isolated=(unshare --net --mount --pid --kill-child --mount-proc)
-    PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s -o "pythonpath=tests/install tools/compare" "$@"
+    PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s -o "pythonpath=tests/e2e/install tools/compare" "$@"
     ;;
   helm)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the Helm chart: the test needs root, on Debian" && exit; fi
-    source tests/helm/tools.sh
+    source tests/e2e/helm/tools.sh
     isolated=(unshare --net --mount --pid --cgroup --ipc --uts --kill-child --mount-proc catatonit --)
     pytest_in helm "$@"
     ;;

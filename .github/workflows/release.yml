@@ -30,7 +30,7 @@ jobs:
           version=$(cargo pkgid | sed 's/.*[#@]//')
           test "$GITHUB_REF_NAME" = "v$version"
       - run: scripts/release.sh
-      - run: tests/release/run.sh target/dist
+      - run: tests/e2e/release/run.sh target/dist
       - uses: actions/upload-artifact@v4
         with:
           name: dist

@@ -92,13 +92,13 @@ fn every_request_and_reply_with_content_has_a_valid_seed() {
     }
 }
 
-/// The samples of all releases. See `tests/formats/README.md`.
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
+/// The samples of all releases. See `tests/data/formats/README.md`.
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
 /// Each line contains a seed's target, its name, and its bytes in hexadecimal.
 const SAMPLES: &str = "messages.txt";
 
 #[test]
-#[ignore = "writes tests/formats"]
+#[ignore = "writes tests/data/formats"]
 fn write_samples() {
     let path = format!("{RELEASES}/{}/{SAMPLES}", env!("CARGO_PKG_VERSION"));
     let mut file = fs::File::create_new(path).unwrap();

@@ -14,5 +14,5 @@ mod objects;
 mod operations;
 mod resilience;
 mod support;
-#[path = "../vectors/mod.rs"]
+#[path = "../support/vectors.rs"]
 mod vectors;

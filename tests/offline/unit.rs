@@ -1,4 +1,4 @@
-//! Settings of the systemd unit that look harmless, and break a node. `tests/systemd/run.sh` runs the unit, but
+//! Settings of the systemd unit that look harmless, and break a node. `tests/e2e/systemd/run.sh` runs the unit, but
 //! takes too long for every change.
 
 use tallykeep_cli::exit;

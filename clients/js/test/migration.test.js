@@ -116,7 +116,7 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
   t.after(() => rm(home, { recursive: true, force: true }));
   const repository = join(home, "tallykeep");
   await mkdir(repository);
-  const variables = { FIXTURE: resolve("../../../tests/installed.sh") };
+  const variables = { FIXTURE: resolve("../../../tests/support/installed.sh") };
   /** Runs the page's block that contains `text`. Queries print all their entries as JSON. */
   const runBlock = async (text, own) => {
     const program = `tallykeep() { [ "$1" != query ] || set -- "$@" --all --json; "$FIXTURE" "$CLUSTER" run "$@"; }`;

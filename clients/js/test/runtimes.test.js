@@ -22,7 +22,7 @@ import { startWorker } from "./support/workerd.js";
 
 const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
 const read = (path) => readFile(resolve(path), "utf8");
-const { setup, scenarios } = JSON.parse(await read("../../../tests/scenarios.json"));
+const { setup, scenarios } = JSON.parse(await read("../../../tests/data/scenarios.json"));
 
 const cluster = await installCluster(test, 3, "--wrangler", resolve("../../../cluster/wrangler.toml"));
 for (const command of setup) await cluster.run(...command);

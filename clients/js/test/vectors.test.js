@@ -1,4 +1,4 @@
-/** The cases on which the server and all clients must agree: tests/vectors.json of the repository. */
+/** The cases on which the server and all clients must agree: tests/data/vectors.json of the repository. */
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
@@ -28,7 +28,7 @@ const EXPANSIONS = {
   $number: Number,
 };
 const vectors = JSON.parse(
-  await readFile(new URL("../../../tests/vectors.json", import.meta.url), "utf8"),
+  await readFile(new URL("../../../tests/data/vectors.json", import.meta.url), "utf8"),
   (_, value) => {
     const [name] = Object.keys(value ?? {});
     return name?.startsWith("$") ? EXPANSIONS[name](value[name]) : value;

@@ -34,7 +34,7 @@ def url(cluster: InstalledCluster) -> str:
 
 
 def test_every_program_is_a_sample() -> None:
-    # tests/litellm runs the module for the proxy.
+    # tests/e2e/litellm runs the module for the proxy.
     assert len(SAMPLES) == README.count("```python") - 1 == 11
     assert all(any(text in code for code, _ in SAMPLES) for text in COUNTED)
 

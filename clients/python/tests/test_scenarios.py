@@ -1,4 +1,4 @@
-"""The scenarios of ``tests/scenarios.json``, which all clients must pass."""
+"""The scenarios of ``tests/data/scenarios.json``, which all clients must pass."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.installed import InstalledCluster
 from tallykeep import Check, Limit, TallykeepError
 from test_cluster import some
 
-FILE = json.loads((ROOT / "tests/scenarios.json").read_text())
+FILE = json.loads((ROOT / "tests/data/scenarios.json").read_text())
 
 
 def to_snake_case(name: str) -> str:

@@ -1,4 +1,4 @@
-"""The cases of ``tests/vectors.json``, on which the server and all clients must agree."""
+"""The cases of ``tests/data/vectors.json``, on which the server and all clients must agree."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def expanded(fields: dict[str, Any]) -> Any:
     return fields
 
 
-VECTORS = json.loads((ROOT / "tests/vectors.json").read_text(), object_hook=expanded)
+VECTORS = json.loads((ROOT / "tests/data/vectors.json").read_text(), object_hook=expanded)
 
 
 def cases(section: str) -> pytest.MarkDecorator:

@@ -58,7 +58,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// These tests need the repository's `tests/vectors.json`, just as the other tests in that directory need its server.
+/// These tests need the repository's `tests/data/vectors.json`, just as the other tests in that directory need its server.
 #[cfg(test)]
 #[path = "../tests/unit/mod.rs"]
 mod tests;

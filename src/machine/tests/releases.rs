@@ -1,5 +1,5 @@
 //! A Raft log that a release has written still produces the same state, so both builds can run in one cluster. See
-//! `tests/formats/README.md` at the repository's root.
+//! `tests/data/formats/README.md` at the repository's root.
 
 #![allow(clippy::disallowed_types, reason = "the test reads files, but the machine does not")]
 
@@ -16,7 +16,7 @@ use super::golden::run_scripts;
 use super::memory::Memory;
 use crate::{Batch, Machine, VERSION_MAX};
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/formats");
 const FILE: &str = "raft-logs.json.gz";
 
 /// The batches that one golden script has applied, and the resulting state hash, in hexadecimal.
@@ -54,7 +54,7 @@ fn the_raft_logs_of_a_release_produce_the_same_state_hashes() {
 }
 
 #[test]
-#[ignore = "writes tests/formats"]
+#[ignore = "writes tests/data/formats"]
 fn write_samples() {
     // A script may use a version that no release has defined yet.
     let is_released = |batch: &Batch| Batch::decode(&batch.encode(), VERSION_MAX).is_ok();

@@ -1,4 +1,4 @@
-//! Outside witnesses cosign the ledger. `tests/evidence` has a witness that we did not write.
+//! Outside witnesses cosign the ledger. `tests/e2e/evidence` has a witness that we did not write.
 
 use std::sync::{Arc, Mutex};
 

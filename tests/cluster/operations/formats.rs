@@ -1,4 +1,4 @@
-//! What this build does with the files that releases have written. See `tests/formats/README.md`.
+//! What this build does with the files that releases have written. See `tests/data/formats/README.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use super::exchanges::{Exchange, store_samples};
 use crate::audit::archive::wait_having;
 use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
 
 /// The contents of `responses.json`.
 #[derive(Serialize, Deserialize)]
@@ -195,7 +195,7 @@ async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
 }
 
 #[tokio::test]
-#[ignore = "writes tests/formats"]
+#[ignore = "writes tests/data/formats"]
 async fn write_samples() {
     write_samples_to(&current_release()).await;
 }

@@ -1,4 +1,4 @@
-//! Backups that the nodes make by themselves, in a directory. `tests/evidence/test_backups.py` has those in a bucket.
+//! Backups that the nodes make by themselves, in a directory. `tests/e2e/evidence/test_backups.py` has those in a bucket.
 
 use std::collections::BTreeSet;
 use std::fs;

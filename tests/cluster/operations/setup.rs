@@ -1,4 +1,4 @@
-//! `tallykeep init` and `join`, with a directory and two ports for each machine. `tests/install` has real hosts, and
+//! `tallykeep init` and `join`, with a directory and two ports for each machine. `tests/e2e/install` has real hosts, and
 //! load.
 
 use std::ffi::OsStr;
@@ -594,7 +594,7 @@ async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
 }
 
 #[tokio::test]
-#[ignore = "writes tests/formats"]
+#[ignore = "writes tests/data/formats"]
 async fn write_samples() {
     write_samples_to(&current_release()).await;
 }

@@ -110,9 +110,9 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     assert!(complaint.contains("node_too_old"), "{complaint}");
 }
 
-/// Upgrades to the build with `tests/upgrade/next.patch`, rolls back, and upgrades again, all under load.
+/// Upgrades to the build with `tests/e2e/upgrade/next.patch`, rolls back, and upgrades again, all under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the second build that tests/upgrade/run.sh makes"]
+#[ignore = "needs the second build that tests/e2e/upgrade/run.sh makes"]
 async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
     let old = env::var_os("TALLYKEEP_OLD_BIN").unwrap_or(env!("CARGO_BIN_EXE_tallykeep").into());
     let new = env::var_os("TALLYKEEP_NEXT_BIN").expect("TALLYKEEP_NEXT_BIN");

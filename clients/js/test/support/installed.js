@@ -1,4 +1,4 @@
-/** A cluster with TLS and tokens, as `init` and `join` install it. See tests/installed.sh. */
+/** A cluster with TLS and tokens, as `init` and `join` install it. See tests/support/installed.sh. */
 
 import { execFile } from "node:child_process";
 import { randomUUID } from "node:crypto";
@@ -10,7 +10,7 @@ import { promisify } from "node:util";
 
 import { createFetch } from "#transport";
 
-const FIXTURE = fileURLToPath(new URL("../../../../tests/installed.sh", import.meta.url));
+const FIXTURE = fileURLToPath(new URL("../../../../tests/support/installed.sh", import.meta.url));
 
 /** Installs `count` machines, with ids from 1. `options` go to `init`. `context.after` removes the cluster. */
 export async function installCluster(context, count = 1, ...options) {

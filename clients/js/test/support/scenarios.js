@@ -1,4 +1,4 @@
-/** Runs a scenario of tests/scenarios.json. It imports nothing, because it also runs in workerd, Deno and Bun. */
+/** Runs a scenario of tests/data/scenarios.json. It imports nothing, because it also runs in workerd, Deno and Bun. */
 
 /** The calls that take `ctx`. */
 const DECISIONS = ["check", "checkAll", "reserve", "reserveAll"];

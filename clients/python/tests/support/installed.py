@@ -1,4 +1,4 @@
-"""A cluster with TLS and tokens, as `init` and `join` install it. See tests/installed.sh."""
+"""A cluster with TLS and tokens, as `init` and `join` install it. See tests/support/installed.sh."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class InstalledCluster:
 
     def call(self, *arguments: object) -> str:
         """Runs a command of the fixture, which must succeed."""
-        command = [str(one) for one in (ROOT / "tests/installed.sh", self.folder, *arguments)]
+        command = [str(one) for one in (ROOT / "tests/support/installed.sh", self.folder, *arguments)]
         return subprocess.check_output(command, text=True, env=os.environ | self._settings).strip()
 
 

@@ -12,7 +12,7 @@ mod reservations;
 mod scenarios;
 #[cfg(feature = "rustls")]
 mod tls;
-#[path = "../../../../tests/vectors/mod.rs"]
+#[path = "../../../../tests/support/vectors.rs"]
 mod vectors;
 mod wait;
 mod waiting;

@@ -1,4 +1,4 @@
-//! A cluster with TLS and tokens, as `init` and `join` install it. See `tests/installed.sh` in the repository's root.
+//! A cluster with TLS and tokens, as `init` and `join` install it. See `tests/support/installed.sh` in the repository's root.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     fn command(&self, line: &str) -> Command {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/installed.sh");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/support/installed.sh");
         let mut command = Command::new(script);
         command.arg(self.folder.path()).args(line.split(' '));
         command.env("TALLYKEEP_BIN", binary()).stdin(Stdio::null());

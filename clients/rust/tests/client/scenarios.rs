@@ -1,4 +1,4 @@
-//! Runs `tests/scenarios.json` of the repository, which every client must pass.
+//! Runs `tests/data/scenarios.json` of the repository, which every client must pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tallykeep_client::{
 
 use crate::nodes::Cluster;
 
-const SCENARIOS: &str = include_str!("../../../../tests/scenarios.json");
+const SCENARIOS: &str = include_str!("../../../../tests/data/scenarios.json");
 const LONG: Duration = Duration::from_secs(60);
 
 /// One caller in a scenario.

@@ -1,7 +1,7 @@
-//! Tests of the code without I/O, with a test clock. Most cases are in `tests/vectors.json`.
+//! Tests of the code without I/O, with a test clock. Most cases are in `tests/data/vectors.json`.
 
 mod counts;
-#[path = "../../../../tests/vectors/mod.rs"]
+#[path = "../../../../tests/support/vectors.rs"]
 mod vectors;
 
 use std::time::{Duration, SystemTime};

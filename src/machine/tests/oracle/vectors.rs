@@ -1,6 +1,6 @@
-//! Checks that the machine decides like the clients' in-process fallback, for the cases in `tests/vectors.json`.
+//! Checks that the machine decides like the clients' in-process fallback, for the cases in `tests/data/vectors.json`.
 
-#[path = "../../../../tests/vectors/mod.rs"]
+#[path = "../../../../tests/support/vectors.rs"]
 #[allow(dead_code, reason = "these cases have no long values")]
 mod file;
 

@@ -1,6 +1,6 @@
 /**
  * Takes README's screenshot from a real cluster, and saves a picture of every view in target/ui for review:
- * scripts/suite.sh ui tests/ui/screenshots.js
+ * scripts/suite.sh ui tests/e2e/ui/screenshots.js
  */
 
 import assert from "node:assert/strict";

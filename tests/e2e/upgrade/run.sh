@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 #
-# A rolling upgrade under load: [TALLYKEEP_OLD_BIN=PROGRAM] tests/upgrade/run.sh
+# A rolling upgrade under load: [TALLYKEEP_OLD_BIN=PROGRAM] tests/e2e/upgrade/run.sh
 #
 # Builds the working tree with next.patch, which adds one command, and upgrades a cluster to that build. The cluster starts
 # with TALLYKEEP_OLD_BIN (an absolute path), or else with the unpatched working tree.
 
-source "$(dirname "$0")/../../scripts/lib.sh"
+source "$(dirname "$0")/../../../scripts/lib.sh"
 
 # Outside the repository, cargo finds neither this workspace nor its configuration.
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
 git ls-files -z --cached --others --exclude-standard | tar --null --files-from=- --ignore-failed-read -c | tar -C "$sources" -x
-git -C "$sources" apply tests/upgrade/next.patch
+git -C "$sources" apply tests/e2e/upgrade/next.patch
 
 mkdir -p "$target/upgrade" "$tools"
 ln -sfn "$tools" "$target/upgrade/tools"

@@ -1,6 +1,6 @@
 #!/bin/bash
 #
-# Runs as root in the virtual machine of tests/systemd/run.sh, and uses the package as docs/operations/install.md and
+# Runs as root in the virtual machine of tests/e2e/systemd/run.sh, and uses the package as docs/operations/install.md and
 # package.md say.
 # Each check begins where the one before has ended, so the first that fails ends the run.
 

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 #
-# The Debian package under a real systemd, in a virtual machine: tests/systemd/run.sh [PACKAGE]
+# The Debian package under a real systemd, in a virtual machine: tests/e2e/systemd/run.sh [PACKAGE]
 #
-# Boots a minimal Debian, in which tests/systemd/checks.sh installs the package and uses it as the manual says.
+# Boots a minimal Debian, in which tests/e2e/systemd/checks.sh installs the package and uses it as the manual says.
 # Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
 #
 # Needs root, on Debian for amd64. Nothing is installed: qemu, the kernel and the machine's files are fetched from this
 # machine's apt sources into target/tools, once. The journal and the console of the last run are in target/systemd.
 
 package=${1:+$(realpath "$1")}
-source "$(dirname "$0")/../../scripts/lib.sh"
+source "$(dirname "$0")/../../../scripts/lib.sh"
 
 timeout_s=3600
 # What the package and the checks need. Not procps, which a minimal Debian lacks.
@@ -50,7 +50,7 @@ make_disk() {
   local root=$run/root
   cp -a "$debian/root" "$root"
   mkdir "$root/test"
-  cp tests/systemd/checks.sh "$root/test/"
+  cp tests/e2e/systemd/checks.sh "$root/test/"
   cp "$package" "$root/test/tallykeep.deb"
   cp "$prometheus" "$root/usr/local/bin/"
   # A program that was linked with libraries outside the system's, such as a prebuilt RocksDB, needs them there too.

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 /// A section of the file.
 pub(crate) fn section(name: &str) -> Value {
     let mut folders = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let read = |folder: &std::path::Path| std::fs::read(folder.join("tests/vectors.json")).ok();
+    let read = |folder: &std::path::Path| std::fs::read(folder.join("tests/data/vectors.json")).ok();
     let file = folders.find_map(read).expect("the tests run in the repository");
     serde_json::from_slice::<Value>(&file).expect("the file is JSON")[name].take()
 }

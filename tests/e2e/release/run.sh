@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 #
-# The files of scripts/release.sh: tests/release/run.sh [FOLDER]
+# The files of scripts/release.sh: tests/e2e/release/run.sh [FOLDER]
 #
 # Builds them, unless a folder with them is named. The archives' and the packages' programs for both architectures then
 # form one cluster, each under qemu, on an early processor and with only glibc 2.28. Nothing is installed on this machine.
 
 dist=${1:+$(realpath "$1")}
-source "$(dirname "$0")/../../scripts/lib.sh"
+source "$(dirname "$0")/../../../scripts/lib.sh"
 
 [ -n "$dist" ] || scripts/release.sh
 cd "${dist:-$target/dist}"

@@ -5,7 +5,7 @@
 # Each is taken apart or installed in a folder of its own, and its program runs a node that answers a check. Nothing is
 # installed on this machine.
 
-source "$(dirname "$0")/../../scripts/lib.sh"
+source "$(dirname "$0")/../../../scripts/lib.sh"
 
 umoci=$(debian_program umoci usr/bin/umoci) || not_checked "the container image: install umoci"
 scripts/package.sh deb npm ${umoci:+image}

@@ -2,20 +2,20 @@
 #
 # The fixture of all application tests: a cluster as `tallykeep init` and `join` install it, with TLS and tokens.
 #
-#   tests/installed.sh DIR create COUNT [OPTION...]   installs COUNT machines; the options go to `init`
-#   tests/installed.sh DIR replace ID                 joins a new machine in place of ID, and prints the new id
-#   tests/installed.sh DIR run ARGUMENT...            runs `tallykeep` as the operator
-#   tests/installed.sh DIR leader                     prints the leader's id
-#   tests/installed.sh DIR signal ID NAME             sends a signal; after KILL or TERM, waits for the node to exit
-#   tests/installed.sh DIR start ID...                starts stopped nodes, and waits until they are ready
-#   tests/installed.sh DIR destroy                    kills all nodes, and removes DIR
+#   tests/support/installed.sh DIR create COUNT [OPTION...]   installs COUNT machines; the options go to `init`
+#   tests/support/installed.sh DIR replace ID                 joins a new machine in place of ID, and prints the new id
+#   tests/support/installed.sh DIR run ARGUMENT...            runs `tallykeep` as the operator
+#   tests/support/installed.sh DIR leader                     prints the leader's id
+#   tests/support/installed.sh DIR signal ID NAME             sends a signal; after KILL or TERM, waits for the node to exit
+#   tests/support/installed.sh DIR start ID...                starts stopped nodes, and waits until they are ready
+#   tests/support/installed.sh DIR destroy                    kills all nodes, and removes DIR
 #
 # A machine is the directory DIR/ID and a loopback address of its own, so no root is needed. `create` also writes DIR/ca.crt,
 # DIR/operator.token and DIR/ID/endpoint. Variables such as TALLYKEEP__RETENTION reach the nodes as settings.
 
 set -euo pipefail
 
-program=${TALLYKEEP_BIN:-$(dirname "$0")/../target/debug/tallykeep}
+program=${TALLYKEEP_BIN:-$(dirname "$0")/../../target/debug/tallykeep}
 dir=$(realpath "$1")
 unset TALLYKEEP_URL TALLYKEEP_ENDPOINT TALLYKEEP_TOKEN
 export TALLYKEEP_CA=$dir/ca.crt TALLYKEEP_TOKEN_FILE=$dir/operator.token
