@@ -1,7 +1,7 @@
 //! The HTTP API on three real processes: every endpoint, bound and error, on every node.
 //!
-//! The expected responses come from SPEC sections 2 and 3 and from the guide. They are written out as bytes, so a
-//! change of the program cannot change them.
+//! The expected responses are those that the manual documents. They are written as literals, so a change to the program
+//! cannot change them.
 
 mod checks;
 mod errors;
@@ -9,6 +9,6 @@ mod exports;
 mod logs;
 mod objects;
 mod operators;
-mod outsiders;
 mod queries;
+mod untrusted_text;
 mod web_pages;

@@ -1,4 +1,4 @@
-//! `tallykeep bench` against three real nodes: the summary accounts for every request, and matches
+//! Tests `tallykeep bench` against three real nodes: the summary accounts for every request, and matches
 //! the cluster's state.
 
 use std::net::TcpListener;
@@ -22,17 +22,17 @@ async fn bench(cluster: &TestCluster, arguments: &[&str]) -> Value {
     summary
 }
 
-/// A number of a summary, by its JSON pointer.
+/// Returns the number at a JSON pointer in `summary`.
 fn number(summary: &Value, pointer: &str) -> u64 {
     let value = summary.pointer(pointer).and_then(Value::as_u64);
     value.unwrap_or_else(|| panic!("no number at {pointer}: {summary}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_mix_is_accounted_for() {
+async fn bench_summary_accounts_for_every_request() {
     let cluster = TestCluster::start().await;
 
-    // Few identifiers with a low limit, so the number of admitted requests is known.
+    // With few identifiers and a low limit, the number of admitted requests is known in advance.
     let arguments = ["--requests-total", "2000", "--connections", "32", "--identifiers", "10"];
     let limit = ["--limit", "50/24h", "--distribution", "sequential"];
     let checks = bench(&cluster, &[&arguments[..], &limit].concat()).await;
@@ -52,7 +52,7 @@ async fn each_mix_is_accounted_for() {
         assert_eq!(entry["details"].to_string().len(), 300, "{entry}");
     }
 
-    // All operations together, at a fixed rate.
+    // Run a mix of all operations at a fixed rate.
     let arguments = ["--requests-total", "900", "--mix", "check=3,log=2,query=1", "--rate", "600"];
     let zipf = ["--distribution", "zipf", "--identifiers", "50"];
     let mixed = bench(&cluster, &[&arguments[..], &zipf].concat()).await;
@@ -71,8 +71,9 @@ async fn each_mix_is_accounted_for() {
 }
 
 #[tokio::test]
-async fn unreachable_endpoints_are_reported() {
-    let free = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its number");
+async fn bench_reports_unreachable_endpoints() {
+    let free =
+        TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("a local address");
     let endpoint = format!("http://{free}");
     let (code, stdout, stderr) = run(&["bench", "--endpoint", &endpoint]).output().await;
     assert_eq!((code, stdout.as_str()), (Some(3), ""));

@@ -8,12 +8,12 @@ use serde_json::json;
 
 const LIMITS: &str = r#"{ name = "LIMITS", class_name = "RateLimiter" }"#;
 const LOG: &str = r#"{ name = "LOG", class_name = "AuditLogger" }"#;
-const FIRST: &str = r#"
+const MIGRATION_V1: &str = r#"
 [[migrations]]
 tag = "v1"
 new_classes = ["RateLimiter", "AuditLogger"]
 "#;
-const SECOND: &str = r#"
+const MIGRATION_V2: &str = r#"
 [[migrations]]
 tag = "v2"
 deleted_classes = ["AuditLogger"]
@@ -25,42 +25,42 @@ fn write(path: &Path, bindings: &[&str], migrations: &[&str]) {
     fs::write(path, text).expect("a file");
 }
 
-/// A migration that deletes a class keeps its objects: no configuration file deletes an audit log.
+/// Editing a configuration file must never delete an audit log.
 #[tokio::test]
-async fn a_migration_deletes_no_objects() {
+async fn wrangler_migration_that_deletes_a_class_keeps_its_objects() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
-    write(&wrangler, &[LIMITS, LOG], &[FIRST]);
+    write(&wrangler, &[LIMITS, LOG], &[MIGRATION_V1]);
     let setting = format!("wrangler = {:?}", wrangler.display().to_string());
     let mut cluster = TestCluster::start_as(Setup::single(&setting)).await;
     let entry = r#"{"type":"t","action":"a"}"#;
     let id = cluster.api().log_at(1, "/do/LOG/name/2024-01-15/log", entry).await;
     cluster.terminate(1).await;
 
-    write(&wrangler, &[LIMITS, LOG], &[FIRST, SECOND]);
+    write(&wrangler, &[LIMITS, LOG], &[MIGRATION_V1, MIGRATION_V2]);
     let config = cluster.config(1).display().to_string();
-    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("v2") && complaint.contains("AuditLogger"), "{complaint}");
+    let (code, _, stderr) = run(&["serve", "--config", &config]).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("v2") && stderr.contains("AuditLogger"), "{stderr}");
 
-    write(&wrangler, &[LIMITS], &[FIRST, SECOND]);
+    write(&wrangler, &[LIMITS], &[MIGRATION_V1, MIGRATION_V2]);
     cluster.start_node(1).await;
     cluster.api().check(1, "u", 1, 60_000).await.assert_allowed(1, 0);
     cluster.api().get(1, "/export").await.problem(404, "not_found");
     cluster.terminate(1).await;
 
-    write(&wrangler, &[LIMITS, LOG], &[FIRST]);
+    write(&wrangler, &[LIMITS, LOG], &[MIGRATION_V1]);
     cluster.start_node(1).await;
     let export = cluster.api().get(1, "/do/LOG/name/2024-01-15/export").await.json();
     assert_eq!(export["entries"][0]["id"], json!(id));
 }
 
-/// With other bindings, a node would have counts and logs of its own: each limit would be there twice.
+/// A node with different bindings would keep separate counts and logs, so clients could use each limit twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
+async fn node_with_mismatched_bindings_rejects_requests() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
-    write(&wrangler, &[LIMITS, LOG], &[FIRST]);
+    write(&wrangler, &[LIMITS, LOG], &[MIGRATION_V1]);
     let setting = format!("wrangler = {:?}", wrangler.display().to_string());
     let mut cluster = TestCluster::start_as(Setup::with(&setting)).await;
     let api = cluster.api().clone();
@@ -76,14 +76,14 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         }
         cluster.restart(3);
         let check = json!({"identifier": "u", "config": {"requests": 3, "windowMs": 600_000}});
-        wait_until("node 3 says why it refuses, and node 1 warns", async || {
+        wait_until("node 3 reports the mismatch, and node 1 warns", async || {
             let response = api.try_post(3, "/check", check.to_string()).await;
             let response = response.map_err(|error| error.to_string())?;
             assert_eq!(response.status, 503, "{}", response.text());
             let warnings = api.get(1, "/admin/cluster").await.text();
-            let is_said = response.text().contains("the cluster to gate-RateLimiter")
+            let is_reported = response.text().contains("the cluster to gate-RateLimiter")
                 && warnings.contains("binds /check to gate-RateLimiter, and node 3 to");
-            if is_said { Ok(()) } else { Err(response.text() + &warnings) }
+            if is_reported { Ok(()) } else { Err(response.text() + &warnings) }
         })
         .await;
         for path in ["/readyz", "/export"] {
@@ -97,13 +97,13 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
-    // With one voter against one, what was agreed stays.
+    // If the only two voters disagree, the cluster keeps its current bindings.
     cluster.kill(3);
     cluster.reconfigure(3, &setting, "# no wrangler file");
     cluster.restart(3);
     wait_until("node 2 is removed", async || {
-        let (code, _, said) = cluster.command("members remove 2").await;
-        if code == Some(0) { Ok(()) } else { Err(said) }
+        let (code, _, stderr) = cluster.command("members remove 2").await;
+        if code == Some(0) { Ok(()) } else { Err(stderr) }
     })
     .await;
     cluster.kill(2);
@@ -114,7 +114,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
     .await;
     api.check(3, "u", 3, 600_000).await.problem(503, "no_leader");
 
-    // A change that is meant takes effect when a majority has it.
+    // New bindings take effect once a majority of the voters is configured with them.
     cluster.kill(1);
     cluster.reconfigure(1, &setting, "");
     cluster.restart(1);

@@ -17,49 +17,49 @@ use tempfile::TempDir;
 use crate::support::Ports;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// Those of `cluster/node*.toml`.
+/// The ports that `cluster/node*.toml` configures.
 const PORTS: [u16; 6] = [7001, 7002, 7003, 7101, 7102, 7103];
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f-]{27}";
-/// What else differs from run to run: request ids, times, and durations.
+/// Matches the other values that differ between runs: request ids, times and durations.
 const VOLATILE: &str =
     r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter(?:Ms)?":|retry-after: )\d+|elapsed .*"#;
 
 #[test]
 fn every_command_of_the_guide_works_as_shown() {
     let summary = fs::read_to_string(format!("{ROOT}/docs/SUMMARY.md")).unwrap();
-    let mut reader = Reader::new();
+    let mut shell = GuideShell::new();
     for page in Regex::new(r"guide/\S+\.md").unwrap().find_iter(&summary) {
-        follow(&format!("{ROOT}/docs/{}", page.as_str()), &mut reader);
+        run_page(&format!("{ROOT}/docs/{}", page.as_str()), &mut shell);
     }
-    assert!(!reader.ids.is_empty(), "the guide's examples were not found");
+    assert!(!shell.ids.is_empty(), "the guide's examples were not found");
 }
 
-fn follow(path: &str, reader: &mut Reader) {
+fn run_page(path: &str, shell: &mut GuideShell) {
     let page = fs::read_to_string(path).unwrap();
     let mut updated = page.clone();
     for Example { commands, output } in examples(&page) {
-        let printed = reader.run(&commands);
+        let printed = shell.run(&commands);
         let Some(shown) = output else {
             let is_unchecked = commands.contains("curl") && !commands.contains("curl -f");
             assert!(!is_unchecked, "{path}: show the output, or use curl -f:\n{commands}");
             continue;
         };
-        let printed = reader.with_the_pages_ids(&shown, printed);
+        let printed = shell.substitute_guide_ids(&shown, printed);
         if matches(&shown, &printed) {
             continue;
         }
-        let below = |output: &str| format!("{commands}```\n```text\n{output}\n```");
+        let render_example = |output: &str| format!("{commands}```\n```text\n{output}\n```");
         let may_update = env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1");
         assert!(
-            may_update && updated.contains(&below(&shown)),
+            may_update && updated.contains(&render_example(&shown)),
             "{path}:\n{commands}\nprinted:\n{printed}\n\ninstead of:\n{shown}"
         );
-        updated = updated.replace(&below(&shown), &below(&printed));
+        updated = updated.replace(&render_example(&shown), &render_example(&printed));
     }
     if updated != page {
         fs::write(path, updated).unwrap();
     }
-    let errors = reader.run("! grep -E ' ERROR |panicked' cluster/data/*.log\n");
+    let errors = shell.run("! grep -E ' ERROR |panicked' cluster/data/*.log\n");
     assert_eq!(errors, "", "{path}: a node has logged an error");
 }
 
@@ -105,20 +105,20 @@ fn matches(shown: &str, printed: &str) -> bool {
 }
 
 /// A shell in a copy of the repository. Dropping it stops the nodes that the guide has started.
-struct Reader {
+struct GuideShell {
     home: TempDir,
     ports: Ports,
-    /// Each id on the pages, and the one that this run got instead.
+    /// Pairs of an id that the guide shows and the corresponding id in this run.
     ids: Vec<(String, String)>,
 }
 
-impl Reader {
+impl GuideShell {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
-        let reader = Self { home, ports: Ports::reserve(PORTS.len()), ids: Vec::new() };
-        let (root, copy) = (Path::new(ROOT), reader.repository());
+        let shell = Self { home, ports: Ports::reserve(PORTS.len()), ids: Vec::new() };
+        let (root, copy) = (Path::new(ROOT), shell.repository());
         fs::create_dir_all(copy.join("cluster")).unwrap();
-        // Real files, or the scripts would find and wipe the developer's own cluster.
+        // Copy the scripts. Through a symlink, they would find and wipe the developer's own cluster.
         assert!(
             Command::new("cp")
                 .arg("-r")
@@ -133,16 +133,16 @@ impl Reader {
             let from = entry.unwrap().path();
             let to = copy.join(from.strip_prefix(root).unwrap());
             if from.extension().is_some_and(|extension| extension == "toml") {
-                fs::write(to, reader.translate(&fs::read_to_string(from).unwrap())).unwrap();
+                fs::write(to, shell.translate(&fs::read_to_string(from).unwrap())).unwrap();
             } else if !from.ends_with("data") {
                 symlink(from, to).unwrap();
             }
         }
-        // Where the guide expects the program.
+        // Link the binary to the path at which the guide expects it.
         fs::create_dir_all(copy.join("target/debug")).unwrap();
         symlink(env!("CARGO_BIN_EXE_tallykeep"), copy.join("target/debug/tallykeep")).unwrap();
-        fs::write(reader.home.path().join("variables"), "").unwrap();
-        reader
+        fs::write(shell.home.path().join("variables"), "").unwrap();
+        shell
     }
 
     fn repository(&self) -> PathBuf {
@@ -162,15 +162,16 @@ impl Reader {
             .fold(text.into_owned(), |text, (shown, real)| text.replace(shown, real))
     }
 
-    /// Remembers which real ids the shown ones stand for, and puts the shown ones into `printed`.
-    fn with_the_pages_ids(&mut self, shown: &str, printed: String) -> String {
+    /// Records which real id corresponds to each id in `shown`, and replaces the real ids in `printed` with the
+    /// guide's.
+    fn substitute_guide_ids(&mut self, shown: &str, printed: String) -> String {
         let uuid = Regex::new(UUID).unwrap();
         let pairs = uuid.find_iter(shown).zip(uuid.find_iter(&printed));
         self.ids.extend(pairs.map(|(shown, real)| (shown.as_str().into(), real.as_str().into())));
         self.ids.iter().fold(printed, |text, (shown, real)| text.replace(real, shown))
     }
 
-    /// Returns the standard output of commands that must succeed. Variables last until the next call.
+    /// Runs commands that must succeed, and returns their standard output. Shell variables persist between calls.
     fn run(&self, commands: &str) -> String {
         let commands = self.translate(commands);
         let output =
@@ -186,7 +187,7 @@ impl Reader {
             .args(["-c", script])
             .current_dir(self.repository())
             .env_clear()
-            // The second is for a program that was built with a shared RocksDB.
+            // A binary that links RocksDB dynamically needs `LD_LIBRARY_PATH`.
             .envs(env::vars().filter(|(name, _)| name == "PATH" || name == "LD_LIBRARY_PATH"))
             .env("HOME", self.home.path())
             .env("TALLYKEEP_BIN", env!("CARGO_BIN_EXE_tallykeep"))
@@ -195,7 +196,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for GuideShell {
     fn drop(&mut self) {
         let logs = self.bash(
             "for node in 1 2 3; do scripts/cluster.sh kill $node; done; cat cluster/data/*.log",

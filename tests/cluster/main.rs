@@ -1,6 +1,6 @@
-//! The program as its users run it: real nodes, their processes and their disks.
+//! Black-box tests that run the program as real node processes with real data directories.
 //!
-//! One binary, so that the database is linked once. cargo-nextest runs each test in its own process, two at a time.
+//! All tests are in one binary, so that RocksDB is linked once. cargo-nextest runs each test in its own process.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the test runner reads the output")]
 
 mod api;

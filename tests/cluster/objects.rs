@@ -9,19 +9,19 @@ use crate::support::{Api, TestCluster, check_body, run};
 
 const WINDOW_MS: u64 = 3_600_000;
 
-/// A check with its own limit.
-fn a_check(identifier: &str, type_: Option<&str>, requests: u64) -> String {
+/// Returns the body of a check with an inline limit.
+fn typed_check_body(identifier: &str, type_: Option<&str>, requests: u64) -> String {
     let config = json!({"requests": requests, "windowMs": WINDOW_MS});
     json!({"identifier": identifier, "type": type_, "config": config}).to_string()
 }
 
-/// Percent-encoded, every byte.
-fn encoded(text: &str) -> String {
+/// Percent-encodes every byte of `text`.
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// All objects of a list, page by page.
-async fn listed(api: &Api, query: &str) -> Vec<Value> {
+/// Returns all objects that match `query`, following the cursor through every page.
+async fn list_objects(api: &Api, query: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), None::<String>);
     loop {
         let from = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
@@ -43,19 +43,20 @@ fn names(objects: &[Value]) -> BTreeSet<String> {
 async fn objects_are_listed_by_prefix_page_by_page() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api().clone();
-    let odd = ["100%", "a/b c", "ü:日本", "::1", "wix", "wix:", "é?&#+"];
-    let mut expected: BTreeSet<String> = odd.iter().map(|name| (*name).to_owned()).collect();
-    for name in odd {
-        let path = format!("/do/RATE_LIMITER/name/{}/check", encoded(name));
+    let unusual_names = ["100%", "a/b c", "ü:日本", "::1", "wix", "wix:", "é?&#+"];
+    let mut expected: BTreeSet<String> =
+        unusual_names.iter().map(|name| (*name).to_owned()).collect();
+    for name in unusual_names {
+        let path = format!("/do/RATE_LIMITER/name/{}/check", percent_encode(name));
         api.post(1, &path, check_body(name, 5, WINDOW_MS)).await.assert_allowed(5, 4);
     }
     for number in 0..40_u64 {
         let identifier = format!("10.0.0.{number}");
-        let body = a_check(&identifier, Some("wix"), 5);
+        let body = typed_check_body(&identifier, Some("wix"), 5);
         api.post(1, "/check", body).await.assert_allowed(5, 4);
         expected.insert(format!("wix:{identifier}"));
     }
-    let all = listed(&api, "binding=RATE_LIMITER&limit=7").await;
+    let all = list_objects(&api, "binding=RATE_LIMITER&limit=7").await;
     let ids: Vec<_> = all.iter().map(|object| object["id"].as_str().expect("an id")).collect();
     assert!(ids.is_sorted() && ids.iter().collect::<BTreeSet<_>>().len() == ids.len());
     assert!(names(&all).is_superset(&expected), "{:?}", names(&all));
@@ -73,8 +74,8 @@ async fn objects_are_listed_by_prefix_page_by_page() {
     }
 
     for prefix in ["wix:", "wix", "100%", "a/", "ü:", ":", "é?&#+", "nobody"] {
-        let query = format!("binding=RATE_LIMITER&limit=9&prefix={}", encoded(prefix));
-        let found = names(&listed(&api, &query).await);
+        let query = format!("binding=RATE_LIMITER&limit=9&prefix={}", percent_encode(prefix));
+        let found = names(&list_objects(&api, &query).await);
         let wanted = expected.iter().filter(|name| name.starts_with(prefix)).cloned();
         assert_eq!(found, wanted.collect(), "{prefix}");
     }
@@ -92,35 +93,36 @@ async fn objects_are_listed_by_prefix_page_by_page() {
     api.get(1, "/admin/objects?binding=NONE").await.problem(404, "not_found");
 }
 
-/// The contents of an object, by its name and by its id, on every node: cells that are only in memory, an object that
-/// is known only by its id, one with many identifiers, and a shard.
+/// Reads objects by name and by id on every node. This covers counts that are only in memory, an object without a known
+/// name, an object with several identifiers, and a log shard.
 #[tokio::test]
-async fn an_object_is_shown_as_it_is_stored() {
+async fn object_inspection_returns_the_stored_contents() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    api.post(1, "/check", a_check("u", Some("wix"), 5)).await.assert_allowed(5, 4);
+    api.post(1, "/check", typed_check_body("u", Some("wix"), 5)).await.assert_allowed(5, 4);
     let path = "/admin/objects/RATE_LIMITER/name/wix%3Au";
-    let shown = api.get_json(2, path).await;
-    let id = shown["id"].as_str().expect("an id").to_owned();
-    assert_eq!((&shown["name"], &shown["keys"]), (&json!("wix:u"), &json!(1)));
-    let start = shown["storage"][0]["value"]["windowStart"].as_u64().expect("a time");
+    let contents = api.get_json(2, path).await;
+    let id = contents["id"].as_str().expect("an id").to_owned();
+    assert_eq!((&contents["name"], &contents["keys"]), (&json!("wix:u"), &json!(1)));
+    let start = contents["storage"][0]["value"]["windowStart"].as_u64().expect("a time");
     let row =
         |count| json!([{"key": "ratelimit:u", "value": {"count": count, "windowStart": start}}]);
-    assert_eq!((&shown["storage"], &shown["cursor"]), (&row(1), &Value::Null));
+    assert_eq!((&contents["storage"], &contents["cursor"]), (&row(1), &Value::Null));
     // The next request to any node shows each admitted check.
     for count in 2..=5 {
-        api.post(count % 3 + 1, "/check", a_check("u", Some("wix"), 5))
+        api.post(count % 3 + 1, "/check", typed_check_body("u", Some("wix"), 5))
             .await
             .assert_allowed(5, 5 - count);
         for node in api.ids() {
-            let shown = api.get_json(node, &format!("/admin/objects/RATE_LIMITER/id/{id}")).await;
-            assert_eq!((&shown["storage"], &shown["name"]), (&row(count), &json!("wix:u")));
+            let contents =
+                api.get_json(node, &format!("/admin/objects/RATE_LIMITER/id/{id}")).await;
+            assert_eq!((&contents["storage"], &contents["name"]), (&row(count), &json!("wix:u")));
         }
     }
 
-    // An object that is known only by its id, because no request has named it.
-    let shown = api.get_json(1, "/admin/limiters/RATE_LIMITER/name/secret").await;
-    let secret = shown["id"].as_str().expect("an id").to_owned();
+    // This object is known only by its id, because no write has used its name.
+    let contents = api.get_json(1, "/admin/limiters/RATE_LIMITER/name/secret").await;
+    let secret = contents["id"].as_str().expect("an id").to_owned();
     let by_id = format!("/do/RATE_LIMITER/id/{secret}/check");
     for identifier in ["b", "a", "é"] {
         api.post(3, &by_id, check_body(identifier, 5, WINDOW_MS)).await.assert_allowed(5, 4);
@@ -129,15 +131,15 @@ async fn an_object_is_shown_as_it_is_stored() {
     let objects = list["objects"].as_array().expect("objects");
     let unnamed = objects.iter().find(|object| object["id"] == json!(secret)).expect("listed");
     assert_eq!((&unnamed["name"], &unnamed["keys"]), (&Value::Null, &json!(3)));
-    // 64 bytes for each key, and the identifiers.
+    // The size is 64 bytes per key plus the lengths of the identifiers.
     assert_eq!((&unnamed["bytes"], &unnamed["alarmTime"]), (&json!(3 * 64 + 4), &Value::Null));
     let (mut keys, mut cursor) = (Vec::new(), String::new());
     for node in api.ids() {
         let path = format!("/admin/objects/RATE_LIMITER/id/{secret}?limit=1{cursor}");
-        let shown = api.get_json(node, &path).await;
-        assert!(shown["bytes"].is_u64() && shown["alarmTime"].is_u64(), "{shown}");
-        keys.push(shown["storage"][0]["key"].as_str().expect("a key").to_owned());
-        cursor = match shown["cursor"].as_str() {
+        let contents = api.get_json(node, &path).await;
+        assert!(contents["bytes"].is_u64() && contents["alarmTime"].is_u64(), "{contents}");
+        keys.push(contents["storage"][0]["key"].as_str().expect("a key").to_owned());
+        cursor = match contents["cursor"].as_str() {
             Some(cursor) => format!("&cursor={cursor}"),
             None => String::new(),
         };
@@ -149,8 +151,8 @@ async fn an_object_is_shown_as_it_is_stored() {
 
     // A shard shows its entries as they were logged.
     let entry = api.log_at(2, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
-    let shown = api.get_json(3, "/admin/objects/AUDIT_LOGGER/name/a").await;
-    let stored = &shown["storage"][0];
+    let contents = api.get_json(3, "/admin/objects/AUDIT_LOGGER/name/a").await;
+    let stored = &contents["storage"][0];
     assert_eq!(stored["key"], format!("log:{}:{entry}", stored["value"]["timestamp"]));
 
     api.get(1, "/admin/objects/RATE_LIMITER/name/nobody").await.problem(404, "not_found");
@@ -187,7 +189,7 @@ async fn limiter_state_matches_check_responses() {
     }
     // Without a policy, the count and the end of the window are known, but no limit.
     let reset_ms =
-        api.post(1, "/check", a_check("own", Some("gamma"), 9)).await.assert_allowed(9, 8);
+        api.post(1, "/check", typed_check_body("own", Some("gamma"), 9)).await.assert_allowed(9, 8);
     let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
     let counted = &state["limits"][0];
     assert_eq!((&counted["count"], &counted["limit"]), (&json!(1), &Value::Null));
@@ -199,21 +201,22 @@ async fn limiter_state_matches_check_responses() {
     api.get(1, "/admin/limiters/AUDIT_LOGGER/name/2024-01-15").await.problem(404, "not_found");
 }
 
-/// Each node knows its own denials, of single checks and in batches. The command adds them up.
+/// Each node tracks its own denials, of both single and batched checks. The command adds them up.
 #[tokio::test]
 async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     for node in api.ids() {
         for number in 0..node * 2 {
-            let response = api.post(node, "/check", a_check("often", Some("wix"), 0)).await;
+            let response =
+                api.post(node, "/check", typed_check_body("often", Some("wix"), 0)).await;
             assert_eq!(response.status, 429, "{number}");
         }
     }
-    let item: Value = serde_json::from_str(&a_check("batch", None, 0)).expect("JSON");
+    let item: Value = serde_json::from_str(&typed_check_body("batch", None, 0)).expect("JSON");
     let batch = json!({"checks": [item, item, item]}).to_string();
     assert_eq!(api.post(2, "/check/batch", batch).await.status, 200);
-    api.post(2, "/check", a_check("fine", None, 5)).await.assert_allowed(5, 4);
+    api.post(2, "/check", typed_check_body("fine", None, 5)).await.assert_allowed(5, 4);
     for node in api.ids() {
         let top = api.get_json(node, "/admin/limiters/top?binding=RATE_LIMITER").await;
         assert_eq!(top["node"], node);
@@ -228,9 +231,9 @@ async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
         let words: Vec<_> = words.split(' ').collect();
         run(&[&words[..], &endpoints].concat()).output().await
     };
-    let (code, out, err) = command("objects top").await;
-    assert_eq!(code, Some(0), "{err}");
-    let lines: Vec<_> = out.lines().skip(1).collect();
+    let (code, stdout, stderr) = command("objects top").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let lines: Vec<_> = stdout.lines().skip(1).collect();
     assert_eq!(
         lines,
         [
@@ -244,12 +247,13 @@ async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
 /// After a refund, the next check is admitted on every node. The window
 /// stays the same. With an idempotency key, a refund counts once. It cannot exceed the count.
 #[tokio::test]
-async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
+async fn refund_is_visible_to_the_next_check_on_every_node() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let body =
         |amount: u64| json!({"identifier": "u", "type": "wix", "amount": amount}).to_string();
-    let check = async |node: u64| api.post(node, "/check", a_check("u", Some("wix"), 3)).await;
+    let check =
+        async |node: u64| api.post(node, "/check", typed_check_body("u", Some("wix"), 3)).await;
     let mut reset_ms = 0;
     for remaining in (0..3).rev() {
         reset_ms = check(1).await.assert_allowed(3, remaining);
@@ -257,7 +261,7 @@ async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
     for node in api.ids() {
         check(node).await.assert_denied(3);
         assert_eq!(api.post(node % 3 + 1, "/refund", body(1)).await.text(), r#"{"refunded":1}"#);
-        assert_eq!(check(node).await.assert_allowed(3, 0), reset_ms, "the window stays");
+        assert_eq!(check(node).await.assert_allowed(3, 0), reset_ms, "the window is unchanged");
     }
 
     // A refund that is sent twice counts once.
@@ -266,13 +270,13 @@ async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
     assert_eq!((first.status, first.header("idempotency-replayed")), (200, ""));
     check(2).await.assert_allowed(3, 1);
     for node in api.ids() {
-        let again = refund(node, 2).await;
-        assert_eq!((again.text(), again.header("idempotency-replayed")), (first.text(), "true"));
+        let retry = refund(node, 2).await;
+        assert_eq!((retry.text(), retry.header("idempotency-replayed")), (first.text(), "true"));
     }
     refund(2, 1).await.problem(422, "idempotency_key_reused");
     check(3).await.assert_allowed(3, 0);
 
-    // More than the count gives back the count, and leaves the window. A charge also counts beyond the limit.
+    // A refund is capped at the current count and does not move the window. A charge is counted even beyond the limit.
     assert_eq!(api.post(2, "/refund", body(100)).await.text(), r#"{"refunded":3}"#);
     assert_eq!(api.post(3, "/refund", body(1)).await.text(), r#"{"refunded":0}"#);
     let charge = json!({"identifier": "u", "type": "wix", "cost": 5,
@@ -283,10 +287,11 @@ async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
     check(3).await.assert_allowed(3, 0);
     let path = "/do/RATE_LIMITER/name/wix%3Au/refund";
     assert_eq!(api.post(1, path, body(1)).await.text(), r#"{"refunded":1}"#);
-    let nobody = json!({"identifier": "nobody", "amount": 1}).to_string();
-    assert_eq!(api.post(1, "/refund", nobody).await.text(), r#"{"refunded":0}"#);
+    let unknown = json!({"identifier": "nobody", "amount": 1}).to_string();
+    assert_eq!(api.post(1, "/refund", unknown).await.text(), r#"{"refunded":0}"#);
 
-    // A name without a count is reported. It is rejected once a policy defines the valid names.
+    // A refund for an unknown limit name is reported as unmatched. It is rejected once a policy defines the valid
+    // names.
     let misspelt = json!({"identifier": "u", "type": "chat", "amount": {"tokns": 1}}).to_string();
     let response = api.post(1, "/refund", misspelt.clone()).await;
     assert_eq!(response.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);
@@ -309,58 +314,60 @@ async fn a_refunded_cost_is_allowed_by_the_next_check_on_every_node() {
     cluster.assert_equal_state().await;
 }
 
-/// The command, as an operator uses it.
 #[tokio::test]
-async fn the_command_lists_and_shows() {
+async fn objects_command_lists_and_inspects_objects() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..5 {
-        api.post(1, "/check", a_check(&format!("u{number}"), Some("wix"), 5))
+        api.post(1, "/check", typed_check_body(&format!("u{number}"), Some("wix"), 5))
             .await
             .assert_allowed(5, 4);
     }
     let list = "objects list --binding RATE_LIMITER --name-prefix wix:";
-    let (code, out, err) = cluster.command(&format!("{list} --all")).await;
-    assert_eq!((code, out.lines().count()), (Some(0), 6), "{out}{err}");
-    assert!(out.lines().skip(1).all(|line| line.starts_with("wix:u")), "{out}");
-    let (_, out, err) = cluster.command(&format!("{list} --max 2 --json")).await;
-    let page: Value = serde_json::from_str(&out).expect("JSON");
-    assert_eq!(page["objects"].as_array().expect("objects").len(), 2, "{err}");
-    let cursor = page["cursor"].as_str().expect("there are more");
-    let (_, out, _) = cluster.command(&format!("{list} --cursor {cursor}")).await;
-    assert_eq!(out.lines().count(), 4, "{out}");
+    let (code, stdout, stderr) = cluster.command(&format!("{list} --all")).await;
+    assert_eq!((code, stdout.lines().count()), (Some(0), 6), "{stdout}{stderr}");
+    assert!(stdout.lines().skip(1).all(|line| line.starts_with("wix:u")), "{stdout}");
+    let (_, stdout, stderr) = cluster.command(&format!("{list} --max 2 --json")).await;
+    let page: Value = serde_json::from_str(&stdout).expect("JSON");
+    assert_eq!(page["objects"].as_array().expect("objects").len(), 2, "{stderr}");
+    let cursor = page["cursor"].as_str().expect("a cursor");
+    let (_, stdout, _) = cluster.command(&format!("{list} --cursor {cursor}")).await;
+    assert_eq!(stdout.lines().count(), 4, "{stdout}");
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
-    let (code, out, err) = cluster.command("objects list").await;
-    let (limiters, logs) = out.split_once("AUDIT_LOGGER:\n").expect("each binding");
-    assert_eq!((code, limiters.matches("\nwix:u").count()), (Some(0), 5), "{out}{err}");
-    assert!(logs.contains("\n20"), "{out}");
+    let (code, stdout, stderr) = cluster.command("objects list").await;
+    let (limiters, logs) = stdout.split_once("AUDIT_LOGGER:\n").expect("each binding");
+    assert_eq!((code, limiters.matches("\nwix:u").count()), (Some(0), 5), "{stdout}{stderr}");
+    assert!(logs.contains("\n20"), "{stdout}");
     let id = page["objects"][0]["id"].as_str().expect("an id");
-    let (_, _, err) = cluster.command(&format!("objects get {id} --binding RATE_LIMITER")).await;
-    assert!(err.contains("use --object-id"), "{err}");
+    let (_, _, stderr) = cluster.command(&format!("objects get {id} --binding RATE_LIMITER")).await;
+    assert!(stderr.contains("use --object-id"), "{stderr}");
 
-    let out = cluster.command_ok("objects get wix:u1 --binding RATE_LIMITER").await;
-    assert!(out.contains("ratelimit:u1  {\"count\":1,\"windowStart\":"), "{out}");
-    let out = cluster.command_ok("objects limiter wix:u1 --binding RATE_LIMITER").await;
-    assert!(out.contains("type        wix\n"), "{out}");
-    assert!(out.contains("/1h") && out.contains("  1      -          -          2"), "{out}");
+    let stdout = cluster.command_ok("objects get wix:u1 --binding RATE_LIMITER").await;
+    assert!(stdout.contains("ratelimit:u1  {\"count\":1,\"windowStart\":"), "{stdout}");
+    let stdout = cluster.command_ok("objects limiter wix:u1 --binding RATE_LIMITER").await;
+    assert!(stdout.contains("type        wix\n"), "{stdout}");
+    assert!(
+        stdout.contains("/1h") && stdout.contains("  1      -          -          2"),
+        "{stdout}"
+    );
     api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 100, "windowMs": WINDOW_MS}}))
         .await;
-    let (_, out, _) = cluster.command("objects limiter wix:u1 --binding RATE_LIMITER").await;
-    assert!(out.contains("\n100/1h  1      100        99         2"), "{out}");
-    let (code, out, err) = cluster.command("refund u1 --type wix --amount 1").await;
-    assert_eq!((code, out.as_str()), (Some(0), "refunded 1\n"), "{err}");
-    let (code, _, err) = cluster.command("refund u1 --type wix --amount day=5").await;
-    assert_eq!((code, err.contains("unknown_limit")), (Some(4), true), "{err}");
-    let (code, out, _) = cluster.command("refund u1 --type other --amount day=5").await;
+    let (_, stdout, _) = cluster.command("objects limiter wix:u1 --binding RATE_LIMITER").await;
+    assert!(stdout.contains("\n100/1h  1      100        99         2"), "{stdout}");
+    let (code, stdout, stderr) = cluster.command("refund u1 --type wix --amount 1").await;
+    assert_eq!((code, stdout.as_str()), (Some(0), "refunded 1\n"), "{stderr}");
+    let (code, _, stderr) = cluster.command("refund u1 --type wix --amount day=5").await;
+    assert_eq!((code, stderr.contains("unknown_limit")), (Some(4), true), "{stderr}");
+    let (code, stdout, _) = cluster.command("refund u1 --type other --amount day=5").await;
     let unmatched = "refunded 0; [\"day\"] have no count, or need the scope billing\n";
-    assert_eq!((code, out.as_str()), (Some(0), unmatched));
-    let (code, _, err) = cluster.command("refund u1 --type wix --amount -1").await;
-    assert_eq!(code, Some(2), "{err}");
-    let (code, out, err) = cluster.command("charge u1 --type wix --cost 150").await;
-    assert_eq!((code, out.contains("remaining      0\n")), (Some(0), true), "{err}");
-    let out = cluster.command_ok("objects bindings").await;
-    assert!(out.contains("RATE_LIMITER  RateLimiter  5"), "{out}");
-    let (code, _, err) = cluster.command("objects get nobody --binding RATE_LIMITER").await;
-    assert_eq!(code, Some(4), "{err}");
-    assert!(err.contains("not_found"), "{err}");
+    assert_eq!((code, stdout.as_str()), (Some(0), unmatched));
+    let (code, _, stderr) = cluster.command("refund u1 --type wix --amount -1").await;
+    assert_eq!(code, Some(2), "{stderr}");
+    let (code, stdout, stderr) = cluster.command("charge u1 --type wix --cost 150").await;
+    assert_eq!((code, stdout.contains("remaining      0\n")), (Some(0), true), "{stderr}");
+    let stdout = cluster.command_ok("objects bindings").await;
+    assert!(stdout.contains("RATE_LIMITER  RateLimiter  5"), "{stdout}");
+    let (code, _, stderr) = cluster.command("objects get nobody --binding RATE_LIMITER").await;
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("not_found"), "{stderr}");
 }

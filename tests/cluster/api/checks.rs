@@ -1,4 +1,4 @@
-//! `POST /check` and `POST /reset`.
+//! Tests `POST /check` and `POST /reset`.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +14,14 @@ const MINUTE_MS: u64 = 60_000;
 async fn limits_are_enforced_and_reported_as_documented() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    a_window_is_counted_down_on_all_nodes(&api).await;
-    a_reset_forgets(&api).await;
-    any_content_type_is_taken(&api).await;
-    exactly_the_limit_is_allowed_at_once(&api).await;
+    all_nodes_count_against_the_same_window(&api).await;
+    reset_clears_the_count(&api).await;
+    any_content_type_is_accepted(&api).await;
+    concurrent_checks_admit_exactly_the_limit(&api).await;
     cluster.assert_equal_state().await;
 }
 
-async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
+async fn all_nodes_count_against_the_same_window(api: &Api) {
     let first = api.check(1, "user-123", 4, MINUTE_MS).await.assert_allowed(4, 3);
     for (node, remaining) in [(2, 2), (3, 1), (1, 0)] {
         let reset_ms = api.check(node, "user-123", 4, MINUTE_MS).await.assert_allowed(4, remaining);
@@ -29,12 +29,12 @@ async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
     }
     for node in api.ids() {
         let (reset_ms, seconds) = api.check(node, "user-123", 4, MINUTE_MS).await.assert_denied(4);
-        assert_eq!(reset_ms, first, "a refused request does not move the window");
+        assert_eq!(reset_ms, first, "a denied request does not move the window");
         assert!((1..=60).contains(&seconds), "{seconds}");
     }
 }
 
-async fn a_reset_forgets(api: &Api) {
+async fn reset_clears_the_count(api: &Api) {
     let reset = |node, body: &str| {
         let body = body.to_owned();
         async move {
@@ -56,7 +56,7 @@ async fn a_reset_forgets(api: &Api) {
     }
 }
 
-async fn any_content_type_is_taken(api: &Api) {
+async fn any_content_type_is_accepted(api: &Api) {
     let body = r#" {"more":[{"identifier":1}],"config":{"x":null,"windowMs":60000,"requests":9},
         "identifier":"content"} "#;
     let types = ["application/json", "text/plain;charset=UTF-8", "application/xml", "", "nonsense"];
@@ -64,11 +64,11 @@ async fn any_content_type_is_taken(api: &Api) {
         let request = api.request(Method::POST, 2, "/check").header("content-type", kind);
         Response::fetch(request.body(body)).await.expect("a response").assert_allowed(9, remaining);
     }
-    // Without a content type.
+    // A request without a content type is accepted too.
     api.post(2, "/check", body).await.assert_allowed(9, 3);
 }
 
-async fn exactly_the_limit_is_allowed_at_once(api: &Api) {
+async fn concurrent_checks_admit_exactly_the_limit(api: &Api) {
     let mut checks = JoinSet::new();
     for number in 0..200u64 {
         let api = api.clone();
@@ -76,35 +76,35 @@ async fn exactly_the_limit_is_allowed_at_once(api: &Api) {
         checks.spawn(async move { api.post(number % 3 + 1, "/check", body).await });
     }
     let mut remaining = BTreeSet::new();
-    let mut refused = 0;
+    let mut denied = 0;
     for response in checks.join_all().await {
         if response.status == 429 {
             response.assert_denied(50);
-            refused += 1;
+            denied += 1;
             continue;
         }
-        let left = response.json()["remaining"].as_u64().expect("a remaining");
+        let left = response.json()["remaining"].as_u64().expect("a remaining count");
         response.assert_allowed(50, left);
-        assert!(remaining.insert(left), "two checks were told {left}");
+        assert!(remaining.insert(left), "two checks both reported {left} remaining");
     }
     assert_eq!(remaining, (0..50).collect());
-    assert_eq!(refused, 150);
+    assert_eq!(denied, 150);
 }
 
 /// The next check on any node sees what another node has acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_denial_is_never_stale() {
+async fn no_node_returns_a_stale_denial_after_a_reset_or_a_raised_limit() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let reset = json!({"identifier": "full"}).to_string();
     api.check(1, "full", 1, 60 * MINUTE_MS).await.assert_allowed(1, 0);
-    for (resets, checks) in (0..9).map(|round| (1 + round % 3, 1 + round / 3)) {
-        assert_eq!(api.post(resets, "/reset", reset.clone()).await.status, 200);
-        api.check(checks, "full", 1, 60 * MINUTE_MS).await.assert_allowed(1, 0);
+    for (reset_node, check_node) in (0..9).map(|round| (1 + round % 3, 1 + round / 3)) {
+        assert_eq!(api.post(reset_node, "/reset", reset.clone()).await.status, 200);
+        api.check(check_node, "full", 1, 60 * MINUTE_MS).await.assert_allowed(1, 0);
         // A higher limit allows one more request, even after denials under the lower limit.
-        let other = 1 + resets % 3;
+        let other = 1 + reset_node % 3;
         api.check(other, "full", 1, 60 * MINUTE_MS).await.assert_denied(1);
-        api.check(resets, "full", 2, 60 * MINUTE_MS).await.assert_allowed(2, 0);
+        api.check(reset_node, "full", 2, 60 * MINUTE_MS).await.assert_allowed(2, 0);
         api.check(other, "full", 2, 60 * MINUTE_MS).await.assert_denied(2);
     }
 }

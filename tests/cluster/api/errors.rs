@@ -1,4 +1,4 @@
-//! Rejected requests: every bound, just inside and just outside, on every node. They change nothing.
+//! Tests values just inside and just outside every bound, on every node. A rejected request must change nothing.
 
 use std::time::Duration;
 
@@ -10,59 +10,59 @@ use tokio::time::timeout;
 
 use crate::support::{Api, Response, TestCluster};
 
-/// SPEC section 2: identifiers and names.
+/// The documented maximum size of an identifier or a name.
 const NAME_BYTES_MAX: usize = 512;
-/// SPEC section 2: a body.
+/// The documented maximum size of a request body.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
-/// SPEC section 2: details.
+/// The documented maximum size of an entry's details.
 const DETAILS_BYTES_MAX: usize = 256 * 1024;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_requests_get_a_reason_and_change_nothing() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    // One entry and one limiter, which must be unchanged at the end.
+    // Create one entry and one limiter, which must be unchanged at the end.
     let id = api.log(1, r#"{"type":"only","action":"one"}"#).await;
     api.check(1, "u", 2, 600_000).await.assert_allowed(2, 1);
 
     for node in api.ids() {
-        no_such_route(api, node).await;
-        no_such_method(api, node).await;
-        no_json(api, node).await;
-        no_check(api, node).await;
-        no_reset(api, node).await;
-        no_entry(api, node).await;
-        no_query(api, node).await;
-        no_export(api, node).await;
-        too_large(api, node).await;
+        unknown_routes_are_rejected(api, node).await;
+        unsupported_methods_are_rejected(api, node).await;
+        malformed_json_is_rejected(api, node).await;
+        invalid_checks_are_rejected(api, node).await;
+        invalid_resets_are_rejected(api, node).await;
+        invalid_entries_are_rejected(api, node).await;
+        invalid_queries_are_rejected(api, node).await;
+        invalid_exports_are_rejected(api, node).await;
+        oversized_bodies_are_rejected(api, node).await;
     }
-    just_inside(api).await;
+    largest_valid_values_are_accepted(api).await;
 
     let log = api.query(2, &json!({"type": "only"})).await;
     assert_eq!((&log["count"], &log["entries"][0]["id"]), (&json!(1), &json!(id)));
     let log = api.query(3, &json!({"type": "t"})).await;
-    assert_eq!(log["count"], 0, "a refused entry is not there: {log}");
+    assert_eq!(log["count"], 0, "a rejected entry was stored: {log}");
     api.check(3, "u", 2, 600_000).await.assert_allowed(2, 0);
     cluster.assert_equal_state().await;
 }
 
-/// Asserts that `POST path` with `body` is a problem of `status` and `code` whose detail has `part`.
+/// Asserts that `POST path` with `body` fails with status 400, the error `code`, and a detail that contains `part`.
 async fn assert_rejected(api: &Api, node: u64, path: &str, body: &str, code: &str, part: &str) {
     let response = api.post(node, path, body.to_owned()).await;
-    let shown: String = body.chars().take(200).collect();
-    assert_eq!(response.status, 400, "{path} {shown}: {}", response.text());
+    let excerpt: String = body.chars().take(200).collect();
+    assert_eq!(response.status, 400, "{path} {excerpt}: {}", response.text());
     let detail = response.problem(400, code);
-    assert!(detail.contains(part), "{path} {shown}: {detail}");
+    assert!(detail.contains(part), "{path} {excerpt}: {detail}");
 }
 
-async fn no_such_route(api: &Api, node: u64) {
+async fn unknown_routes_are_rejected(api: &Api, node: u64) {
     for path in ["/", "/nothing", "/check/", "/Check", "/do/RATE_LIMITER/check", "/admin", "/do"] {
         api.get(node, path).await.problem(404, "not_found");
         api.post(node, path, "{}").await.problem(404, "not_found");
     }
 }
 
-async fn no_such_method(api: &Api, node: u64) {
+async fn unsupported_methods_are_rejected(api: &Api, node: u64) {
     let methods = [Method::GET, Method::PUT, Method::DELETE, Method::PATCH, Method::POST];
     let routes = [
         ("/check", "POST"),
@@ -79,19 +79,19 @@ async fn no_such_method(api: &Api, node: u64) {
         ("/readyz", "GET"),
         ("/admin/cluster", "GET"),
     ];
-    for (path, taken) in routes {
-        for method in methods.iter().filter(|method| method.as_str() != taken) {
+    for (path, allowed_method) in routes {
+        for method in methods.iter().filter(|method| method.as_str() != allowed_method) {
             let response = Response::fetch(api.request(method.clone(), node, path)).await;
             let response = response.expect("a response");
             response.problem(405, "method_not_allowed");
             let allow: Vec<_> = response.header("allow").split(',').map(str::trim).collect();
-            assert!(allow.contains(&taken), "{method} {path}: {allow:?}");
+            assert!(allow.contains(&allowed_method), "{method} {path}: {allow:?}");
             assert!(!allow.contains(&method.as_str()), "{method} {path}: {allow:?}");
         }
     }
 }
 
-async fn no_json(api: &Api, node: u64) {
+async fn malformed_json_is_rejected(api: &Api, node: u64) {
     let bodies =
         ["", " ", "{", "null", "[]", "7", "\"x\"", "{}}", "{\"a\":}", "{'a':1}", "\u{feff}{}"];
     for path in ["/check", "/reset", "/log", "/query", "/do/AUDIT_LOGGER/name/a/log"] {
@@ -103,7 +103,7 @@ async fn no_json(api: &Api, node: u64) {
     response.problem(400, "malformed_json");
 }
 
-async fn no_check(api: &Api, node: u64) {
+async fn invalid_checks_are_rejected(api: &Api, node: u64) {
     let long = "x".repeat(NAME_BYTES_MAX + 1);
     let wide = "é".repeat(NAME_BYTES_MAX / 2) + "x";
     let config = r#""config":{"requests":1,"windowMs":1000}"#;
@@ -153,26 +153,28 @@ async fn no_check(api: &Api, node: u64) {
     ] {
         assert_rejected(api, node, "/check", body, code, part).await;
     }
-    for wrong in ["-1", "1.5", "1.0", "1e2", "\"2\"", "true", "null", "9007199254740992", "1e400"] {
+    for invalid in ["-1", "1.5", "1.0", "1e2", "\"2\"", "true", "null", "9007199254740992", "1e400"]
+    {
         let body =
-            format!(r#"{{"identifier":"u","config":{{"requests":{wrong},"windowMs":1000}}}}"#);
-        // A JSON parser cannot hold 1e400.
-        let code = if wrong == "1e400" { "malformed_json" } else { "invalid_field" };
-        let part = if wrong == "1e400" { "" } else { "from 0 to 9007199254740991" };
+            format!(r#"{{"identifier":"u","config":{{"requests":{invalid},"windowMs":1000}}}}"#);
+        // The JSON parser cannot represent 1e400, so it fails before the field is validated.
+        let code = if invalid == "1e400" { "malformed_json" } else { "invalid_field" };
+        let part = if invalid == "1e400" { "" } else { "from 0 to 9007199254740991" };
         assert_rejected(api, node, "/check", &body, code, part).await;
     }
     let missing = r#"{"identifier":"u","config":{"requests":1,"windowMs":null}}"#;
     assert_rejected(api, node, "/check", missing, "invalid_field", "missing field `windowMs`")
         .await;
-    for wrong in ["0", "-1", "1.5", "\"1000\"", "34560000001", "18446744073709551616"] {
-        let body = format!(r#"{{"identifier":"u","config":{{"requests":1,"windowMs":{wrong}}}}}"#);
+    for invalid in ["0", "-1", "1.5", "\"1000\"", "34560000001", "18446744073709551616"] {
+        let body =
+            format!(r#"{{"identifier":"u","config":{{"requests":1,"windowMs":{invalid}}}}}"#);
         let part = "config.windowMs";
         assert_rejected(api, node, "/check", &body, "invalid_field", part).await;
         assert_rejected(api, node, "/check", &body, "invalid_field", "from 1 to 34560000000").await;
     }
 }
 
-async fn no_reset(api: &Api, node: u64) {
+async fn invalid_resets_are_rejected(api: &Api, node: u64) {
     let long = "x".repeat(NAME_BYTES_MAX + 1);
     for (body, code, part) in [
         ("{}", "invalid_field", "identifier"),
@@ -185,8 +187,8 @@ async fn no_reset(api: &Api, node: u64) {
     }
 }
 
-/// Values that outsiders may have chosen are not rejected: see `outsiders.rs`.
-async fn no_entry(api: &Api, node: u64) {
+/// Values that end users may control are never rejected: see `untrusted_text.rs`.
+async fn invalid_entries_are_rejected(api: &Api, node: u64) {
     let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
     for (body, code, part) in [
         ("{}".to_owned(), "invalid_field", "type"),
@@ -203,7 +205,7 @@ async fn no_entry(api: &Api, node: u64) {
     }
 }
 
-async fn no_query(api: &Api, node: u64) {
+async fn invalid_queries_are_rejected(api: &Api, node: u64) {
     for (body, code, part) in [
         (r#"{"typ":"t"}"#, "invalid_field", "typ"),
         (r#"{"detail":{}}"#, "invalid_field", "detail"),
@@ -230,7 +232,7 @@ async fn no_query(api: &Api, node: u64) {
     }
 }
 
-async fn no_export(api: &Api, node: u64) {
+async fn invalid_exports_are_rejected(api: &Api, node: u64) {
     for (query, part) in [
         ("typ=a", "typ"),
         ("limit=1", "limit"),
@@ -256,41 +258,41 @@ async fn no_export(api: &Api, node: u64) {
     }
 }
 
-async fn too_large(api: &Api, node: u64) {
+async fn oversized_bodies_are_rejected(api: &Api, node: u64) {
     let padded = |body: &str| body.to_owned() + &" ".repeat(BODY_BYTES_MAX + 1 - body.len());
     for path in ["/check", "/reset", "/log", "/query", "/do/RATE_LIMITER/name/a/check"] {
         let response = api.post(node, path, padded(r#"{"type":"t","action":"a"}"#)).await;
         let detail = response.problem(413, "body_too_large");
         assert!(detail.contains("1048576"), "{detail}");
     }
-    // In chunks, without a `Content-Length`. The response comes after the whole body was read.
+    // A chunked body has no `Content-Length`, so the node must read it before it can respond.
     let chunks = (0..40).map(|_| Ok::<_, std::io::Error>(vec![b' '; 64 * 1024]));
     let chunked = Body::wrap_stream(futures_util::stream::iter(chunks));
     let request = api.request(Method::POST, node, "/log").body(chunked);
     Response::fetch(request).await.expect("a response").problem(413, "body_too_large");
-    no_leave_to_send(api, node).await;
+    oversized_body_is_rejected_before_it_is_sent(api, node).await;
 }
 
 /// A client that announces an oversized body with `Expect: 100-continue` gets a 413. It may already have started to
 /// send, so the connection cannot be reused: the response indicates this, and the connection is closed.
-async fn no_leave_to_send(api: &Api, node: u64) {
+async fn oversized_body_is_rejected_before_it_is_sent(api: &Api, node: u64) {
     let address = api.url(node).trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.expect("a connection");
     let head = format!(
         "POST /log HTTP/1.1\r\nhost: {address}\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
         BODY_BYTES_MAX + 1
     );
-    stream.write_all(head.as_bytes()).await.expect("the head is taken");
-    let mut answer = String::new();
-    let read = timeout(Duration::from_secs(30), stream.read_to_string(&mut answer)).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
-    assert!(answer.contains(r#""code":"body_too_large""#), "{answer}");
-    assert!(answer.to_lowercase().contains("\r\nconnection: close\r\n"), "{answer}");
-    read.expect("the connection ends").expect("and cleanly");
+    stream.write_all(head.as_bytes()).await.expect("the headers are sent");
+    let mut response = String::new();
+    let read = timeout(Duration::from_secs(30), stream.read_to_string(&mut response)).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    assert!(response.contains(r#""code":"body_too_large""#), "{response}");
+    assert!(response.to_lowercase().contains("\r\nconnection: close\r\n"), "{response}");
+    read.expect("the connection closes").expect("the close is clean");
 }
 
-/// The largest value of every field is accepted and returned whole.
-async fn just_inside(api: &Api) {
+/// The largest valid value of every field is accepted and returned without truncation.
+async fn largest_valid_values_are_accepted(api: &Api) {
     let name = "é".repeat(NAME_BYTES_MAX / 2);
     for (node, remaining) in api.ids().zip((0..3).rev()) {
         let config = json!({"requests": 3, "windowMs": 600_000});
@@ -314,7 +316,7 @@ async fn just_inside(api: &Api) {
         let response = api.post(node % 3 + 1, "/query", query).await.text();
         assert!(response.contains(&id) && response.contains(&details), "{node}");
     }
-    // An entry with much data outside of `details`.
+    // Fields outside `details` may fill almost the whole body.
     let start = r#"{"type":"large","action":"a","more":""#;
     let more = "x".repeat(BODY_BYTES_MAX - 20 * 1024);
     let id = api.log(1, format!("{start}{more}\"}}")).await;

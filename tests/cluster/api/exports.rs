@@ -1,4 +1,4 @@
-//! `GET /export`: JSON, NDJSON and CSV of more entries than fit into one chunk.
+//! Tests `GET /export` in JSON, NDJSON and CSV, with more entries than fit into one chunk.
 
 use std::io::read_to_string;
 
@@ -11,7 +11,7 @@ use crate::support::{Response, TestCluster, iso};
 const COUNT: usize = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exports_hold_every_entry_in_every_format() {
+async fn exports_contain_every_entry_in_every_format() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let entry = |number: usize| {
@@ -21,17 +21,17 @@ async fn exports_hold_every_entry_in_every_format() {
     let entries: Value = (0..COUNT).map(entry).collect();
     assert_eq!(api.post(1, "/log/batch", entries.to_string()).await.status, 200);
 
-    // One page with all entries, newest first. The export must have the same bytes.
+    // Query all entries as one page, newest first. The export must be identical to it.
     let text = api.post(1, "/query", r#"{"type":"many","limit":10000}"#).await.text();
     let page: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(page["count"], COUNT);
-    assert!(page.get("cursor").is_none(), "all of them are there");
+    assert!(page.get("cursor").is_none(), "all entries fit on one page");
     let entries = page["entries"].as_array().expect("entries");
     let mut numbers: Vec<_> = entries.iter().map(|entry| entry["clientId"].as_u64()).collect();
     numbers.sort_unstable();
-    assert!(numbers.into_iter().eq((0..COUNT as u64).map(Some)), "each entry once");
+    assert!(numbers.into_iter().eq((0..COUNT as u64).map(Some)), "each entry appears once");
 
-    assert_eq!(api.get(1, "/export?type=many").await.text(), text, "byte for byte");
+    assert_eq!(api.get(1, "/export?type=many").await.text(), text, "the export equals the query");
     let lines = api.get(1, "/export?format=ndjson&type=many&order=asc").await.text();
     let joined = lines.lines().rev().collect::<Vec<_>>().join(",");
     assert_eq!(format!(r#"{{"entries":[{joined}],"count":{COUNT}}}"#), text);
@@ -47,8 +47,8 @@ async fn exports_hold_every_entry_in_every_format() {
         assert_eq!(serde_json::from_str::<Value>(&row[6]).expect("JSON"), entry["details"]);
     }
 
-    let narrow = api.get(1, "/export?type=many&action=a7").await.json();
-    assert_eq!(narrow["count"], COUNT / 10);
+    let filtered = api.get(1, "/export?type=many&action=a7").await.json();
+    assert_eq!(filtered["count"], COUNT / 10);
 
     let request =
         api.request(Method::GET, 1, "/export?type=many").header("accept-encoding", "gzip");

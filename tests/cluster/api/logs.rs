@@ -1,4 +1,4 @@
-//! `POST /log`: entries are kept byte for byte, in the order of their ids.
+//! Tests `POST /log`: entries are kept byte for byte, in the order of their ids.
 
 use std::io::Write;
 
@@ -11,15 +11,15 @@ use uuid::Uuid;
 use crate::support::{Api, Response, TestCluster, now_ms};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_are_kept_whole_and_unaltered() {
+async fn logged_entries_are_stored_complete_and_unaltered() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     an_entry_is_acknowledged_and_found_as_documented(api).await;
-    what_log_shippers_send_is_logged_whole_or_rejected(api).await;
+    log_shipper_batches_are_accepted_or_rejected_as_a_whole(api).await;
 }
 
-/// The response of `/query` for the entries of a type, as text.
-async fn found(api: &Api, node: u64, kind: &str) -> String {
+/// Returns the text of the `/query` response for the entries of one type.
+async fn query_by_type(api: &Api, node: u64, kind: &str) -> String {
     let response = api.post(node, "/query", json!({"type": kind}).to_string()).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.header("content-type"), "application/json");
@@ -43,22 +43,26 @@ async fn an_entry_is_acknowledged_and_found_as_documented(api: &Api) {
     assert_eq!(uuid.get_variant(), uuid::Variant::RFC4122);
     assert_eq!(id, uuid.hyphenated().to_string(), "lower case, with hyphens");
 
-    let text = found(api, 1, "wix_request").await;
+    let text = query_by_type(api, 1, "wix_request").await;
     let log: Value = serde_json::from_str(&text).expect("JSON");
     let at_ms = log["entries"][0]["timestamp"].as_u64().expect("a timestamp");
     // The nodes and this test use the clock of one machine. A timestamp may lag a little.
     assert!((before_ms.saturating_sub(1000)..=after_ms + 1000).contains(&at_ms), "{at_ms}");
     let (seconds, nanos) = uuid.get_timestamp().expect("a UUIDv7").to_unix();
-    assert_eq!(seconds * 1000 + u64::from(nanos / 1_000_000), at_ms, "the id's own time");
+    assert_eq!(
+        seconds * 1000 + u64::from(nanos / 1_000_000),
+        at_ms,
+        "the id encodes the timestamp"
+    );
     let entry = format!(
         r#"{{"id":"{id}","timestamp":{at_ms},"type":"wix_request","action":"api_call","userId":"user-123","ip":"1.2.3.4","details":{{"path":"/api/wix/content","method":"POST","status":200}}}}"#
     );
     assert_eq!(text, format!(r#"{{"entries":[{entry}],"count":1}}"#));
 }
 
-/// An array, one entry per line, and gzip. Shippers only check the status, so one invalid entry rejects the whole
+/// Log shippers send arrays, NDJSON and gzip. They only check the status, so one invalid entry rejects the whole
 /// request.
-async fn what_log_shippers_send_is_logged_whole_or_rejected(api: &Api) {
+async fn log_shipper_batches_are_accepted_or_rejected_as_a_whole(api: &Api) {
     let gzip = |body: &str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(body.as_bytes()).unwrap();
@@ -90,12 +94,15 @@ async fn what_log_shippers_send_is_logged_whole_or_rejected(api: &Api) {
     api.post(1, "/log?typ=a", "{}").await.problem(400, "invalid_parameter");
     api.post(1, "/log?entries=/a", "{}").await.problem(400, "invalid_parameter");
     api.post(1, "/log?type=", "{}").await.problem(400, "invalid_parameter");
-    let whole = gzip(r#"{"type":"shipped","action":"a"}"#);
-    send("gzip", path, whole[..whole.len() - 9].to_vec()).await.problem(400, "broken_body");
+    let compressed = gzip(r#"{"type":"shipped","action":"a"}"#);
+    send("gzip", path, compressed[..compressed.len() - 9].to_vec())
+        .await
+        .problem(400, "broken_body");
     send("gzip", path, gzip(&" ".repeat(9 << 20))).await.problem(413, "body_too_large");
-    send("br", path, whole).await.problem(415, "unknown_encoding");
+    send("br", path, compressed).await.problem(415, "unknown_encoding");
 
-    // Fluent Bit cuts its batches at 2 MB of a shorter format, and accepts responses of at most 4 KiB.
+    // Fluent Bit limits its batches to 2 MB in a format that is more compact than JSON, and accepts responses of at
+    // most 4 KiB.
     let many = format!("{{\"text\":\"{}\"}}\n", "x".repeat(1100)).repeat(2500);
     let response = api.post(1, "/log/batch?type=many&action=a", many.clone()).await;
     assert_eq!((response.status, response.text().as_str()), (200, r#"{"success":true}"#));

@@ -1,7 +1,6 @@
-//! `/do/{binding}/name|id/…`: every path to an object leads to the same object.
+//! Tests `/do/{binding}/name|id/…`: every path to an object leads to the same object.
 
 use hmac::{Hmac, KeyInit, Mac};
-use rand::Rng;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -9,7 +8,7 @@ use crate::support::{Api, CLUSTER, Setup, TestCluster, iso, now_ms};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// A namespace, with the ids that workerd would compute (SPEC section 3).
+/// A namespace that computes object ids as workerd does.
 struct Namespace([u8; 32]);
 
 impl Namespace {
@@ -27,23 +26,23 @@ impl Namespace {
         hex::encode([first, self.mac(&first)].concat())
     }
 
-    /// `idFromName(name)`.
+    /// Returns the id that workerd's `idFromName(name)` returns.
     fn id_from_name(&self, name: &str) -> String {
         self.id_of(self.mac(name.as_bytes()))
     }
 
-    /// `newUniqueId()`.
-    fn new_unique_id(&self) -> String {
-        self.id_of(rand::rng().random())
+    /// Returns an id that belongs to no name, like `newUniqueId()`, but with `fill` in place of its random bytes.
+    fn unnamed_id(&self, fill: u8) -> String {
+        self.id_of([fill; 16])
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limiter_is_the_same_by_root_name_and_id() {
+async fn root_name_and_id_routes_address_the_same_limiter() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let limiters = Namespace::new(&format!("{CLUSTER}-RateLimiter"));
-    all_ways_lead_to_one_limiter(api, &limiters).await;
+    all_routes_share_one_count(api, &limiters).await;
     names_are_percent_encoded(api, &limiters).await;
     ids_without_a_name_work(api, &limiters).await;
 }
@@ -59,12 +58,12 @@ async fn check(api: &Api, node: u64, path: &str, identifier: &str) -> u64 {
     };
     let response = api.post(node, path, body.to_string()).await;
     assert_eq!(response.status, 200, "{path}: {}", response.text());
-    let remaining = response.json()["remaining"].as_u64().expect("a remaining");
+    let remaining = response.json()["remaining"].as_u64().expect("a remaining count");
     response.assert_allowed(100, remaining);
     100 - remaining
 }
 
-async fn all_ways_lead_to_one_limiter(api: &Api, limiters: &Namespace) {
+async fn all_routes_share_one_count(api: &Api, limiters: &Namespace) {
     let id = limiters.id_from_name("wix:10.0.0.1");
     let by_name = "/do/RATE_LIMITER/name/wix%3A10.0.0.1";
     let by_id = format!("/do/RATE_LIMITER/id/{id}");
@@ -107,18 +106,18 @@ async fn names_are_percent_encoded(api: &Api, limiters: &Namespace) {
 }
 
 async fn ids_without_a_name_work(api: &Api, limiters: &Namespace) {
-    let id = limiters.new_unique_id();
+    let id = limiters.unnamed_id(1);
     let path = format!("/do/RATE_LIMITER/id/{id}/check");
     for count in 1..=2 {
         assert_eq!(check(api, 1, &path, "u").await, count);
     }
-    let other = format!("/do/RATE_LIMITER/id/{}/check", limiters.new_unique_id());
+    let other = format!("/do/RATE_LIMITER/id/{}/check", limiters.unnamed_id(2));
     assert_eq!(check(api, 1, &other, "u").await, 1);
 }
 
-/// SPEC section 3: bindings from a `wrangler.toml`.
+/// The node reads its bindings from a `wrangler.toml`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_further_binding_is_a_further_namespace() {
+async fn bindings_of_different_scripts_have_separate_namespaces() {
     let wrangler = tempfile::NamedTempFile::new().expect("a temporary file");
     let bindings = r#"
         name = "worker"
@@ -162,16 +161,16 @@ async fn a_further_binding_is_a_further_namespace() {
     api.log_at(1, &path, r#"{"type":"t","action":"a"}"#).await;
 }
 
-/// The guide's client never uses the root: it logs to `idFromName(today)`. The root must find these
-/// entries too, also after others log there.
+/// The guide's client never uses the root routes: it logs to `idFromName(today)`. A query at the root must find its
+/// entries together with those that were logged at the root.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_days_shard_is_the_same_by_root_name_and_id() {
+async fn root_name_and_id_routes_address_the_same_daily_log() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let shards = Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     let entry = r#"{"type":"t","action":"a"}"#;
 
-    // The shard of another day, and one whose name is no date: each has only its own entries.
+    // The shard of another day, and a shard whose name is not a date, each contain only their own entries.
     for (name, node) in [("2024-01-15", 1), ("not a date", 2)] {
         let encoded = name.replace(' ', "%20");
         let by_name = format!("/do/AUDIT_LOGGER/name/{encoded}");
@@ -186,11 +185,10 @@ async fn a_days_shard_is_the_same_by_root_name_and_id() {
             assert_eq!(export["count"], 2);
         }
     }
-    let nothing = api.query_at(3, "/do/AUDIT_LOGGER/name/2024-01-16/query", &json!({})).await;
-    assert_eq!(nothing, json!({"entries": [], "count": 0}));
+    let empty = api.query_at(3, "/do/AUDIT_LOGGER/name/2024-01-16/query", &json!({})).await;
+    assert_eq!(empty, json!({"entries": [], "count": 0}));
 
-    // Today's shard. Around midnight the first entry may belong to the day before; then the test
-    // repeats.
+    // Test today's shard. Around midnight the entries may belong to different days, in which case the loop repeats.
     loop {
         let today = iso(now_ms())[..10].to_owned();
         let by_id = format!("/do/AUDIT_LOGGER/id/{}", shards.id_from_name(&today));
@@ -206,7 +204,7 @@ async fn a_days_shard_is_the_same_by_root_name_and_id() {
             assert_ne!(
                 today,
                 iso(now_ms())[..10],
-                "three ways to today's shard lead apart: {shard}"
+                "the three routes reached different shards: {shard}"
             );
             continue;
         }

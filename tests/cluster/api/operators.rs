@@ -1,11 +1,11 @@
-//! `/healthz`, `/readyz` and `/admin`.
+//! Tests `/healthz`, `/readyz` and `/admin`.
 
 use serde_json::{Value, json};
 
 use crate::support::TestCluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_says_how_it_and_the_cluster_are() {
+async fn every_node_reports_its_health_and_the_cluster_state() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let leader = cluster.leader().await;
@@ -25,19 +25,22 @@ async fn every_node_says_how_it_and_the_cluster_are() {
         let report: Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!((&report["id"], &report["leader"]), (&json!(node), &json!(leader)), "{text}");
         assert!(report["term"].as_u64() >= Some(1), "{text}");
-        in_order(&text, &["id", "leader", "term", "nodes", "stateHash"]);
+        assert_field_order(&text, &["id", "leader", "term", "nodes", "stateHash"]);
         let nodes = report["nodes"].as_array().expect("nodes");
         assert_eq!(nodes.len(), 3);
-        for (id, one) in (1..).zip(nodes) {
-            assert_eq!(one["id"], id);
-            assert_eq!(one["http"], api.url(id).trim_start_matches("http://"));
-            assert!(one["peer"].as_str().is_some_and(|peer| peer.starts_with("127.0.0.1:")));
-            assert_eq!(one["role"], if id == leader { "leader" } else { "follower" });
-            assert!(one["lastLog"].as_u64() >= one["applied"].as_u64(), "{text}");
-            assert!(one["applied"].as_u64() >= Some(1), "{text}");
-            assert_eq!(one["ready"], true);
+        for (id, member) in (1..).zip(nodes) {
+            assert_eq!(member["id"], id);
+            assert_eq!(member["http"], api.url(id).trim_start_matches("http://"));
+            assert!(member["peer"].as_str().is_some_and(|peer| peer.starts_with("127.0.0.1:")));
+            assert_eq!(member["role"], if id == leader { "leader" } else { "follower" });
+            assert!(member["lastLog"].as_u64() >= member["applied"].as_u64(), "{text}");
+            assert!(member["applied"].as_u64() >= Some(1), "{text}");
+            assert_eq!(member["ready"], true);
         }
-        in_order(&text, &["id\":1", "http", "peer", "role", "lastLog", "applied", "ready"]);
+        assert_field_order(
+            &text,
+            &["id\":1", "http", "peer", "role", "lastLog", "applied", "ready"],
+        );
         assert!(report["stateHash"]["applied"].is_u64() && report["stateHash"]["hash"].is_string());
         hashes.push(report["stateHash"].clone());
     }
@@ -52,8 +55,8 @@ async fn every_node_says_how_it_and_the_cluster_are() {
     assert!(changed["applied"].as_u64() > hashes[0]["applied"].as_u64());
 }
 
-/// Asserts that the members have the documented order.
-fn in_order(text: &str, names: &[&str]) {
+/// Asserts that the JSON fields `names` appear in `text` in this order.
+fn assert_field_order(text: &str, names: &[&str]) {
     let positions = names.iter().map(|name| text.find(&format!("\"{name}")));
     let positions: Option<Vec<_>> = positions.collect();
     assert!(positions.is_some_and(|positions| positions.is_sorted()), "{names:?} in {text}");

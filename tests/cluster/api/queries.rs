@@ -1,4 +1,4 @@
-//! `POST /query` on every node. The tests of `tallykeep-query` compare filters, pages and cursors with a model.
+//! Tests `POST /query` on every node. The tests of `tallykeep-query` compare filters, pages and cursors with a model.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ fn entries(page: &Value) -> &Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_query_is_continued_at_any_node() {
+async fn query_cursor_is_valid_on_every_node() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let empty = api.post(1, "/query", "{}").await;

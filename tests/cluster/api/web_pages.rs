@@ -1,4 +1,4 @@
-//! Requests that a browser sends for other sites' pages, to nodes that need no tokens.
+//! Tests cross-origin requests from browsers to nodes that do not require tokens.
 
 use reqwest::Method;
 use reqwest::header::HeaderMap;
@@ -23,18 +23,18 @@ async fn send(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_node_s_own_page_may_use_it() {
+async fn cross_origin_requests_and_unknown_hosts_are_rejected() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    let own = api.url(1);
+    let own_origin = api.url(1);
     let remove = json!({"remove": {"id": 3}}).to_string();
     let check = check_body("u", 5, 600_000);
-    let foreign = [
+    let cross_site = [
         ("content-type", "text/plain"),
         ("origin", "https://evil.example"),
         ("sec-fetch-site", "cross-site"),
     ];
-    let rebound = [("host", "evil.example:7001"), ("sec-fetch-site", "same-origin")];
+    let dns_rebinding = [("host", "evil.example:7001"), ("sec-fetch-site", "same-origin")];
     for (method, path, body) in [
         (Method::POST, "/admin/members", &*remove),
         (Method::POST, "/check", &check),
@@ -46,10 +46,11 @@ async fn only_a_node_s_own_page_may_use_it() {
         (Method::GET, "/metrics", ""),
         (Method::GET, "/openapi.json", ""),
     ] {
-        let response = send(api, method.clone(), path, &foreign, body).await;
+        let response = send(api, method.clone(), path, &cross_site, body).await;
         let detail = response.problem(403, "cross_origin");
         assert!(detail.contains("https://evil.example") && detail.contains("[auth]"), "{detail}");
-        let detail = send(api, method, path, &rebound, body).await.problem(403, "host_not_allowed");
+        let detail =
+            send(api, method, path, &dns_rebinding, body).await.problem(403, "host_not_allowed");
         assert!(detail.contains("evil.example") && detail.contains("allowed_hosts"), "{detail}");
     }
     // Without a browser's headers, only JSON is accepted: browsers send it to another site only
@@ -61,19 +62,21 @@ async fn only_a_node_s_own_page_may_use_it() {
     assert_eq!(report["nodes"].as_array().map(Vec::len), Some(3), "{report}");
     assert_eq!(api.query(2, &json!({})).await["count"], 0);
 
-    let page = [("origin", own), ("sec-fetch-site", "same-origin")];
+    let page = [("origin", own_origin), ("sec-fetch-site", "same-origin")];
     send(api, Method::POST, "/check", &page, &check).await.assert_allowed(5, 4);
     assert_eq!(send(api, Method::GET, "/admin/cluster", &page[1..], "").await.status, 200);
-    // Links from other sites to the page work, and probes under any host name.
-    for (path, headers) in
-        [("/ui", &foreign[2..]), ("/ui/app.js", &foreign[2..]), ("/readyz", &rebound[..1])]
-    {
+    // Other sites may link to the UI, and health probes may use any host name.
+    for (path, headers) in [
+        ("/ui", &cross_site[2..]),
+        ("/ui/app.js", &cross_site[2..]),
+        ("/readyz", &dns_rebinding[..1]),
+    ] {
         assert_eq!(send(api, Method::GET, path, headers, "").await.status, 200, "{path}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_s_name_can_be_allowed() {
+async fn allowed_hosts_admits_requests_through_a_proxy() {
     let setup = crate::support::Setup {
         nodes: 1,
         ..crate::support::Setup::with("allowed_hosts = [\"tally.example\"]")
@@ -81,9 +84,9 @@ async fn a_proxy_s_name_can_be_allowed() {
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
     let body = check_body("u", 5, 600_000);
-    let passed_on = [("host", "tally.example"), ("origin", "https://tally.example")];
-    send(api, Method::POST, "/check", &passed_on, &body).await.assert_allowed(5, 4);
-    send(api, Method::POST, "/check", &passed_on[1..], &body).await.assert_allowed(5, 3);
+    let forwarded = [("host", "tally.example"), ("origin", "https://tally.example")];
+    send(api, Method::POST, "/check", &forwarded, &body).await.assert_allowed(5, 4);
+    send(api, Method::POST, "/check", &forwarded[1..], &body).await.assert_allowed(5, 3);
     let other = [("host", "other.example")];
     send(api, Method::POST, "/check", &other, &body).await.problem(403, "host_not_allowed");
 }

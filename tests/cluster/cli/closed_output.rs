@@ -1,4 +1,4 @@
-//! Commands whose output nobody reads, as with `| head`: they finish their work, and keep their exit codes.
+//! Commands whose output pipe is closed, as with `| head`, still finish their work and return their usual exit codes.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::{Ports, TestCluster, run_unread, wait_until};
+use crate::support::{Ports, TestCluster, run_with_closed_output, wait_until};
 
 /// Runs each command with closed pipes for its output, and asserts its exit code. `DIR` stands for a temporary directory.
 async fn assert_exit_codes(url: &str, commands: &[(&str, i32)]) {
@@ -17,13 +17,13 @@ async fn assert_exit_codes(url: &str, commands: &[(&str, i32)]) {
         let line = line.replace("DIR", dir.path().to_str().expect("UTF-8"));
         let arguments: Vec<&str> = line.split(' ').collect();
         let environment = [("TALLYKEEP_ENDPOINT", OsStr::new(url))];
-        let (code, ..) = run_unread(&arguments, &environment).output().await;
+        let (code, ..) = run_with_closed_output(&arguments, &environment).output().await;
         assert_eq!(code, Some(*expected), "tallykeep {line}");
     }
 }
 
 #[tokio::test]
-async fn local_commands_keep_their_exit_codes() {
+async fn local_commands_keep_their_exit_codes_when_output_is_closed() {
     let commands = [
         ("--help", 0),
         ("--version", 0),
@@ -45,7 +45,7 @@ async fn local_commands_keep_their_exit_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_for_a_cluster_finish_and_keep_their_exit_codes() {
+async fn cluster_commands_finish_and_keep_their_exit_codes_when_output_is_closed() {
     let cluster = TestCluster::start_single().await;
     let commands = [
         ("policy put api 1/1h", 0),
@@ -95,24 +95,25 @@ async fn commands_for_a_cluster_finish_and_keep_their_exit_codes() {
 }
 
 #[tokio::test]
-async fn a_node_serves_although_its_log_is_not_read() {
+async fn node_serves_requests_when_its_log_pipe_is_closed() {
     let ports = Ports::reserve(1);
     let address = format!("127.0.0.1:{}", ports.numbers()[0]);
-    let mut node = run_unread(&["dev", "--http-listen", &address], &[]);
+    let mut node = run_with_closed_output(&["dev", "--http-listen", &address], &[]);
     let check = ["check", "u", "--limit", "9/1h", "--endpoint", &format!("http://{address}")];
     wait_until("the node allows a check", async || {
         assert_eq!(node.exit_status(), None);
-        let (code, ..) = run_unread(&check, &[]).output().await;
+        let (code, ..) = run_with_closed_output(&check, &[]).output().await;
         if code == Some(0) { Ok(()) } else { Err(format!("the exit code {code:?}")) }
     })
     .await;
 }
 
 #[test]
-fn output_that_is_lost_on_a_full_disk_is_an_error() {
-    let full = File::options().write(true).open("/dev/full").expect("Linux has it");
+fn command_fails_when_stdout_is_on_a_full_disk() {
+    let full = File::options().write(true).open("/dev/full").expect("/dev/full exists");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallykeep"));
-    let ended = command.args(["completions", "bash"]).stdout(full).output().expect("it ran");
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&ended.stderr).contains("standard output"));
+    let output =
+        command.args(["completions", "bash"]).stdout(full).output().expect("the command runs");
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("standard output"));
 }

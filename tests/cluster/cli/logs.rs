@@ -1,4 +1,4 @@
-//! `log`, `query` and `export`.
+//! Tests the `log`, `query` and `export` commands.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{asking, run_ok, stubs, tallykeep};
+use super::{run_against_urls, run_ok, stubs, tallykeep};
 use crate::support::{TestCluster, now_ms, run_from};
 
-/// Lines of the logged file: more than two pages and two requests.
+/// The number of lines in the batch file. Logging it and querying it each take more than two requests.
 const LINES: usize = 2500;
 
-pub async fn an_entry_is_kept_as_it_was_written(cluster: &TestCluster) {
+pub async fn log_stores_an_entry_verbatim(cluster: &TestCluster) {
     let details = r#"{"n":1.0e+2,"big":9007199254740993,"b":1,"a":2}"#;
     let log = [
         "log",
@@ -65,7 +65,7 @@ pub async fn an_entry_is_kept_as_it_was_written(cluster: &TestCluster) {
     assert_eq!(run_ok(cluster, &["query", "--type", "once", "--json"]).await.lines().count(), 1);
 }
 
-pub async fn a_hostile_entry_does_not_steer_the_terminal(cluster: &TestCluster) {
+pub async fn query_escapes_terminal_control_characters(cluster: &TestCluster) {
     let hostile = "root\u{202e}\u{200b}".to_owned();
     let details = "{\"t\":\"\\u001b[2J\",\"raw\":\"\u{202e}\"}";
     let log = ["log", "--type", "hostile", "--action", &hostile, "--details", details];
@@ -74,13 +74,14 @@ pub async fn a_hostile_entry_does_not_steer_the_terminal(cluster: &TestCluster) 
     assert!(table.starts_with("TIME  "), "{table}");
     assert!(table.contains(r"root\u{202e}\u{200b}"), "{table}");
     assert!(table.contains(r#"{"t":"\u001b[2J","raw":"\u{202e}"}"#), "{table}");
-    let steers = |c: char| c.is_control() && c != '\n' || ('\u{200b}'..='\u{202e}').contains(&c);
-    assert!(!table.contains(steers), "{table:?}");
+    let is_control =
+        |c: char| c.is_control() && c != '\n' || ('\u{200b}'..='\u{202e}').contains(&c);
+    assert!(!table.contains(is_control), "{table:?}");
     let json = run_ok(cluster, &["query", "--type", "hostile", "--json"]).await;
     assert!(json.contains(&hostile) && json.contains(details), "{json}");
 }
 
-pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDir) {
+pub async fn batch_lines_are_logged_in_order(cluster: &TestCluster, dir: &TempDir) {
     let mut text = String::new();
     for number in 0..LINES {
         text += &format!(r#"{{"type":"batch","action":"a","details":{{"n":{number}}}}}"#);
@@ -93,13 +94,13 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
         log.extend(["--endpoint", cluster.api().url(node)]);
     }
     let input = || Stdio::from(File::open(&file).expect("the file"));
-    let (code, told, complaint) = run_from(&log, input()).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
-    assert!(complaint.ends_with("2500 entries logged, 0 lines rejected\n"), "{complaint}");
+    let (code, stdout, stderr) = run_from(&log, input()).output().await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.ends_with("2500 entries logged, 0 lines rejected\n"), "{stderr}");
     let query = ["query", "--all", "--type", "batch", "--order", "asc", "--json"];
     let entries = super::run_ok(cluster, &query).await;
     assert_eq!(entries.lines().count(), LINES);
-    for ((number, entry), id) in entries.lines().enumerate().zip(told.lines()) {
+    for ((number, entry), id) in entries.lines().enumerate().zip(stdout.lines()) {
         let entry: Value = serde_json::from_str(entry).expect("an entry");
         assert_eq!((&entry["id"], &entry["details"]["n"]), (&json!(id), &json!(number)));
     }
@@ -109,28 +110,29 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
                 {\"type\":\"bad\",\"action\":\"b\"}";
     fs::write(&file, text).expect("a file");
     log.push("--json");
-    let (code, told, complaint) = run_from(&log, input()).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
+    let (code, stdout, stderr) = run_from(&log, input()).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
     let outcomes: Vec<Value> =
-        told.lines().map(|line| serde_json::from_str(line).expect("an outcome")).collect();
-    let told: Vec<_> = outcomes.iter().map(|one| (&one["line"], &one["status"])).collect();
+        stdout.lines().map(|line| serde_json::from_str(line).expect("an outcome")).collect();
+    let statuses: Vec<_> =
+        outcomes.iter().map(|outcome| (&outcome["line"], &outcome["status"])).collect();
     let (ok, bad) = (&json!(200), &json!(400));
-    assert_eq!(told, [(&json!(1), ok), (&json!(2), bad), (&json!(4), bad), (&json!(5), ok)]);
+    assert_eq!(statuses, [(&json!(1), ok), (&json!(2), bad), (&json!(4), bad), (&json!(5), ok)]);
     assert!(outcomes[0]["id"].is_string() && outcomes[1]["code"] == "invalid_field");
     for line in
         ["line 2: action must be a non-empty string", "line 4: it is not JSON", "2 lines rejected"]
     {
-        assert!(complaint.contains(line), "{complaint}");
+        assert!(stderr.contains(line), "{stderr}");
     }
     let found = cluster.api().query(1, &json!({"type": "bad"})).await;
     assert_eq!(found["count"], 2);
     let missing = ["log", "--batch", "not-there"];
-    let (code, _, complaint) = tallykeep(cluster, &[1], &missing).await;
+    let (code, _, stderr) = tallykeep(cluster, &[1], &missing).await;
     assert_eq!(code, Some(1));
-    assert!(complaint.contains("cannot read not-there"), "{complaint}");
+    assert!(stderr.contains("cannot read not-there"), "{stderr}");
 }
 
-pub async fn nobody_stays_out_by_his_name(cluster: &TestCluster) {
+pub async fn log_accepts_unusual_user_names(cluster: &TestCluster) {
     for name in ["-x", "--json", "mallory\n", "", "M\u{fc}ller"] {
         let log = ["log", "--type", "named", "--action", "a", "--user", name];
         let id = run_ok(cluster, &log).await;
@@ -139,7 +141,7 @@ pub async fn nobody_stays_out_by_his_name(cluster: &TestCluster) {
     }
 }
 
-pub async fn a_file_under_a_key_is_logged_once(cluster: &TestCluster, dir: &TempDir) {
+pub async fn batch_with_an_idempotency_key_is_logged_once(cluster: &TestCluster, dir: &TempDir) {
     let lines = |count| "{\"type\":\"keyed\",\"action\":\"a\"}\n".repeat(count);
     let file = dir.path().join("keyed.ndjson");
     let log = [
@@ -153,56 +155,59 @@ pub async fn a_file_under_a_key_is_logged_once(cluster: &TestCluster, dir: &Temp
     fs::write(&file, lines(1500)).expect("a file");
     // A run that gets no response does not know whether its lines were logged.
     let lossy = stubs::lossy(cluster.api().url(1)).await;
-    let (code, _, complaint) =
-        asking(&[lossy.url()], &[&log[..], &["--timeout", "1s"]].concat()).await;
-    assert_eq!(code, Some(3), "{complaint}");
-    assert!(complaint.contains("lines 1 to 1000: no node responded in time"), "{complaint}");
-    assert!(complaint.contains("run the same command again to continue"), "{complaint}");
-    assert!(lossy.lost() > 0);
+    let (code, _, stderr) =
+        run_against_urls(&[lossy.url()], &[&log[..], &["--timeout", "1s"]].concat()).await;
+    assert_eq!(code, Some(3), "{stderr}");
+    assert!(stderr.contains("lines 1 to 1000: no node responded in time"), "{stderr}");
+    assert!(stderr.contains("run the same command again to continue"), "{stderr}");
+    assert!(lossy.dropped_responses() > 0);
     let first = run_ok(cluster, &log).await;
     assert_eq!(run_ok(cluster, &log).await, first);
     let found = cluster.api().query(1, &json!({"type": "keyed", "limit": 10_000})).await;
     assert_eq!(found["count"], 1500);
     // The same key is rejected for another file.
     fs::write(&file, lines(10)).expect("a file");
-    let (code, _, complaint) = tallykeep(cluster, &[1], &log).await;
-    assert_eq!(code, Some(4), "{complaint}");
-    assert!(complaint.contains("idempotency_key_reused"), "{complaint}");
+    let (code, _, stderr) = tallykeep(cluster, &[1], &log).await;
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("idempotency_key_reused"), "{stderr}");
 }
 
-pub async fn pages_are_followed(cluster: &TestCluster) {
+pub async fn query_follows_cursors_across_pages(cluster: &TestCluster) {
     let query = ["query", "--type", "batch", "--order", "asc", "--json"];
-    let (code, first, complaint) = tallykeep(cluster, &[2], &query).await;
+    let (code, first, stderr) = tallykeep(cluster, &[2], &query).await;
     assert_eq!((code, first.lines().count()), (Some(0), 100));
-    let cursor = complaint.split_once("--cursor ").expect("a cursor").1.trim_end();
+    let cursor = stderr.split_once("--cursor ").expect("a cursor").1.trim_end();
     let more = [&query[..], &["--cursor", cursor, "--max", "2000"]].concat();
-    let (code, second, complaint) = tallykeep(cluster, &[3], &more).await;
-    assert_eq!((code, second.lines().count()), (Some(0), 2000), "{complaint}");
+    let (code, second, stderr) = tallykeep(cluster, &[3], &more).await;
+    assert_eq!((code, second.lines().count()), (Some(0), 2000), "{stderr}");
     let all = run_ok(cluster, &[&query[..], &["--all"]].concat()).await;
-    assert!(all.starts_with(&(first + &second)), "the pages are one after the other");
+    assert!(all.starts_with(&(first + &second)), "the pages are consecutive");
     let table = run_ok(cluster, &["query", "--type", "batch", "--all"]).await;
     assert_eq!(table.lines().count(), LINES + 1);
     let column = table.find("DETAILS").expect("a heading");
-    assert!(table.lines().skip(1).all(|line| line[column..].starts_with("{\"n\":")), "in columns");
+    assert!(
+        table.lines().skip(1).all(|line| line[column..].starts_with("{\"n\":")),
+        "aligned columns"
+    );
 }
 
-pub async fn output_need_not_be_read_to_the_end(cluster: &TestCluster) {
+pub async fn query_succeeds_when_its_output_is_closed(cluster: &TestCluster) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallykeep"));
     command.args(["query", "--all", "--json", "--endpoint", cluster.api().url(1)]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the built binary starts");
-    // Its output is much larger than a pipe's buffer.
+    // The output is much larger than a pipe's buffer, so a write is certain to fail.
     drop(child.stdout.take());
-    let ended = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the command exits");
     assert_eq!(
-        (ended.status.code(), String::from_utf8_lossy(&ended.stderr).as_ref()),
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()),
         (Some(0), "")
     );
 }
 
-/// The names in a directory.
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("the directory");
+/// Returns the sorted file names in a directory.
+fn list_file_names(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).expect("the directory");
     let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
     let mut names: Vec<_> =
         entries.map(|entry| name(entry).into_string().expect("a name")).collect();
@@ -210,27 +215,27 @@ fn names(folder: &Path) -> Vec<String> {
     names
 }
 
-pub async fn an_export_is_what_a_node_sends(cluster: &TestCluster, dir: &TempDir) {
-    let folder = dir.path().join("exports");
-    fs::create_dir(&folder).expect("a directory");
+pub async fn export_matches_the_http_response(cluster: &TestCluster, dir: &TempDir) {
+    let directory = dir.path().join("exports");
+    fs::create_dir(&directory).expect("a directory");
     let until = (now_ms() - 1).to_string();
     for format in ["json", "csv", "ndjson"] {
         let sent = cluster.api().get(1, &format!("/export?format={format}&endTime={until}")).await;
         assert_eq!(sent.status, 200);
-        let file = folder.join(format!("log.{format}"));
+        let file = directory.join(format!("log.{format}"));
         let file = file.to_str().expect("a path");
         let export = ["export", file, "--until", &until];
         assert_eq!(run_ok(cluster, &export).await, "");
         assert!(fs::read(file).expect("the export") == sent.body, "{format}");
         let printed = run_ok(cluster, &["export", "--format", format, "--until", &until]).await;
         assert!(printed.as_bytes() == sent.body, "{format}");
-        let (code, _, complaint) = tallykeep(cluster, &[1], &export).await;
+        let (code, _, stderr) = tallykeep(cluster, &[1], &export).await;
         assert_eq!(code, Some(1));
-        assert!(complaint.contains("--force"), "{complaint}");
+        assert!(stderr.contains("--force"), "{stderr}");
         run_ok(cluster, &[&export[..], &["--force", "--type", "nobody's"]].concat()).await;
-        assert!(fs::read(file).expect("the export").len() < 100, "it has no entries");
+        assert!(fs::read(file).expect("the export").len() < 100, "the export is empty");
     }
-    assert_eq!(names(&folder), ["log.csv", "log.json", "log.ndjson"]);
+    assert_eq!(list_file_names(&directory), ["log.csv", "log.json", "log.ndjson"]);
     let plain =
         ["export", "--format", "csv", "--csv-escape=none", "--type", "one", "--user", "u-1"];
     let plain = run_ok(cluster, &[&plain[..], &["--action", "made", "--ip", "::1"]].concat()).await;
@@ -238,33 +243,31 @@ pub async fn an_export_is_what_a_node_sends(cluster: &TestCluster, dir: &TempDir
     assert!(plain.contains(",one,made,u-1,::1,"), "{plain}");
 }
 
-pub async fn an_export_that_breaks_off_is_begun_again_or_leaves_nothing(
-    cluster: &TestCluster,
-    dir: &TempDir,
-) {
-    let folder = dir.path().join("broken");
-    fs::create_dir(&folder).expect("a directory");
-    let file = folder.join("log.ndjson");
+pub async fn interrupted_export_is_retried_or_leaves_no_file(cluster: &TestCluster, dir: &TempDir) {
+    let directory = dir.path().join("broken");
+    fs::create_dir(&directory).expect("a directory");
+    let file = directory.join("log.ndjson");
     let export = ["export", file.to_str().expect("a path"), "--type", "one"];
-    for (stub, why) in [
-        (stubs::breaks_off().await, "the export was interrupted: "),
-        (stubs::without_length().await, "has no length"),
-        (stubs::without_end().await, "unexpected end of data"),
+    for (stub, reason) in [
+        (stubs::aborted_export().await, "the export was interrupted: "),
+        (stubs::export_without_length().await, "has no length"),
+        (stubs::truncated_export().await, "unexpected end of data"),
     ] {
-        let (code, told, complaint) = asking(&[stub.url()], &export).await;
-        assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
-        assert!(complaint.contains(why) && complaint.contains("nothing was saved"), "{complaint}");
-        assert_eq!(names(&folder), [""; 0]);
+        let (code, stdout, stderr) = run_against_urls(&[stub.url()], &export).await;
+        assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");
+        assert!(stderr.contains(reason) && stderr.contains("nothing was saved"), "{stderr}");
+        assert_eq!(list_file_names(&directory), [""; 0]);
         let printed = ["export", "--format", "ndjson", "--type", "one"];
-        let (code, told, complaint) = asking(&[stub.url()], &printed).await;
-        assert_eq!(code, Some(3), "{complaint}");
+        let (code, stdout, stderr) = run_against_urls(&[stub.url()], &printed).await;
+        assert_eq!(code, Some(3), "{stderr}");
         assert!(
-            told.is_empty() || complaint.contains("the output is incomplete"),
-            "{told} {complaint}"
+            stdout.is_empty() || stderr.contains("the output is incomplete"),
+            "{stdout} {stderr}"
         );
         // The next node sends the whole export.
-        let (code, _, complaint) = asking(&[stub.url(), cluster.api().url(2)], &export).await;
-        assert_eq!(code, Some(0), "{complaint}");
+        let (code, _, stderr) =
+            run_against_urls(&[stub.url(), cluster.api().url(2)], &export).await;
+        assert_eq!(code, Some(0), "{stderr}");
         let exported = fs::read_to_string(&file).expect("the export");
         assert!(!exported.contains("broken") && exported.lines().count() == 1, "{exported}");
         fs::remove_file(&file).expect("the export");

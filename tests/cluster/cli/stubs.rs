@@ -1,4 +1,4 @@
-//! Servers that fail like networks and nodes.
+//! Stub servers that simulate network and node failures.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,11 +7,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// A server; it ends when it is dropped.
+/// A running stub server, which stops when it is dropped.
 pub struct Stub {
     url: String,
-    lost: Arc<AtomicUsize>,
-    serving: JoinHandle<()>,
+    dropped_responses: Arc<AtomicUsize>,
+    task: JoinHandle<()>,
 }
 
 impl Stub {
@@ -20,35 +20,35 @@ impl Stub {
     }
 
     /// Number of responses that were not forwarded.
-    pub fn lost(&self) -> usize {
-        self.lost.load(Ordering::SeqCst)
+    pub fn dropped_responses(&self) -> usize {
+        self.dropped_responses.load(Ordering::SeqCst)
     }
 
     async fn serve<F: Future<Output = ()> + Send>(
-        each: impl Fn(TcpStream, Arc<AtomicUsize>) -> F + Send + 'static,
+        handle: impl Fn(TcpStream, Arc<AtomicUsize>) -> F + Send + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let url = format!("http://{}", listener.local_addr().expect("its number"));
-        let lost = Arc::new(AtomicUsize::new(0));
-        let counter = lost.clone();
-        let serving = tokio::spawn(async move {
+        let url = format!("http://{}", listener.local_addr().expect("a local address"));
+        let dropped_responses = Arc::new(AtomicUsize::new(0));
+        let counter = dropped_responses.clone();
+        let task = tokio::spawn(async move {
             loop {
                 let (client, _) = listener.accept().await.expect("a client");
-                each(client, counter.clone()).await;
+                handle(client, counter.clone()).await;
             }
         });
-        Self { url, lost, serving }
+        Self { url, dropped_responses, task }
     }
 }
 
 impl Drop for Stub {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }
 
 /// Reads a whole request.
-async fn request(client: &mut TcpStream) -> Vec<u8> {
+async fn read_request(client: &mut TcpStream) -> Vec<u8> {
     let mut request = Vec::new();
     loop {
         let text = String::from_utf8_lossy(&request).into_owned();
@@ -69,15 +69,15 @@ async fn request(client: &mut TcpStream) -> Vec<u8> {
 /// Forwards requests to a node, but no responses to the client.
 pub async fn lossy(node: &str) -> Stub {
     let node = node.strip_prefix("http://").expect("a URL").to_owned();
-    Stub::serve(move |mut client, lost| {
+    Stub::serve(move |mut client, dropped_responses| {
         let node = node.clone();
         async move {
-            let request = request(&mut client).await;
+            let request = read_request(&mut client).await;
             let mut server = TcpStream::connect(node).await.expect("the node listens");
             server.write_all(&request).await.expect("the node reads");
-            let answered = server.read(&mut [0; 16]).await.expect("a response");
-            assert!(answered > 0, "the node carried it out");
-            lost.fetch_add(1, Ordering::SeqCst);
+            let received_bytes = server.read(&mut [0; 16]).await.expect("a response");
+            assert!(received_bytes > 0, "the node has responded");
+            dropped_responses.fetch_add(1, Ordering::SeqCst);
         }
     })
     .await
@@ -86,7 +86,7 @@ pub async fn lossy(node: &str) -> Stub {
 /// Responds to every request with these bytes and closes the connection.
 async fn fixed_response(bytes: &'static str) -> Stub {
     Stub::serve(move |mut client, _| async move {
-        request(&mut client).await;
+        read_request(&mut client).await;
         // The client may not read the rest.
         client.write_all(bytes.as_bytes()).await.ok();
         client.shutdown().await.ok();
@@ -95,18 +95,18 @@ async fn fixed_response(bytes: &'static str) -> Stub {
     .await
 }
 
-/// Aborts an export in its midst, like a node that cannot finish it.
-pub async fn breaks_off() -> Stub {
+/// Aborts an export midway, like a node that cannot finish it.
+pub async fn aborted_export() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\n\"broken\"\n\r\n")
         .await
 }
 
 /// Sends an export without a length, so a client cannot know whether it is complete.
-pub async fn without_length() -> Stub {
+pub async fn export_without_length() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\"broken\"\n").await
 }
 
-/// Sends an export without its end, but with a `Content-Length` that matches.
-pub async fn without_end() -> Stub {
+/// Sends a truncated export whose `Content-Length` matches the truncated body.
+pub async fn truncated_export() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n\"broken\"\n{").await
 }

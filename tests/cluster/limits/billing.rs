@@ -1,9 +1,9 @@
-//! Bills and credits where they meet tokens, terms, late usage and restores.
+//! Tests how bills and credits interact with token scopes, terms, late usage and restores.
 
 use serde_json::{Value, json};
 
 use super::usage::periods;
-use crate::operations::backup::{backup, restored};
+use crate::operations::backup::{backup, restore_nodes};
 use crate::support::{Api, Response, Setup, TestCluster};
 
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -48,7 +48,7 @@ pub(super) async fn usage_log(api: &Api) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
+async fn lowering_a_bill_or_changing_a_grant_requires_the_billing_scope() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let api = cluster.api();
     api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
@@ -92,7 +92,7 @@ async fn only_the_scope_billing_lowers_a_bill_or_changes_a_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mistaken_request_bills_nothing() {
+async fn invalid_requests_are_not_billed() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
@@ -138,7 +138,7 @@ async fn a_mistaken_request_bills_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terms_follow_the_policy_and_late_usage_finds_its_period() {
+async fn terms_survive_policy_changes_and_late_usage_is_billed_to_its_period() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
@@ -180,7 +180,7 @@ async fn terms_follow_the_policy_and_late_usage_finds_its_period() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scope_billing_reads_only_the_usage_log_which_names_each_author() {
+async fn billing_scope_reads_only_the_usage_log_which_records_authors() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let mut policy = policy(100, now_ms);
@@ -221,7 +221,7 @@ async fn the_scope_billing_reads_only_the_usage_log_which_names_each_author() {
         (&shop, "/do/AUDIT_LOGGER/name/a/query?binding=tallykeep.usage", "scope_missing"),
         (&shop, "/log?binding=tallykeep.usage", "scope_missing"),
         (&app, "/query?binding=tallykeep.usage", "scope_missing"),
-        // The log contains the entries of all identifiers.
+        // The usage log covers all identifiers, so a token that is limited to some names may not read it.
         (&limited, "/query?binding=tallykeep.usage", "name_not_allowed"),
         (&limited, "/feed?binding=tallykeep.usage", "name_not_allowed"),
     ] {
@@ -230,7 +230,7 @@ async fn the_scope_billing_reads_only_the_usage_log_which_names_each_author() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_show_what_a_refund_returned_and_a_revocation_removed() {
+async fn refund_and_revoke_commands_print_the_affected_amounts() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
@@ -259,7 +259,7 @@ async fn commands_show_what_a_refund_returned_and_a_revocation_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_marks_the_periods_that_it_may_have_changed() {
+async fn restore_marks_open_billing_periods_as_incomplete() {
     let mut old = TestCluster::start_as(Setup::single("")).await;
     let now_ms = now_ms(old.api()).await;
     old.api().put(1, "/admin/policies/api", &policy(100, now_ms)).await;
@@ -271,7 +271,7 @@ async fn a_restore_marks_the_periods_that_it_may_have_changed() {
     backup(&old, 1, &file).await;
     check(old.api(), 40).await;
     let mut new = TestCluster::prepare(Setup::single(""));
-    restored(&mut new, &[1], &file).await;
+    restore_nodes(&mut new, &[1], &file).await;
     new.start_node(1).await;
 
     for (api, total, is_incomplete) in [(old.api(), 100, false), (new.api(), 60, true)] {
@@ -279,9 +279,9 @@ async fn a_restore_marks_the_periods_that_it_may_have_changed() {
         let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}, "confirm": true});
         assert_eq!(post(api, "/terms", terms).await.status, 200);
         let closed = periods(api, 1, "status=closed").await;
-        let shown: Vec<_> =
-            closed.iter().map(|one| json!([one["total"], one["incomplete"]])).collect();
-        assert_eq!(shown, [json!([total, is_incomplete]), json!([3, false])]);
+        let totals: Vec<_> =
+            closed.iter().map(|period| json!([period["total"], period["incomplete"]])).collect();
+        assert_eq!(totals, [json!([total, is_incomplete]), json!([3, false])]);
     }
 }
 

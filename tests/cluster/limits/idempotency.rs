@@ -1,4 +1,4 @@
-//! `Idempotency-Key`, `/check/batch` and `/log/batch` on real processes.
+//! Tests `Idempotency-Key`, `/check/batch` and `/log/batch` on real processes.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -7,34 +7,34 @@ use crate::support::{Api, Response, Setup, TestCluster, check_body, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Asserts that `again` repeats the response `first` and is marked as a replay.
-fn assert_replayed(first: &Response, again: &Response) {
-    assert_eq!((again.status, again.text()), (first.status, first.text()));
+/// Asserts that `retry` repeats the response `first` and is marked as a replay.
+fn assert_replayed(first: &Response, retry: &Response) {
+    assert_eq!((retry.status, retry.text()), (first.status, first.text()));
     for name in ["content-type", "x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"]
     {
-        assert_eq!(again.header(name), first.header(name), "{name}");
+        assert_eq!(retry.header(name), first.header(name), "{name}");
     }
     assert_eq!(first.header("idempotency-replayed"), "");
-    assert_eq!(again.header("idempotency-replayed"), "true", "{}", again.text());
+    assert_eq!(retry.header("idempotency-replayed"), "true", "{}", retry.text());
 }
 
 fn entry(action: &str) -> String {
     json!({"type": "keyed", "action": action}).to_string()
 }
 
-/// How many entries have this action.
-async fn entries(api: &Api, node: u64, action: &str) -> u64 {
+/// Returns the number of entries with this action.
+async fn count_entries(api: &Api, node: u64, action: &str) -> u64 {
     let found = api.query(node, &json!({"type": "keyed", "action": action, "limit": 1000})).await;
     found["count"].as_u64().expect("a count")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_with_a_key_is_applied_once() {
+async fn request_with_an_idempotency_key_is_applied_once() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     a_response_is_replayed_on_every_node(api).await;
-    another_request_under_a_key_is_rejected(api).await;
-    a_bad_key_is_rejected(api).await;
+    reusing_a_key_for_a_different_request_is_rejected(api).await;
+    malformed_key_is_rejected(api).await;
     cluster.assert_equal_state().await;
 }
 
@@ -50,14 +50,14 @@ async fn a_response_is_replayed_on_every_node(api: &Api) {
         let first = api.post_with_key(1, path, "\"again\"", body.clone()).await;
         assert_eq!(first.status, 200, "{path}: {}", first.text());
         for node in api.ids() {
-            // The same key without quotes.
-            let again = api.post_with_key(node, path, "again", body.clone()).await;
-            assert_replayed(&first, &again);
+            // The key is the same with or without quotes.
+            let retry = api.post_with_key(node, path, "again", body.clone()).await;
+            assert_replayed(&first, &retry);
         }
     }
     api.check(2, "again", 9, HOUR_MS).await.assert_allowed(9, 6);
-    // One entry was sent to that shard and one to the root, where a query finds both.
-    assert_eq!(entries(api, 3, "again").await, 2);
+    // One entry was sent to the named shard and one to the root route. A query at the root finds both.
+    assert_eq!(count_entries(api, 3, "again").await, 2);
 
     let reset = r#"{"identifier":"again"}"#;
     let first = api.post_with_key(2, "/reset", "again", reset).await;
@@ -67,7 +67,7 @@ async fn a_response_is_replayed_on_every_node(api: &Api) {
     api.check(3, "again", 9, HOUR_MS).await.assert_allowed(9, 7);
 }
 
-async fn another_request_under_a_key_is_rejected(api: &Api) {
+async fn reusing_a_key_for_a_different_request_is_rejected(api: &Api) {
     let body = check_body("reused", 5, HOUR_MS);
     api.post_with_key(1, "/check", "reused", body.clone()).await.assert_allowed(5, 4);
     let spaced = api.post_with_key(2, "/check", "reused", format!("{body} ")).await;
@@ -83,7 +83,7 @@ async fn another_request_under_a_key_is_rejected(api: &Api) {
     api.check(1, "reused", 5, HOUR_MS).await.assert_allowed(5, 2);
 }
 
-async fn a_bad_key_is_rejected(api: &Api) {
+async fn malformed_key_is_rejected(api: &Api) {
     let check = check_body("bad", 5, HOUR_MS);
     for path in ["/check", "/reset", "/log", "/check/batch", "/reserve/batch", "/log/batch"] {
         api.post_with_key(1, path, "a b", check.clone())
@@ -106,31 +106,31 @@ fn results(response: &Response) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_is_applied_in_order_and_each_item_once_for_a_key() {
+async fn batch_items_are_applied_in_order_and_once_per_idempotency_key() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     checks_of_a_batch_are_decided_in_order(api).await;
     entries_of_a_batch_are_logged_in_order(api).await;
-    the_retry_of_a_batch_completes_it(api).await;
+    retried_batch_replays_only_its_successful_items(api).await;
 }
 
 async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
     let items: Vec<(&str, u64)> = (0..300).map(|_| ("ordered", 200)).collect();
     let response = api.post(1, "/check/batch", checks(&items)).await;
     assert_eq!(response.header("content-type"), "application/json");
-    for (place, result) in (0..).zip(results(&response)) {
+    for (index, result) in (0..).zip(results(&response)) {
         let reset_ms = result["resetTime"].as_u64().expect("a resetTime");
-        let expected = if place < 200 {
-            json!({"status": 200, "limit": 200, "allowed": true, "remaining": 199 - place,
+        let expected = if index < 200 {
+            json!({"status": 200, "limit": 200, "allowed": true, "remaining": 199 - index,
                 "resetTime": reset_ms})
         } else {
             let wait_ms = result["retryAfterMs"].as_u64().expect("a retryAfterMs");
             json!({"status": 429, "limit": 200, "allowed": false, "remaining": 0, "resetTime": reset_ms,
                 "retryAfter": wait_ms.div_ceil(1000), "retryAfterMs": wait_ms})
         };
-        assert_eq!(result, expected, "{place}");
+        assert_eq!(result, expected, "{index}");
     }
-    // Single checks use the same limiters, with a type and without.
+    // Single checks and batched checks share their limiters, with or without a type.
     api.check(1, "ordered", 201, HOUR_MS).await.assert_allowed(201, 0);
     let typed = json!({"checks": [{"identifier": "i", "type": "wix",
         "config": {"requests": 2, "windowMs": HOUR_MS}}]});
@@ -160,11 +160,12 @@ async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
     assert_eq!(found["count"], 100);
 }
 
-async fn the_retry_of_a_batch_completes_it(api: &Api) {
+async fn retried_batch_replays_only_its_successful_items(api: &Api) {
     let body = checks(&[("partly-a", 1), ("partly-a", 1), ("partly-b", 5)]);
     let statuses = |results: &[Value]| -> Vec<(u64, bool)> {
-        let of = |result: &Value| (result["status"].as_u64().unwrap(), result["replayed"] == true);
-        results.iter().map(of).collect()
+        let summarize =
+            |result: &Value| (result["status"].as_u64().unwrap(), result["replayed"] == true);
+        results.iter().map(summarize).collect()
     };
     let first = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&first), [(200, false), (429, false), (200, false)]);
@@ -172,8 +173,8 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     assert_eq!(statuses(&second), [(200, true), (429, false), (200, true)]);
     assert_eq!(second[2]["remaining"], first[2]["remaining"]);
     let other = checks(&[("partly-b", 5), ("partly-c", 5)]);
-    let refused = api.post_with_key(1, "/check/batch", "partly", other).await;
-    refused.problem(422, "idempotency_key_reused");
+    let rejected = api.post_with_key(1, "/check/batch", "partly", other).await;
+    rejected.problem(422, "idempotency_key_reused");
     api.check(1, "partly-c", 5, HOUR_MS).await.assert_allowed(5, 4);
 
     let body = json!({"entries": [
@@ -181,23 +182,23 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     ]});
     let first = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&first), [(200, false), (400, false), (200, false)]);
-    let again = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
-    assert_eq!(statuses(&again), [(200, true), (400, false), (200, true)]);
-    assert_eq!((&again[0]["id"], &again[2]["id"]), (&first[0]["id"], &first[2]["id"]));
-    assert_eq!(entries(api, 1, "batch").await, 2);
+    let retry = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
+    assert_eq!(statuses(&retry), [(200, true), (400, false), (200, true)]);
+    assert_eq!((&retry[0]["id"], &retry[2]["id"]), (&first[0]["id"], &first[2]["id"]));
+    assert_eq!(count_entries(api, 1, "batch").await, 2);
 }
 
-/// The retention and the capacity of `[idempotency]` reach the state machine.
+/// The state machine enforces the retention and the capacity that `[idempotency]` configures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_is_kept_until_it_expires_and_rejected_at_capacity() {
+async fn idempotency_keys_expire_and_are_rejected_at_capacity() {
     let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();
     let body = check_body("kept", 1_000_000, HOUR_MS);
     let first = api.post_with_key(1, "/check", "kept", body.clone()).await;
-    wait_until("the key is forgotten", async || {
-        let again = api.post_with_key(1, "/check", "kept", body.clone()).await;
-        if again.text() == first.text() { Err(again.text()) } else { Ok(()) }
+    wait_until("the key expires", async || {
+        let retry = api.post_with_key(1, "/check", "kept", body.clone()).await;
+        if retry.text() == first.text() { Err(retry.text()) } else { Ok(()) }
     })
     .await;
 

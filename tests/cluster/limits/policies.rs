@@ -1,4 +1,4 @@
-//! Policies: limits that the cluster stores, for checks without one.
+//! Tests policies, which are stored limits that apply to checks without an inline limit.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -7,8 +7,8 @@ use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const PATH: &str = "/admin/policies";
 
-/// A check without a limit.
-fn by_policy(identifier: &str, type_: &str) -> String {
+/// Returns the body of a check that has no inline limit, and therefore uses the policy of `type_`.
+fn policy_check_body(identifier: &str, type_: &str) -> String {
     json!({"identifier": identifier, "type": type_}).to_string()
 }
 
@@ -19,7 +19,7 @@ async fn put(api: &Api, id: u64, type_: &str, requests: u64, window_ms: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn responses_for_clients_list_the_limits_that_applied() {
+async fn batch_and_reserve_responses_list_the_applied_policies() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "login", 5, 60_000).await;
@@ -43,15 +43,21 @@ async fn responses_for_clients_list_the_limits_that_applied() {
         assert_eq!(api.post(1, "/terms", terms.to_string()).await.status, 200);
     }
     let listed = |response: Response| -> Vec<Value> {
-        let requests = |one: &Value| one["limits"][0]["requests"].clone();
-        let row = |one: &Value| {
-            json!([one["type"], one["identifier"], one["plan"], requests(one), one["expiresTime"]])
+        let requests = |policy: &Value| policy["limits"][0]["requests"].clone();
+        let row = |policy: &Value| {
+            json!([
+                policy["type"],
+                policy["identifier"],
+                policy["plan"],
+                requests(policy),
+                policy["expiresTime"]
+            ])
         };
         response.json()["policies"].as_array().unwrap().iter().map(row).collect()
     };
     let identifiers = ["plain", "bad", "staying", "staying", "leaving", "bad"];
-    let mut checks = identifiers.map(|one| by_policy(one, "login")).to_vec();
-    checks.extend([by_policy("plain", "trial"), by_policy("plain", "unknown")]);
+    let mut checks = identifiers.map(|identifier| policy_check_body(identifier, "login")).to_vec();
+    checks.extend([policy_check_body("plain", "trial"), policy_check_body("plain", "unknown")]);
     let response =
         api.post(1, "/check/batch", format!(r#"{{"checks":[{}]}}"#, checks.join(","))).await;
     assert_eq!(response.json()["policies"][2]["limits"][0]["soft"], true);
@@ -69,7 +75,7 @@ async fn responses_for_clients_list_the_limits_that_applied() {
     let response = api.post(1, "/reserve/batch", reservations).await;
     assert_eq!(response.text().matches(r#""policies""#).count(), 1, "no item has its own list");
     assert_eq!(listed(response), expected);
-    let reserved = api.post(1, "/reserve", by_policy("bad", "login")).await;
+    let reserved = api.post(1, "/reserve", policy_check_body("bad", "login")).await;
     assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
 
@@ -77,11 +83,10 @@ async fn responses_for_clients_list_the_limits_that_applied() {
 #[tokio::test]
 async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
     let cluster = TestCluster::start().await;
-    let (api, leader, follower) =
-        (cluster.api(), cluster.leader().await, cluster.a_follower().await);
+    let (api, leader, follower) = (cluster.api(), cluster.leader().await, cluster.follower().await);
     for round in 0..40 {
         let type_ = format!("new{round}");
-        let check = by_policy("u", &type_);
+        let check = policy_check_body("u", &type_);
         let (path, body) = match round % 3 {
             0 => ("/check/batch", format!(r#"{{"checks":[{check}]}}"#)),
             1 => ("/reserve/batch", format!(r#"{{"reservations":[{check}]}}"#)),
@@ -95,30 +100,34 @@ async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
 
 /// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
 #[tokio::test]
-async fn a_policy_is_in_force_everywhere_at_once() {
+async fn policy_takes_effect_on_every_node_immediately() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    let detail = api.post(1, "/check", by_policy("u", "wix")).await.problem(400, "no_policy");
+    let detail =
+        api.post(1, "/check", policy_check_body("u", "wix")).await.problem(400, "no_policy");
     assert!(detail.contains("\"wix\""), "{detail}");
 
     put(api, 1, "wix", 2, 600_000).await;
-    let reset_ms = api.post(2, "/check", by_policy("u", "wix")).await.assert_allowed(2, 1);
-    assert_eq!(api.post(3, "/check", by_policy("u", "wix")).await.assert_allowed(2, 0), reset_ms);
+    let reset_ms = api.post(2, "/check", policy_check_body("u", "wix")).await.assert_allowed(2, 1);
+    assert_eq!(
+        api.post(3, "/check", policy_check_body("u", "wix")).await.assert_allowed(2, 0),
+        reset_ms
+    );
     for id in api.ids() {
         assert_eq!(
-            api.post(id, "/check", by_policy("u", "wix")).await.assert_denied_by_policy(2),
+            api.post(id, "/check", policy_check_body("u", "wix")).await.assert_denied_by_policy(2),
             reset_ms
         );
     }
     // The request's own limit takes precedence.
-    let own = json!({"identifier": "u", "type": "wix",
+    let inline_limit = json!({"identifier": "u", "type": "wix",
         "config": {"requests": 9, "windowMs": 600_000}});
-    api.post(1, "/check", own.to_string()).await.assert_allowed(9, 6);
+    api.post(1, "/check", inline_limit.to_string()).await.assert_allowed(9, 6);
 
     for (requests, id) in [(5, 2), (3, 3), (6, 1)] {
         put(api, id, "wix", requests, 600_000).await;
         for other in api.ids() {
-            let response = api.post(other, "/check", by_policy("u", "wix")).await;
+            let response = api.post(other, "/check", policy_check_body("u", "wix")).await;
             assert_eq!(response.header("x-ratelimit-limit"), requests.to_string());
         }
     }
@@ -130,7 +139,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
         {"identifier": "b"},
     ]});
     let results = api.post(2, "/check/batch", batch.to_string()).await.json();
-    let told: Vec<_> = results["results"]
+    let outcomes: Vec<_> = results["results"]
         .as_array()
         .expect("results")
         .iter()
@@ -140,7 +149,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
         .collect();
     let (bad, none) = (Some(400), None);
     assert_eq!(
-        told,
+        outcomes,
         [
             (Some(200), Some(5), None),
             (bad, none, Some("no_policy")),
@@ -150,33 +159,32 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     );
     assert!(results["results"][1]["detail"].as_str().expect("a detail").contains("\"gamma\""));
 
-    // The path selects the object, and the body's type only the policy.
+    // The path selects the object. The `type` in the body only selects the policy.
     let path = "/do/RATE_LIMITER/name/anything/check";
-    api.post(3, path, by_policy("o", "wix")).await.assert_allowed(6, 5);
-    api.post(3, path, by_policy("o", "gamma")).await.problem(400, "no_policy");
+    api.post(3, path, policy_check_body("o", "wix")).await.assert_allowed(6, 5);
+    api.post(3, path, policy_check_body("o", "gamma")).await.problem(400, "no_policy");
 
     let removed = api.delete(3, &format!("{PATH}/wix")).await;
     assert_eq!(removed.text(), r#"{"success":true,"existed":true}"#);
     for id in api.ids() {
-        api.post(id, "/check", by_policy("u", "wix")).await.problem(400, "no_policy");
+        api.post(id, "/check", policy_check_body("u", "wix")).await.problem(400, "no_policy");
     }
     cluster.assert_equal_state().await;
 }
 
-/// Operators change and read policies over HTTP and with the command.
 #[tokio::test]
-async fn operators_keep_policies_by_http_and_by_the_command() {
+async fn policies_can_be_managed_over_http_and_with_the_cli() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let list = api.get(1, PATH).await;
     assert_eq!((list.status, list.text().as_str()), (200, r#"{"policies":[]}"#));
     put(api, 1, "a%2Fb%20%C3%A9", 0, 1).await;
-    let shown = api.get(1, &format!("{PATH}/a%2Fb%20%C3%A9?binding=RATE_LIMITER")).await.json();
-    let updated = shown["updatedTime"].as_u64().expect("a time");
+    let policy = api.get(1, &format!("{PATH}/a%2Fb%20%C3%A9?binding=RATE_LIMITER")).await.json();
+    let updated = policy["updatedTime"].as_u64().expect("a time");
     let expected = json!({"binding": "RATE_LIMITER", "type": "a/b é", "limits": [{"requests": 0, "windowMs": 1,
         "period": null, "timeZone": null, "algorithm": "fixed-window", "burst": null, "name": null}],
         "plans": [], "identifiers": 0, "revision": 1, "updatedTime": updated});
-    assert_eq!(shown, expected);
+    assert_eq!(policy, expected);
     assert_eq!(api.get(1, PATH).await.json(), json!({"policies": [expected]}));
 
     let limits = |more: &str| format!(r#"{{"limits":{{"requests":1,"windowMs":1{more}}}}}"#);
@@ -197,32 +205,32 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     }
     assert_eq!(api.get(1, PATH).await.json(), json!({"policies": [expected]}));
 
-    let (code, out, err) = cluster.command("policy put wix 100/60s day=1000/24h").await;
+    let (code, stdout, stderr) = cluster.command("policy put wix 100/60s day=1000/24h").await;
     let table = "BINDING       TYPE  REVISION  LIMITS\nRATE_LIMITER  wix   2         100/1m day=1000/1day\n";
-    assert_eq!((code, out.as_str()), (Some(0), table), "{err}");
+    assert_eq!((code, stdout.as_str()), (Some(0), table), "{stderr}");
     // `tallykeep check` can use the policy, too.
-    let out = cluster.command_ok("check of-the-policy --type wix").await;
-    assert!(out.contains("remaining      99\n"), "{out}");
-    let (_, out, _) = cluster.command("policy get wix --json").await;
-    let shown: Value = serde_json::from_str(&out).expect("JSON");
+    let stdout = cluster.command_ok("check of-the-policy --type wix").await;
+    assert!(stdout.contains("remaining      99\n"), "{stdout}");
+    let (_, stdout, _) = cluster.command("policy get wix --json").await;
+    let policy: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!(
-        (&shown["limits"][0]["requests"], &shown["limits"][1]["name"]),
+        (&policy["limits"][0]["requests"], &policy["limits"][1]["name"]),
         (&json!(100), &json!("day"))
     );
-    let (_, out, _) = cluster.command("policy list --json --binding RATE_LIMITER").await;
-    let listed: Value = serde_json::from_str(&out).expect("JSON");
+    let (_, stdout, _) = cluster.command("policy list --json --binding RATE_LIMITER").await;
+    let listed: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!(listed, api.get(1, PATH).await.json());
-    let (code, out, _) = cluster.command("policy delete a/b --json").await;
-    assert_eq!((code, out.trim()), (Some(0), r#"{"success":true,"existed":false}"#));
-    let (_, out, _) = cluster.command("policy delete wix").await;
-    assert_eq!(out, "the policy of \"wix\" is removed\n");
-    let (code, _, err) = cluster.command("policy get wix").await;
+    let (code, stdout, _) = cluster.command("policy delete a/b --json").await;
+    assert_eq!((code, stdout.trim()), (Some(0), r#"{"success":true,"existed":false}"#));
+    let (_, stdout, _) = cluster.command("policy delete wix").await;
+    assert_eq!(stdout, "the policy of \"wix\" is removed\n");
+    let (code, _, stderr) = cluster.command("policy get wix").await;
     assert_eq!(code, Some(4));
-    assert!(err.contains("no policy is stored"), "{err}");
+    assert!(stderr.contains("no policy is stored"), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_policy_is_changed_only_at_the_revision_that_was_read() {
+async fn policy_update_with_a_stale_revision_is_rejected() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let path = format!("{PATH}/wix");
@@ -237,24 +245,23 @@ async fn a_policy_is_changed_only_at_the_revision_that_was_read() {
     assert_eq!(api.get(1, &path).await.header("etag"), "\"1\"");
     assert_eq!(change(1, 2).await.status, 200);
     change(1, 3).await.problem(412, "revision_changed");
-    api.post(1, "/check", by_policy("u", "wix")).await.assert_allowed(2, 1);
+    api.post(1, "/check", policy_check_body("u", "wix")).await.assert_allowed(2, 1);
 }
 
-/// A new cluster starts with the policies of its configuration.
 #[tokio::test]
 async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
-    let seeds = "policies = [{ type = \"wix\", limits = [\"2/60s\"] }, \
+    let settings = "policies = [{ type = \"wix\", limits = [\"2/60s\"] }, \
                  { type = \"gamma\", limits = [\"1/60s\"] }]";
-    let mut cluster = TestCluster::prepare(Setup::with(seeds));
+    let mut cluster = TestCluster::prepare(Setup::with(settings));
     for id in cluster.ids() {
         cluster.restart(id);
     }
-    // No longer wait is needed: a request waits for policies that are not applied yet.
+    // Waiting for readiness is enough, because a request waits until the configured policies are applied.
     cluster.wait_ready().await;
     for id in cluster.api().ids() {
         cluster
             .api()
-            .post(id, "/check", by_policy(&format!("u{id}"), "wix"))
+            .post(id, "/check", policy_check_body(&format!("u{id}"), "wix"))
             .await
             .assert_allowed(2, 1);
     }
@@ -267,33 +274,33 @@ async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
 }
 
 #[tokio::test]
-async fn nothing_temporary_and_no_forgotten_name_loses_a_count() {
+async fn counts_survive_temporary_terms_and_unconfirmed_policy_changes() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let command = async |line: &str| {
         let (code, stdout, stderr) = cluster.command(line).await;
         (code.expect("an exit code"), stdout + &stderr)
     };
-    let succeeds = async |line| {
+    let run_ok = async |line| {
         let (code, printed) = command(line).await;
         assert_eq!(code, 0, "{line}: {printed}");
         printed
     };
-    succeeds("policy put api plan=1000/300days").await;
-    succeeds("terms override api paid plan=50000").await;
+    run_ok("policy put api plan=1000/300days").await;
+    run_ok("terms override api paid plan=50000").await;
     assert_eq!(
         (remaining(api, "paid", 4000).await, remaining(api, "slowed", 900).await),
         (json!(46_000), json!(100))
     );
 
-    succeeds("terms block api paid --expires-in 1h").await;
+    run_ok("terms block api paid --expires-in 1h").await;
     assert_eq!(remaining(api, "paid", 1).await, 0);
-    succeeds("terms remove api paid --block").await;
+    run_ok("terms remove api paid --block").await;
     assert_eq!(remaining(api, "paid", 0).await, 46_000);
 
-    succeeds("terms override api slowed plan=5 --expires-in 1h").await;
+    run_ok("terms override api slowed plan=5 --expires-in 1h").await;
     assert_eq!(remaining(api, "slowed", 1).await, 0);
-    succeeds("terms remove api slowed --override plan").await;
+    run_ok("terms remove api slowed --override plan").await;
     assert_eq!(remaining(api, "slowed", 1).await, 99);
 
     for line in ["policy put api plan=1000/200days", "policy put api 1000/300days 10/1m"] {
@@ -303,22 +310,24 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_count() {
         assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");
     }
-    succeeds("policy put api 1000/300days 2000/1m --yes").await;
+    run_ok("policy put api 1000/300days 2000/1m --yes").await;
     assert_eq!(remaining(api, "slowed", 0).await, 1000);
     api.delete(1, &format!("{PATH}/api?dryRun=true")).await.problem(400, "invalid_parameter");
 
-    let nothing = r#"{"domains":["web"],"policies":[]}"#;
-    api.post(1, &format!("{PATH}?dryRun=true"), nothing).await.problem(400, "invalid_parameter");
+    let empty_import = r#"{"domains":["web"],"policies":[]}"#;
+    api.post(1, &format!("{PATH}?dryRun=true"), empty_import)
+        .await
+        .problem(400, "invalid_parameter");
 
     let (code, printed) = command("reset paid").await;
     assert!(code == 1 && printed.contains("nothing was reset"), "{printed}");
-    succeeds("reset paid --type api").await;
+    run_ok("reset paid --type api").await;
     let misspelt = json!({"identifier": "u", "config": {"requests": 1, "period": "day", "timezone": "Asia/Tokyo"}});
     api.post(1, "/check", misspelt.to_string()).await.problem(400, "invalid_field");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terms_are_listed_in_pages() {
+async fn customer_terms_are_listed_in_pages() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "api", 5, 60_000).await;
@@ -332,7 +341,7 @@ async fn terms_are_listed_in_pages() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|one| one["identifier"].clone())
+            .map(|terms| terms["identifier"].clone())
             .collect()
     };
     let first = api.get(1, &format!("{path}?limit=2")).await.json();
@@ -343,16 +352,16 @@ async fn terms_are_listed_in_pages() {
     api.get(1, &format!("{path}?limit=10001")).await.problem(400, "invalid_parameter");
 }
 
-/// Changes that race each other form one chain: each has replaced what exactly one other has stored.
+/// Concurrent changes must form one chain, in which each change replaces the value that its predecessor stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_admin_audit_log_has_what_each_change_replaced() {
+async fn admin_audit_log_records_the_previous_value_of_each_policy_change() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let recorded = async |type_: &str, count: usize| {
         wait_until("the changes are recorded", async || {
             let found = api.admin_log(1, &json!({"limit": 10_000})).await;
             let all = found.iter().map(|entry| entry["details"]["what"].clone());
-            let all: Vec<_> = all.filter(|what| what["changed"]["type"] == type_).collect();
+            let all: Vec<_> = all.filter(|change| change["changed"]["type"] == type_).collect();
             if all.len() == count { Ok(all) } else { Err(format!("{all:?}")) }
         })
         .await
@@ -365,7 +374,8 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
     let requests = |policy: &Value| policy["limits"][0]["requests"].as_u64();
     let mut stored = None;
     for _ in &changes {
-        let next: Vec<_> = changes.iter().filter(|it| requests(&it["before"]) == stored).collect();
+        let next: Vec<_> =
+            changes.iter().filter(|change| requests(&change["before"]) == stored).collect();
         assert_eq!(next.len(), 1, "{changes:?}");
         stored = requests(next[0]);
     }

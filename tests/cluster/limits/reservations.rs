@@ -1,4 +1,4 @@
-//! Reservations, and checks that are counted together, on real processes.
+//! Tests reservations and atomic batches of checks on real nodes.
 
 use serde_json::{Value, json};
 
@@ -8,25 +8,25 @@ use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 const HOUR_MS: u64 = 3_600_000;
 
 /// The body of a check or a reservation with this cost.
-fn costing(identifier: &str, cost: u64) -> Value {
+fn body_with_cost(identifier: &str, cost: u64) -> Value {
     json!({"identifier": identifier, "cost": cost, "config": {"requests": 10, "windowMs": HOUR_MS}})
 }
 
 async fn reserve(api: &Api, node: u64, body: &Value) -> String {
     let response = api.post(node, "/reserve", body.to_string()).await;
     assert_eq!(response.status, 200, "{}", response.text());
-    let shown = response.json();
-    assert_eq!(shown["state"], "open");
-    shown["reservation"].as_str().expect("an id").to_owned()
+    let parsed = response.json();
+    assert_eq!(parsed["state"], "open");
+    parsed["reservation"].as_str().expect("an id").to_owned()
 }
 
-async fn settle(api: &Api, node: u64, id: &str, what: &str, body: Value) -> Response {
-    api.post(node, &format!("/reservations/{id}/{what}"), body.to_string()).await
+async fn settle(api: &Api, node: u64, id: &str, action: &str, body: Value) -> Response {
+    api.post(node, &format!("/reservations/{id}/{action}"), body.to_string()).await
 }
 
-/// How many requests an identifier has left.
+/// Returns the number of requests that an identifier has left.
 async fn remaining(api: &Api, node: u64, identifier: &str) -> u64 {
-    let response = api.post(node, "/check", costing(identifier, 0).to_string()).await;
+    let response = api.post(node, "/check", body_with_cost(identifier, 0).to_string()).await;
     response.json()["remaining"].as_u64().expect("a number")
 }
 
@@ -38,9 +38,9 @@ fn results(response: &Response) -> Vec<Value> {
 
 /// Describes each result by its status, followed by its reservation's state or its problem's code.
 fn summarize(results: &[Value]) -> Vec<String> {
-    let describe = |one: &Value| match one["state"].as_str().or(one["code"].as_str()) {
-        Some(word) => format!("{} {word}", one["status"]),
-        None => one["status"].to_string(),
+    let describe = |result: &Value| match result["state"].as_str().or(result["code"].as_str()) {
+        Some(label) => format!("{} {label}", result["status"]),
+        None => result["status"].to_string(),
     };
     results.iter().map(describe).collect()
 }
@@ -51,19 +51,21 @@ async fn settle_all(api: &Api, node: u64, settlements: &Value) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
+async fn reservation_expires_and_is_scoped_to_its_limiter() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let mut short = costing("short", 6);
+    let mut short = body_with_cost("short", 6);
     short["ttlMs"] = json!(50);
     let id = reserve(api, 1, &short).await;
-    wait_until("the requests are given back", async || match remaining(api, 1, "short").await {
-        10 => Ok(()),
-        other => Err(format!("{other} remain")),
+    wait_until("the reserved requests are released", async || {
+        match remaining(api, 1, "short").await {
+            10 => Ok(()),
+            other => Err(format!("{other} remain")),
+        }
     })
     .await;
     settle(api, 1, &id, "extend", json!({"ttlMs": 50})).await.problem(409, "reservation_expired");
-    // The real cost may still arrive.
+    // An expired reservation can still be committed, because the actual cost may be reported late.
     let committed = settle(api, 1, &id, "commit", json!({})).await;
     assert_eq!(committed.json()["state"], "committed");
     assert_eq!(api.get(1, &format!("/reservations/{id}")).await.text(), committed.text());
@@ -71,7 +73,7 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
 
     let path = "/do/RATE_LIMITER/name/own";
     let reserved =
-        api.post(1, &format!("{path}/reserve"), costing("u", 6).to_string()).await.json();
+        api.post(1, &format!("{path}/reserve"), body_with_cost("u", 6).to_string()).await.json();
     let id = reserved["reservation"].as_str().expect("an id");
     let elsewhere = format!("/do/RATE_LIMITER/name/other/reservations/{id}/release");
     api.post(1, &elsewhere, "").await.problem(404, "unknown_reservation");
@@ -83,11 +85,11 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
     for (body, part) in [
         (json!({"checks": []}), "checks: expected 1 to 16"),
         (
-            json!({"checks": [costing("u", 1)], "identifier": "u"}),
+            json!({"checks": [body_with_cost("u", 1)], "identifier": "u"}),
             "checks: not allowed with identifier",
         ),
         (
-            json!({"checks": [costing("u", 1), {"identifier": "u"}]}),
+            json!({"checks": [body_with_cost("u", 1), {"identifier": "u"}]}),
             "checks[1]: config is required",
         ),
         (json!({}), "missing field `identifier`"),
@@ -97,17 +99,17 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
         assert_eq!(response.status, 400);
     }
 
-    let out = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --expires-in 30s").await;
-    let id = out.lines().last().and_then(|line| line.split_whitespace().last()).expect("an id");
+    let stdout = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --expires-in 30s").await;
+    let id = stdout.lines().last().and_then(|line| line.split_whitespace().last()).expect("an id");
     for _ in 0..2 {
-        let out = cluster.command_ok(&format!("reservation commit {id} --cost 1")).await;
-        assert!(out.contains("committed"), "{out}");
+        let stdout = cluster.command_ok(&format!("reservation commit {id} --cost 1")).await;
+        assert!(stdout.contains("committed"), "{stdout}");
     }
     assert_eq!(remaining(api, 1, "cli").await, 9);
 }
 
 #[tokio::test]
-async fn several_checks_and_reservations_travel_in_one_request() {
+async fn batched_checks_and_reservations_return_a_result_per_item() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     checks_are_counted_together_or_not_at_all(api).await;
@@ -117,18 +119,18 @@ async fn several_checks_and_reservations_travel_in_one_request() {
 
 async fn items_of_a_batch_are_reserved_and_settled_in_order(api: &Api) {
     let items = json!([
-        costing("a", 6),
+        body_with_cost("a", 6),
         7,
-        costing("a", 6),
-        {"checks": [costing("b", 1), costing("a", 3)], "ttlMs": HOUR_MS},
-        {"checks": [costing("b", 1), costing("a", 2)]},
-        {"checks": [costing("b", 1), {"identifier": "a", "type": "unknown"}]},
+        body_with_cost("a", 6),
+        {"checks": [body_with_cost("b", 1), body_with_cost("a", 3)], "ttlMs": HOUR_MS},
+        {"checks": [body_with_cost("b", 1), body_with_cost("a", 2)]},
+        {"checks": [body_with_cost("b", 1), {"identifier": "a", "type": "unknown"}]},
         {"identifier": "a", "type": "unknown"},
-        costing("a", 11),
+        body_with_cost("a", 11),
         {"identifier": "a", "type": "unknown", "ttl": 5},
-        costing("a", 1),
+        body_with_cost("a", 1),
     ]);
-    let made =
+    let batch_results =
         results(&api.post(1, "/reserve/batch", json!({"reservations": items}).to_string()).await);
     let expected = [
         "200 open",
@@ -142,19 +144,20 @@ async fn items_of_a_batch_are_reserved_and_settled_in_order(api: &Api) {
         "400 invalid_field",
         "200 open",
     ];
-    assert_eq!(summarize(&made), expected);
-    let first = &made[0];
+    assert_eq!(summarize(&batch_results), expected);
+    let first = &batch_results[0];
     let reserved = json!({"status": 200, "limit": 10, "allowed": true, "remaining": 4, "resetTime": first["resetTime"],
         "reservation": first["reservation"], "state": "open", "expiresTime": first["expiresTime"]});
     let denied = json!({"status": 429, "limit": 10, "allowed": false, "remaining": 4, "resetTime": first["resetTime"],
         "retryAfter": 1, "retryAfterMs": 100});
-    assert_eq!([first, &made[2]], [&reserved, &denied]);
-    assert_eq!(summarize(made[4]["results"].as_array().expect("results")), ["200", "429"]);
-    let has_index = |at: usize| made[at]["detail"].as_str().unwrap().starts_with("checks[1]: ");
+    assert_eq!([first, &batch_results[2]], [&reserved, &denied]);
+    assert_eq!(summarize(batch_results[4]["results"].as_array().expect("results")), ["200", "429"]);
+    let has_index =
+        |index: usize| batch_results[index]["detail"].as_str().unwrap().starts_with("checks[1]: ");
     assert_eq!([5, 6].map(has_index), [true, false]);
     assert_eq!((remaining(api, 1, "a").await, remaining(api, 1, "b").await), (0, 9));
 
-    let [single, both, last] = [0, 3, 9].map(|at| &made[at]["reservation"]);
+    let [single, both, last] = [0, 3, 9].map(|index| &batch_results[index]["reservation"]);
     let settlements = json!([
         {"reservation": single, "action": "commit", "cost": 2},
         {"reservation": "x", "action": "commit"},
@@ -203,7 +206,7 @@ async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
         ("/reserve", closed.clone()),
         ("/check/batch", json!({"atomic": true, "checks": [paid(1), closed]})),
     ] {
-        api.post(1, path, body.to_string()).await.assert_denied_for_good();
+        api.post(1, path, body.to_string()).await.assert_denied_permanently();
     }
     let batch = api.post(1, "/check/batch", json!({"checks": [closed]}).to_string()).await;
     assert_eq!(summarize(&results(&batch)), ["429"]);
@@ -216,47 +219,50 @@ async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
     let spent = api.post(1, "/check", paid(1).to_string()).await;
     assert!(spent.json()["retryAfter"].as_u64() > Some(3000), "{}", spent.text());
 
-    // The guide's request always waits for the end of its window.
+    // For a single check with an inline `config`, as in the guide, the retry time is always the end of the window.
     assert_eq!(api.post(1, "/check", closed.to_string()).await.assert_denied(0).1, 3600);
-    reserve(api, 1, &costing("held", 10)).await;
-    assert!(api.post(1, "/check", costing("held", 1).to_string()).await.assert_denied(10).1 > 3000);
+    reserve(api, 1, &body_with_cost("held", 10)).await;
+    assert!(
+        api.post(1, "/check", body_with_cost("held", 1).to_string()).await.assert_denied(10).1
+            > 3000
+    );
 }
 
 async fn checks_are_counted_together_or_not_at_all(api: &Api) {
-    let both =
-        |cost| json!({"atomic": true, "checks": [costing("user", 1), costing("team", cost)]});
+    let both = |cost| json!({"atomic": true, "checks": [body_with_cost("user", 1), body_with_cost("team", cost)]});
     let batch = async |cost| api.post(1, "/check/batch", both(cost).to_string()).await;
-    let told = |response: &Response| {
-        let shown = response.json();
-        let results = shown["results"].as_array().expect("results").iter();
-        let results = results.map(|one| (one["status"].clone(), one["remaining"].clone()));
-        (response.status, shown["allowed"].clone(), results.collect::<Vec<_>>())
+    let outcome = |response: &Response| {
+        let parsed = response.json();
+        let results = parsed["results"].as_array().expect("results").iter();
+        let results = results.map(|result| (result["status"].clone(), result["remaining"].clone()));
+        (response.status, parsed["allowed"].clone(), results.collect::<Vec<_>>())
     };
     let admitted = vec![(json!(200), json!(9)), (json!(200), json!(3))];
-    assert_eq!(told(&batch(7).await), (200, json!(true), admitted));
-    let refused = batch(4).await;
+    assert_eq!(outcome(&batch(7).await), (200, json!(true), admitted));
+    let denied = batch(4).await;
     let results = vec![(json!(200), json!(9)), (json!(429), json!(3))];
-    assert_eq!(told(&refused), (429, json!(false), results));
-    assert_eq!(refused.header("retry-after"), refused.json()["retryAfter"].to_string());
-    let bad = json!({"atomic": true, "checks": [costing("user", 1), {"identifier": 7}]});
+    assert_eq!(outcome(&denied), (429, json!(false), results));
+    assert_eq!(denied.header("retry-after"), denied.json()["retryAfter"].to_string());
+    let bad = json!({"atomic": true, "checks": [body_with_cost("user", 1), {"identifier": 7}]});
     let response = api.post(1, "/check/batch", bad.to_string()).await;
     assert!(response.problem(400, "invalid_field").starts_with("checks[1]: identifier"));
     assert_eq!(remaining(api, 1, "user").await, 9);
 }
 
 #[tokio::test]
-async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
+async fn retried_reservation_fails_after_release_or_expiry() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let send =
-        |key: &'static str| api.post_with_key(1, "/reserve", key, costing("u", 1).to_string());
+    let send = |key: &'static str| {
+        api.post_with_key(1, "/reserve", key, body_with_cost("u", 1).to_string())
+    };
     let (released, expired) = (send("released").await.json(), send("expired").await.json());
     assert_eq!(send("released").await.json(), released);
     let id = |response: &Value| response["reservation"].as_str().expect("an id").to_owned();
     settle(api, 1, &id(&released), "release", json!({})).await;
     send("released").await.problem(409, "reservation_settled");
     settle(api, 1, &id(&expired), "extend", json!({"ttlMs": 1})).await;
-    wait_until("it has expired", async || match send("expired").await {
+    wait_until("the reservation expires", async || match send("expired").await {
         response if response.json()["code"] == "reservation_expired" => Ok(()),
         response => Err(response.text()),
     })
@@ -267,8 +273,8 @@ async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
 async fn a_delayed_attempt_of_a_denied_reservation_reserves_nothing() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let held = reserve(api, 1, &costing("u", 10)).await;
-    let body = costing("u", 1).to_string();
+    let held = reserve(api, 1, &body_with_cost("u", 10)).await;
+    let body = body_with_cost("u", 1).to_string();
     let attempt = async |key| api.post_with_key(1, "/reserve", key, body.clone()).await.status;
     assert_eq!([attempt(r#""call";ttl=600"#).await, attempt("job").await], [429, 429]);
     settle(api, 1, &held, "release", json!({})).await;
@@ -277,59 +283,60 @@ async fn a_delayed_attempt_of_a_denied_reservation_reserves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_belong_to_their_token_and_outlive_the_leader() {
+async fn reservation_batches_respect_token_prefixes_and_survive_failover() {
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     let operator = cluster.api().clone();
-    let own = with_token(&operator, "own", "check", &["a:"]).await;
-    let colleague = with_token(&operator, "colleague", "check", &["a:"]).await;
-    let stranger = with_token(&operator, "stranger", "check", &["b:"]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.a_follower().await);
+    let owner = with_token(&operator, "own", "check", &["a:"]).await;
+    let same_tenant = with_token(&operator, "colleague", "check", &["a:"]).await;
+    let other_tenant = with_token(&operator, "stranger", "check", &["b:"]).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let typed = |type_: &str, cost| {
-        let mut check = costing("u", cost);
+        let mut check = body_with_cost("u", cost);
         (check["type"], check["ttlMs"]) = (json!(type_), json!(HOUR_MS));
         check
     };
     let body = json!({"reservations": [typed("a", 4), typed("b", 1), typed("a", 3), typed("a", 2), typed("a", 2)]});
     let send = async |node| {
-        results(&own.post_with_key(node, "/reserve/batch", "k", body.to_string()).await)
+        results(&owner.post_with_key(node, "/reserve/batch", "k", body.to_string()).await)
     };
-    let made = send(leader).await;
+    let batch_results = send(leader).await;
     assert_eq!(
-        summarize(&made),
+        summarize(&batch_results),
         ["200 open", "403 name_not_allowed", "200 open", "200 open", "429"]
     );
-    let release = |at: usize| json!({"reservation": made[at]["reservation"], "action": "release"});
-    let commit = |at: usize| json!({"reservation": made[at]["reservation"], "action": "commit"});
+    let release = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "release"});
+    let commit = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "commit"});
 
-    // The follower may not have applied the reservations yet. An invalid item must not shift who may do what.
-    let settled = settle_all(&colleague, follower, &json!([{}, release(2)])).await;
+    // The follower may not have applied the reservations yet. An invalid item must not cause the items after it to be
+    // authorized against the wrong reservation.
+    let settled = settle_all(&same_tenant, follower, &json!([{}, release(2)])).await;
     assert_eq!(summarize(&settled), ["400 invalid_field", "200 released"]);
-    let other = reserve(&stranger, leader, &typed("b", 1)).await;
+    let other = reserve(&other_tenant, leader, &typed("b", 1)).await;
     let unknown =
         json!({"reservation": "00000000-0000-7000-8000-000000000000", "action": "commit"});
     let probes =
         json!([unknown, {}, commit(0), {"reservation": other, "action": "commit"}, commit(2)]);
     for node in [follower, leader] {
-        let probed = settle_all(&stranger, node, &probes).await;
+        let probed = settle_all(&other_tenant, node, &probes).await;
         assert_eq!(summarize(&probed[..2]), ["404 unknown_reservation", "400 invalid_field"]);
         assert_eq!(probed[3]["state"], "committed");
-        // Whether it is open or settled, another's reservation looks like one that does not exist.
+        // A reservation outside the token's names, whether open or settled, is indistinguishable from an unknown one.
         assert_eq!([&probed[2], &probed[4]], [&probed[0]; 2]);
     }
 
     cluster.kill(leader);
     cluster.leader().await;
-    let again = send(follower).await;
+    let retried = send(follower).await;
     let expected =
         ["200 open", "403 name_not_allowed", "409 reservation_settled", "200 open", "200 open"];
-    assert_eq!(summarize(&again), expected);
-    for at in [0, 3] {
-        let mut replayed = made[at].clone();
+    assert_eq!(summarize(&retried), expected);
+    for index in [0, 3] {
+        let mut replayed = batch_results[index].clone();
         replayed["replayed"] = json!(true);
-        assert_eq!(again[at], replayed);
+        assert_eq!(retried[index], replayed);
     }
-    // The denied item is decided again, and finds only the two open reservations counted.
-    assert_eq!((again[4].get("replayed"), &again[4]["remaining"]), (None, &json!(2)));
-    let settled = settle_all(&own, follower, &json!([commit(0), release(2), release(3)])).await;
+    // The denied item is evaluated again, and only the two open reservations count against it.
+    assert_eq!((retried[4].get("replayed"), &retried[4]["remaining"]), (None, &json!(2)));
+    let settled = settle_all(&owner, follower, &json!([commit(0), release(2), release(3)])).await;
     assert_eq!(summarize(&settled), ["200 committed", "200 released", "200 released"]);
 }

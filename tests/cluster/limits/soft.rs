@@ -1,4 +1,4 @@
-//! Soft limits: what responses, Envoy and operators see of them.
+//! Tests how soft limits appear in responses, to Envoy, and in operator commands.
 
 use serde_json::json;
 
@@ -6,10 +6,10 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 
 use crate::support::{Api, Process, Setup, TestCluster, run, wait_until};
 
-/// Starts `tail --would-deny` for `max` requests, and waits until it follows the node.
+/// Starts `tail --would-deny` for `max` requests, and waits until it has connected to the node.
 async fn follow_would_deny(api: &Api, max: &str) -> Process {
     let tail = run(&["tail", "--would-deny", "--max", max, "--endpoint", api.url(1)]);
-    wait_until("the command follows the node", async || {
+    wait_until("the command connects to the node", async || {
         let clients = api.metric(1, "tallykeep_tail_clients").await;
         if clients == Some(1.0) { Ok(()) } else { Err(format!("{clients:?} clients")) }
     })
@@ -18,7 +18,7 @@ async fn follow_would_deny(api: &Api, max: &str) -> Process {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_soft_limit_sets_no_top_level_field_and_no_header() {
+async fn soft_limit_does_not_affect_remaining_or_rate_limit_headers() {
     let cluster = TestCluster::start_as(Setup::single("standard_headers = \"draft-12\"")).await;
     cluster.command_ok("policy put api trial=1/1h,soft hard=5/1h").await;
     cluster.command_ok("policy put free 1/1h,soft").await;
@@ -58,7 +58,7 @@ async fn top_and_tail_show_whom_a_soft_limit_would_have_denied() {
     cluster.command_ok("policy put api trial=1/1h,soft hard=5/1h").await;
     let mut tail = follow_would_deny(api, "4").await;
     let [ann, bob, eve, joe] =
-        ["ann", "bob", "eve", "joe"].map(|it| json!({"type": "api", "identifier": it}));
+        ["ann", "bob", "eve", "joe"].map(|name| json!({"type": "api", "identifier": name}));
     for (path, body, status) in [
         ("/check", ann.clone(), 200),
         ("/check", ann.clone(), 200),
@@ -87,35 +87,36 @@ async fn top_and_tail_show_whom_a_soft_limit_would_have_denied() {
     assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(4.0));
 }
 
-/// Encodes a short field of a protobuf message that contains a text or another message.
+/// Encodes a short, length-delimited protobuf field, which contains a string or a nested message.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();
     [&[(number << 3) | 2, u8::try_from(content.len()).unwrap()][..], content].concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn envoy_gets_the_status_of_no_soft_limit() {
+async fn envoy_responses_omit_soft_limits() {
     let cluster = TestCluster::start_single().await;
     cluster.command_ok("policy put web/user trial=0/1h,soft hard=5/1h").await;
     cluster.command_ok("policy put web/path 0/1h,soft").await;
     cluster.command_ok("policy put web/closed 0/1m trial=0/1h,soft").await;
     let mut tail = follow_would_deny(cluster.api(), "2").await;
-    let ask = async |key: &str| {
+    let should_rate_limit = async |key: &str| {
         let descriptor = field(1, [field(1, key), field(2, "u")].concat());
         let message = [field(1, "web"), field(2, descriptor)].concat();
         let frame = [vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()], message].concat();
         let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
         cluster.api().post(1, path, frame).await.body
     };
-    // If waiting cannot help, Envoy is told to wait for 3,600 s. The tail omits this request, because it is denied.
-    let denied = ask("closed").await;
+    // If waiting cannot help, the response has a reset time of 3,600 s. `tail` omits this request, because it is
+    // denied.
+    let denied = should_rate_limit("closed").await;
     assert!(denied.ends_with(&field(4, [0x08, 0x90, 0x1c])), "{denied:?}");
-    // The start of each status: the code OK, the limit if there is one, and the remaining requests.
+    // Each status starts with the code OK, the limit if there is one, and the remaining requests.
     let limit = field(2, [vec![0x08, 5, 0x10, 3], field(3, "hard")].concat());
     let with_limit = [vec![0x08, 1], limit, vec![0x18, 4]].concat();
     let without_limit = vec![0x08, 1, 0x18, 0xff, 0xff, 0xff, 0xff, 0x0f];
     for (key, status) in [("user", with_limit), ("path", without_limit)] {
-        let body = ask(key).await;
+        let body = should_rate_limit(key).await;
         // After the frame's header come the overall code OK, and the tag and the length of the status.
         assert_eq!(body[5..8], [0x08, 1, 0x12], "{key}: {body:?}");
         assert!(body[9..].starts_with(&status), "{key}: {body:?}");

@@ -45,12 +45,12 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
     // A delayed attempt must not undo a later change.
     post(api, "/terms", json!({"block": {}})).await;
     assert_eq!(api.post_with_key(2, "/terms", "unblock", unblock).await.status, 200);
-    check(3).await.assert_denied_for_good();
+    check(3).await.assert_denied_permanently();
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scope_billing_sets_the_plan_and_the_billing_period_but_no_other_term() {
+async fn billing_scope_can_change_only_the_plan_and_the_billing_period() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, POLICY, &policy(100, now_ms)).await;
@@ -154,7 +154,7 @@ async fn an_invalid_plan_or_term_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_takes_nothing_from_a_customer_that_it_does_not_state() {
+async fn partial_updates_do_not_silently_drop_customer_entitlements() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let metered = "images=9/year,metered tokens=0/year,metered,alert-remaining=0";
@@ -175,7 +175,7 @@ async fn a_change_takes_nothing_from_a_customer_that_it_does_not_state() {
     api.post(1, &commit, r#"{"cost":500}"#).await.problem(400, "invalid_field");
     assert_eq!(api.post(1, &commit, r#"{"cost":{"tokens":500}}"#).await.status, 200);
 
-    // The edit leaves nothing, so only denied requests follow it.
+    // This edit removes the plan's token allowance, so all further checks are denied. They must still raise one alert.
     cluster.command_ok("plans put api pro images=20 --yes").await;
     for _ in 0..2 {
         assert_eq!(check(api, 1).await.status, 429);
@@ -188,21 +188,21 @@ async fn a_change_takes_nothing_from_a_customer_that_it_does_not_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_set_and_remove_each_term_by_itself() {
+async fn terms_commands_set_and_remove_each_term_independently() {
     let cluster = TestCluster::start_single().await;
     let run = async |line: &str| cluster.command_ok(line).await;
-    let fails = async |line: &str, code: i32, part: &str| {
+    let assert_fails = async |line: &str, code: i32, part: &str| {
         let (actual, _, stderr) = cluster.command(line).await;
         assert!(actual == Some(code) && stderr.contains(part), "{line}: {actual:?} {stderr}");
     };
     run("policy put api 5/1h tokens=100/year,metered").await;
     run("plans put api free").await;
     run("plans put api pro 1h=50 tokens=900,soft").await;
-    fails("plans put api pro 1h=50 1h=soft", 4, "appears twice").await;
-    fails("plans put api pro 1h=50/1m", 2, "without a window").await;
-    fails("terms plan api acme --no-plan", 2, "--at").await;
-    fails("terms billing-period api acme", 2, "--anchor").await;
-    fails("terms remove api acme", 2, "--block").await;
+    assert_fails("plans put api pro 1h=50 1h=soft", 4, "appears twice").await;
+    assert_fails("plans put api pro 1h=50/1m", 2, "without a window").await;
+    assert_fails("terms plan api acme --no-plan", 2, "--at").await;
+    assert_fails("terms billing-period api acme", 2, "--anchor").await;
+    assert_fails("terms remove api acme", 2, "--block").await;
 
     run("terms plan api acme pro").await;
     run("terms plan api acme free --at 2200-01-01").await;
@@ -225,9 +225,9 @@ async fn commands_set_and_remove_each_term_by_itself() {
         run("plans list api").await,
         "PLAN  IDENTIFIERS  CHANGES\nfree  1\npro   1            1h=50 tokens=900,soft\n"
     );
-    fails("plans delete api free", 4, "plan_in_use").await;
+    assert_fails("plans delete api free", 4, "plan_in_use").await;
     run("charge acme --type api").await;
-    fails("terms remove api acme --billing-period", 4, "--yes").await;
+    assert_fails("terms remove api acme --billing-period", 4, "--yes").await;
     run("terms remove api acme --billing-period --pending-plan --block --yes").await;
     assert_eq!(
         run("terms list api").await,
@@ -248,7 +248,7 @@ async fn commands_set_and_remove_each_term_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_keeps_plans_and_terms_and_a_deletion_asks_first() {
+async fn policy_import_keeps_terms_and_deletion_requires_confirmation() {
     let cluster = TestCluster::start_single().await;
     let file = cluster.dir().join("limits.yaml");
     let import = async |fields: &str| {
@@ -273,9 +273,12 @@ async fn an_import_keeps_plans_and_terms_and_a_deletion_asks_first() {
     for (command, type_, terms, periods) in
         [(&*import, "web/user", 1, 0), ("policy delete api", "api", 0, 1)]
     {
-        let (code, _, said) = cluster.command(command).await;
+        let (code, _, stderr) = cluster.command(command).await;
         let counts = format!("customers with terms: {terms}, open billing periods: {periods}");
-        assert!(code == Some(4) && said.contains(&counts) && !said.contains("acme"), "{said}");
+        assert!(
+            code == Some(4) && stderr.contains(&counts) && !stderr.contains("acme"),
+            "{stderr}"
+        );
         cluster.command_ok(&format!("policy get {type_}")).await;
         cluster.command_ok(&format!("{command} --yes")).await;
         assert_eq!(cluster.command(&format!("policy get {type_}")).await.0, Some(4));

@@ -1,4 +1,4 @@
-//! Usage statements, from requests and responses alone.
+//! Tests usage statements through the public API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use crate::support::{Api, Response, Setup, TestCluster, run, wait_until};
 
-const LOG: &str = "binding=tallykeep.usage";
+const USAGE_BINDING: &str = "binding=tallykeep.usage";
 
 /// Stores the policy `api`.
-async fn meter(api: &Api, limit: Value) {
+async fn put_policy(api: &Api, limit: Value) {
     api.put(1, "/admin/policies/api", &json!({"limits": [limit]})).await;
 }
 
-fn calls(window_ms: u64) -> Value {
+fn metered_limit(window_ms: u64) -> Value {
     json!({"name": "calls", "requests": 100, "windowMs": window_ms, "metered": true})
 }
 
@@ -25,7 +25,7 @@ async fn charge(api: &Api, identifier: &str, cost: u64) {
     assert_eq!(api.post(1, "/charge", body).await.status, 200);
 }
 
-/// All periods, from pages of two.
+/// Returns all periods that match `query`. It fetches two per page, to exercise the cursor.
 pub(super) async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), String::new());
     loop {
@@ -38,7 +38,7 @@ pub(super) async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
     }
 }
 
-async fn all_closed(api: &Api, node: u64) -> Vec<Value> {
+async fn wait_until_periods_close(api: &Api, node: u64) -> Vec<Value> {
     wait_until("all periods are closed", async || {
         match &periods(api, node, "status=open").await[..] {
             [] => Ok(()),
@@ -49,8 +49,8 @@ async fn all_closed(api: &Api, node: u64) -> Vec<Value> {
     periods(api, node, "").await
 }
 
-/// Repeats a request with its key, on one node after another, until it is decided.
-async fn decided(api: &Api, path: &str, key: &str, body: Value) -> Response {
+/// Retries a request with its idempotency key, on one node after another, until the status is below 500.
+async fn retry_until_decided(api: &Api, path: &str, key: &str, body: Value) -> Response {
     let mut nodes = api.ids().cycle();
     wait_until(path, async || {
         let request =
@@ -65,28 +65,31 @@ async fn decided(api: &Api, path: &str, key: &str, body: Value) -> Response {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statements_equal_what_was_granted_while_leaders_die() {
+async fn statements_match_acknowledged_usage_across_leader_failures() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    meter(&api, calls(1000)).await;
-    let is_over = AtomicBool::new(false);
+    put_policy(&api, metered_limit(1000)).await;
+    let should_stop = AtomicBool::new(false);
     let client = async |number: u64| {
-        let (identifier, mut granted) = (format!("c{}", number % 3), 0);
-        for round in (0_u64..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+        let (identifier, mut acknowledged) = (format!("c{}", number % 3), 0);
+        for round in (0_u64..).take_while(|_| !should_stop.load(Ordering::Relaxed)) {
             let (key, cost) = (format!("{number}-{round}"), 1 + round % 7);
             let body = json!({"type": "api", "identifier": identifier, "cost": cost});
             let path = ["/check", "/check", "/reserve", "/charge"][round as usize % 4];
-            let response = decided(&api, path, &key, body).await;
+            let response = retry_until_decided(&api, path, &key, body).await;
             assert!([200, 429].contains(&response.status), "{}", response.text());
             if let Some(id) = response.json()["reservation"].as_str() {
                 let commit = format!("/reservations/{id}/commit");
-                assert_eq!(decided(&api, &commit, &key, json!({"cost": 3})).await.status, 200);
-                granted += 3;
+                assert_eq!(
+                    retry_until_decided(&api, &commit, &key, json!({"cost": 3})).await.status,
+                    200
+                );
+                acknowledged += 3;
             } else if response.status == 200 {
-                granted += cost;
+                acknowledged += cost;
             }
         }
-        (identifier, granted)
+        (identifier, acknowledged)
     };
     let faults = async {
         for _ in 0..3 {
@@ -101,49 +104,49 @@ async fn statements_equal_what_was_granted_while_leaders_die() {
             cluster.leader().await;
             cluster.start_node(leader).await;
         }
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
     };
     let (clients, ()) = tokio::join!(join_all((0..6).map(client)), faults);
-    let mut granted = BTreeMap::<String, u64>::new();
+    let mut acknowledged = BTreeMap::<String, u64>::new();
     clients
         .into_iter()
-        .for_each(|(identifier, cost)| *granted.entry(identifier).or_default() += cost);
+        .for_each(|(identifier, cost)| *acknowledged.entry(identifier).or_default() += cost);
     for node in cluster.ids() {
-        let (mut stated, mut seen) = (BTreeMap::<String, u64>::new(), BTreeSet::new());
-        for period in all_closed(&api, node).await {
+        let (mut billed, mut seen) = (BTreeMap::<String, u64>::new(), BTreeSet::new());
+        for period in wait_until_periods_close(&api, node).await {
             let identifier = period["identifier"].as_str().unwrap().to_owned();
             assert!(
                 seen.insert((identifier.clone(), period["startTime"].as_u64())),
-                "twice: {period}"
+                "duplicate period: {period}"
             );
-            *stated.entry(identifier).or_default() += period["total"].as_u64().unwrap();
+            *billed.entry(identifier).or_default() += period["total"].as_u64().unwrap();
         }
-        assert_eq!(stated, granted);
+        assert_eq!(billed, acknowledged);
     }
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_periods_are_found_by_identifier_and_by_share() {
+async fn usage_can_be_filtered_by_identifier_and_by_percent_used() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let api = cluster.api();
-    meter(api, calls(3_600_000)).await;
+    put_policy(api, metered_limit(3_600_000)).await;
     for (identifier, cost) in [("a", 79), ("b", 80), ("=c", 150), ("d", 1), ("e", 1)] {
         charge(api, identifier, cost).await;
     }
-    let found = async |query| -> Vec<_> {
+    let find_totals = async |query| -> Vec<_> {
         periods(api, 1, query)
             .await
             .iter()
-            .map(|one| format!("{}:{}", one["identifier"].as_str().unwrap(), one["total"]))
+            .map(|period| format!("{}:{}", period["identifier"].as_str().unwrap(), period["total"]))
             .collect()
     };
-    assert_eq!(found("").await, ["=c:150", "a:79", "b:80", "d:1", "e:1"]);
-    assert_eq!(found("minPercent=80").await, ["=c:150", "b:80"]);
-    assert_eq!(found("identifier=b").await, ["b:80"]);
-    assert_eq!(found("identifier=b&type=api").await, ["b:80"]);
-    for nothing in ["identifier=c", "type=other", "status=closed", "endTime=5"] {
-        assert_eq!(found(nothing).await, [""; 0], "{nothing}");
+    assert_eq!(find_totals("").await, ["=c:150", "a:79", "b:80", "d:1", "e:1"]);
+    assert_eq!(find_totals("minPercent=80").await, ["=c:150", "b:80"]);
+    assert_eq!(find_totals("identifier=b").await, ["b:80"]);
+    assert_eq!(find_totals("identifier=b&type=api").await, ["b:80"]);
+    for query in ["identifier=c", "type=other", "status=closed", "endTime=5"] {
+        assert_eq!(find_totals(query).await, [""; 0], "{query}");
     }
     let csv = api.get(1, "/usage?format=csv").await.text();
     assert!(csv.lines().count() == 6 && csv.contains("\r\napi,'=c,calls,"), "{csv}");
@@ -172,17 +175,17 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
     }
 }
 
-/// A node responds from its local state once a limit is exhausted.
+/// Once a limit is exhausted, a node responds from its local state. That shortcut must not bypass metering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_allowed_beyond_a_used_up_limit_is_metered() {
+async fn usage_beyond_an_exhausted_soft_limit_is_metered() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    meter(api, calls(3_600_000)).await;
+    put_policy(api, metered_limit(3_600_000)).await;
     let check = async |identifier: &str, cost: u64| {
         let body = json!({"type": "api", "identifier": identifier, "cost": cost});
         api.post(1, "/check", body.to_string()).await.status
     };
-    let mut soft = calls(3_600_000);
+    let mut soft = metered_limit(3_600_000);
     soft["soft"] = json!(true);
     let terms = json!({"type": "api", "identifier": "a", "overrides": {"calls": {"soft": true}}});
     for (identifier, method, path, change) in [
@@ -200,7 +203,7 @@ async fn what_is_allowed_beyond_a_used_up_limit_is_metered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_in_a_file_can_be_metered() {
+async fn policy_from_the_configuration_file_can_be_metered() {
     let policy = "policies = [{ type = \"api\", limits = [\"calls=5/month,metered\"] }]";
     let cluster = TestCluster::start_as(Setup::single(policy)).await;
     charge(cluster.api(), "a", 1).await;
@@ -208,23 +211,24 @@ async fn a_policy_in_a_file_can_be_metered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_client_can_write_a_statement() {
+async fn clients_cannot_write_to_the_usage_log() {
     let cluster = TestCluster::start_single().await;
     let (api, entry) = (cluster.api(), json!({"type": "api", "action": "statement"}));
     for (path, body) in [("log", entry.clone()), ("log/batch", json!({"entries": [entry]}))] {
-        for path in
-            [format!("/{path}?{LOG}"), format!("/do/tallykeep.usage/name/2027-01-01/{path}")]
-        {
+        for path in [
+            format!("/{path}?{USAGE_BINDING}"),
+            format!("/do/tallykeep.usage/name/2027-01-01/{path}"),
+        ] {
             api.post(1, &path, body.to_string()).await.problem(403, "protected_object");
         }
     }
-    let check = json!({"identifier": "a", "config": calls(1000)}).to_string();
+    let check = json!({"identifier": "a", "config": metered_limit(1000)}).to_string();
     api.post(1, "/check", check.clone()).await.problem(400, "invalid_field");
-    assert_eq!(api.post(1, &format!("/check?{LOG}"), check).await.status, 404);
+    assert_eq!(api.post(1, &format!("/check?{USAGE_BINDING}"), check).await.status, 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
+async fn usage_retention_is_separate_and_recorded_in_the_ledger() {
     let cluster = TestCluster::start_as(Setup::single("retention = \"1s\"")).await;
     let api = cluster.api();
     let command = async |line: &str| {
@@ -232,27 +236,31 @@ async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
         if arguments[0] != "verify" {
             arguments.extend(["--endpoint", api.url(1)]);
         }
-        let (code, printed, complaint) = run(&arguments).output().await;
-        (code, printed + &complaint)
+        let (code, printed, stderr) = run(&arguments).output().await;
+        (code, printed + &stderr)
     };
-    let is_gone = async |path: &str| {
+    let wait_until_empty = async |path: &str| {
         wait_until("the entries expire", async || {
             let page = api.post(1, path, "{}").await.json();
             if page["count"] == 0 { Ok(()) } else { Err(page.to_string()) }
         })
         .await;
     };
-    meter(api, calls(1000)).await;
+    put_policy(api, metered_limit(1000)).await;
     charge(api, "a", 5).await;
-    assert_eq!(all_closed(api, 1).await.len(), 1);
+    assert_eq!(wait_until_periods_close(api, 1).await.len(), 1);
     api.log(1, json!({"type": "t", "action": "a"}).to_string()).await;
-    is_gone("/query").await;
-    assert_eq!(all_closed(api, 1).await.len(), 1, "it is older than an entry that has expired");
+    wait_until_empty("/query").await;
+    assert_eq!(
+        wait_until_periods_close(api, 1).await.len(),
+        1,
+        "the statement outlives a newer audit entry"
+    );
 
     let (code, printed) = command("settings set --usage-retention 2s").await;
     assert!(code != Some(0) && printed.contains("Usage statements will be deleted"), "{printed}");
     assert_eq!(command("settings set --usage-retention 2s --retention 1h --yes").await.0, Some(0));
-    is_gone(&format!("/query?{LOG}")).await;
+    wait_until_empty(&format!("/query?{USAGE_BINDING}")).await;
 
     let dir = cluster.dir().display();
     std::fs::write(cluster.dir().join("policy"), api.get(1, "/ledger/tlog/policy").await.text())

@@ -5,18 +5,20 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::{Load, Setup, TestCluster, run, run_with, wait_until};
 
-/// Workers of a load.
+/// The number of concurrent clients that generate load.
 const WORKERS: usize = 8;
-/// Requests that must be acknowledged between two events.
-const SOME: u64 = 200;
+/// The number of requests that must be acknowledged between two steps of a test.
+const REQUESTS_PER_STEP: u64 = 200;
 const HOUR_MS: u64 = 3_600_000;
-/// They make the backup too large for the buffers between a node and its client.
+/// This many large entries make a backup too big for the buffers between a node and its client.
 const LARGE_ENTRIES: usize = 64;
 const LARGE_BYTES: usize = 250_000;
 
@@ -25,58 +27,63 @@ pub async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
     let url = cluster.api().url(node);
     let arguments =
         ["backup".as_ref(), file, "--json".as_ref(), "--endpoint".as_ref(), url.as_ref()];
-    let told = run(&arguments).succeeds().await;
-    serde_json::from_str(&told).expect("a summary")
+    let stdout = run(&arguments).succeeds().await;
+    serde_json::from_str(&stdout).expect("a summary")
 }
 
-/// Runs `tallykeep restore` for a node: a successor, unless `more` has `--drill`. Returns the exit code, standard output
-/// and standard error.
+/// Runs `tallykeep restore` for a node, with `--successor` unless `options` contains `--drill`. Returns the exit code,
+/// standard output and standard error.
 pub async fn restore(
     cluster: &mut TestCluster,
     node: u64,
     file: &Path,
-    more: &[&str],
+    options: &[&str],
 ) -> (Option<i32>, String, String) {
     let config = cluster.config(node).to_owned();
     let mut arguments = vec!["restore".as_ref(), file, "--config".as_ref(), &config];
-    arguments.extend(more.iter().map(Path::new));
-    arguments.extend((!more.contains(&"--drill")).then_some(Path::new("--successor")));
+    arguments.extend(options.iter().map(Path::new));
+    arguments.extend((!options.contains(&"--drill")).then_some(Path::new("--successor")));
     run(&arguments).output().await
 }
 
 /// Restores several nodes, which must succeed. Returns the last one's standard output.
-pub async fn restored(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> String {
+pub async fn restore_nodes(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> String {
     let mut last = String::new();
     for node in nodes {
-        let (code, told, complaint) = restore(cluster, *node, file, &[]).await;
-        assert_eq!(code, Some(0), "{told}{complaint}");
-        last = told;
+        let (code, stdout, stderr) = restore(cluster, *node, file, &[]).await;
+        assert_eq!(code, Some(0), "{stdout}{stderr}");
+        last = stdout;
     }
     last
 }
 
-/// Runs [`restore`], which must fail with the error `why`.
-pub async fn assert_restore_rejected(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
-    let before = names(&cluster.data(node));
-    let (code, told, complaint) = restore(cluster, node, file, &[]).await;
-    assert_eq!((code, told.as_str()), (Some(1), ""), "{complaint}");
-    assert!(complaint.contains(why), "{complaint}");
-    assert_eq!(names(&cluster.data(node)), before, "nothing may have changed");
+/// Runs [`restore`], which must fail with the error `reason`.
+pub async fn assert_restore_rejected(
+    cluster: &mut TestCluster,
+    node: u64,
+    file: &Path,
+    reason: &str,
+) {
+    let before = list_paths(&cluster.data(node));
+    let (code, stdout, stderr) = restore(cluster, node, file, &[]).await;
+    assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
+    assert!(stderr.contains(reason), "{stderr}");
+    assert_eq!(list_paths(&cluster.data(node)), before, "the data directory must be unchanged");
 }
 
-/// The paths in a directory, if it exists.
-fn names(folder: &Path) -> Option<Vec<PathBuf>> {
-    let mut names: Vec<PathBuf> =
-        fs::read_dir(folder).ok()?.map(|entry| entry.expect("an entry").path()).collect();
-    names.sort();
-    Some(names)
+/// Returns the sorted paths in a directory, or `None` if it does not exist.
+fn list_paths(directory: &Path) -> Option<Vec<PathBuf>> {
+    let mut paths: Vec<PathBuf> =
+        fs::read_dir(directory).ok()?.map(|entry| entry.expect("an entry").path()).collect();
+    paths.sort();
+    Some(paths)
 }
 
 /// Waits until a node has no checkpoint left except its snapshot.
-async fn nothing_left(cluster: &TestCluster, node: u64) {
+async fn wait_until_checkpoints_removed(cluster: &TestCluster, node: u64) {
     let incoming = cluster.data(node).join("incoming");
     wait_until(&format!("node {node} has removed its checkpoints"), async || {
-        match names(&incoming) {
+        match list_paths(&incoming) {
             Some(left) if left.is_empty() => Ok(()),
             left => Err(format!("{left:?}")),
         }
@@ -85,7 +92,7 @@ async fn nothing_left(cluster: &TestCluster, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_begins_as_the_old_one_was() {
+async fn restored_cluster_has_the_state_of_the_original() {
     let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start().await;
     let api = old.api().clone();
@@ -96,7 +103,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     let report = old.report(1).await.expect("a report");
 
     let mut state_hash = Value::Null;
-    let (leader, follower) = (old.leader().await, old.a_follower().await);
+    let (leader, follower) = (old.leader().await, old.follower().await);
     let file = files.path().join("backup.tar");
     for node in [leader, follower] {
         let file = files.path().join(format!("of-{node}.tar"));
@@ -110,7 +117,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
         let bytes = file.metadata().expect("the file").len();
         assert_eq!(summary["bytes"].as_u64(), Some(bytes), "{summary}");
         assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o600);
-        nothing_left(&old, node).await;
+        wait_until_checkpoints_removed(&old, node).await;
     }
     fs::rename(files.path().join(format!("of-{follower}.tar")), &file).expect("the file");
     let check = run(&["restore".as_ref(), file.as_path(), "--check".as_ref()]).output().await;
@@ -119,13 +126,13 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     old.kill_all();
 
     let mut new = TestCluster::prepare(Setup::default());
-    let told = restored(&mut new, &[1, 2, 3], &file).await;
+    let stdout = restore_nodes(&mut new, &[1, 2, 3], &file).await;
     new.start_all().await;
     new.assert_equal_state().await;
-    assert!(told.contains(state_hash.as_str().expect("a hash")), "{told} {state_hash}");
-    let again = new.report(1).await.expect("a report");
-    assert!(again["term"].as_u64() > report["term"].as_u64(), "{again}");
-    // The first thing that the new cluster does is to say so in the ledger.
+    assert!(stdout.contains(state_hash.as_str().expect("a hash")), "{stdout} {state_hash}");
+    let new_report = new.report(1).await.expect("a report");
+    assert!(new_report["term"].as_u64() > report["term"].as_u64(), "{new_report}");
+    // The new cluster's first action is to record its own creation in the ledger.
     wait_until("the ledger has both clusters", async || {
         let ledger = new.api().get(2, "/ledger").await.text();
         let clusters = ledger.lines().filter(|line| line.contains(r#""action":"cluster""#));
@@ -134,8 +141,8 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     .await;
 
     let api = new.api().clone();
-    let same = api.check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
-    assert_eq!(same, reset_ms);
+    let restored_reset_ms = api.check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
+    assert_eq!(restored_reset_ms, reset_ms);
     let found = api.query(2, &json!({"type": "kept"})).await;
     assert_eq!(found["entries"][0]["id"], id, "{found}");
     let later = api.log(1, json!({"type": "kept", "action": "b"}).to_string()).await;
@@ -150,19 +157,19 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
+async fn backup_under_load_contains_all_previously_acknowledged_writes() {
     let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
     let load = Load::start(old.api(), &old.ids(), WORKERS);
-    load.progress(SOME).await;
-    let (leader, follower) = (old.leader().await, old.a_follower().await);
+    load.progress(REQUESTS_PER_STEP).await;
+    let (leader, follower) = (old.leader().await, old.follower().await);
     let mut backups = Vec::new();
     for node in [follower, leader] {
-        let (began, file) = (Instant::now(), files.path().join(format!("of-{node}.tar")));
+        let (started_at, file) = (Instant::now(), files.path().join(format!("of-{node}.tar")));
         backup(&old, node, &file).await;
-        load.progress(SOME).await;
-        backups.push((began, file));
-        nothing_left(&old, node).await;
+        load.progress(REQUESTS_PER_STEP).await;
+        backups.push((started_at, file));
+        wait_until_checkpoints_removed(&old, node).await;
     }
     let mut record = load.stop().await;
     assert_eq!(record.failures, [], "no request may fail");
@@ -170,18 +177,18 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
     record.verify(old.api(), follower, false).await;
     old.kill_all();
 
-    // The later backup first: what it lacks, the earlier one lacks too.
-    for (began, file) in backups.into_iter().rev() {
-        record.as_of(began);
+    // Verify the later backup first, because each step discards the acknowledgements after its backup from the record.
+    for (started_at, file) in backups.into_iter().rev() {
+        record.as_of(started_at);
         let mut new = TestCluster::prepare(Setup::with("snapshot_log_bytes = 65536"));
-        restored(&mut new, &[1, 2, 3], &file).await;
+        restore_nodes(&mut new, &[1, 2, 3], &file).await;
         new.start_all().await;
         record.verify(new.api(), 1, false).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing() {
+async fn restore_rejects_corrupt_backups_and_unsuitable_nodes_without_side_effects() {
     let files = TempDir::new().expect("a directory");
     let old = TestCluster::start_single().await;
     old.api().log(1, json!({"type": "kept", "action": "a"}).to_string()).await;
@@ -191,7 +198,7 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
 
     let bytes = fs::read(&good).expect("the backup");
     let bad = files.path().join("bad.tar");
-    for (kept, flipped, why) in [
+    for (kept, flipped, reason) in [
         (bytes.len() - 1, None, "unexpected end of file"),
         (bytes.len(), Some(bytes.len() / 2), "at byte"),
     ] {
@@ -200,9 +207,9 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
             bytes[flipped] ^= 1;
         }
         fs::write(&bad, bytes).expect("a file");
-        assert_restore_rejected(&mut new, 1, &bad, why).await;
-        assert_eq!(names(&new.data(1)), None);
-        run(&["restore".as_ref(), bad.as_path(), "--check".as_ref()]).fails(1, why).await;
+        assert_restore_rejected(&mut new, 1, &bad, reason).await;
+        assert_eq!(list_paths(&new.data(1)), None);
+        run(&["restore".as_ref(), bad.as_path(), "--check".as_ref()]).fails(1, reason).await;
     }
     // An existing file is overwritten only with `--force`, and no other file is left behind.
     let url = old.api().url(1).to_owned();
@@ -211,9 +218,9 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
     run(&arguments).fails(1, "--force").await;
     assert_eq!(fs::read(&bad).expect("the file"), b"kept");
     arguments.push("--force");
-    let told = run(&arguments).succeeds().await;
-    assert!(told.contains("at entry "), "{told}");
-    assert_eq!(names(files.path()), Some(vec![bad.clone(), good.clone()]));
+    let stdout = run(&arguments).succeeds().await;
+    assert!(stdout.contains("at entry "), "{stdout}");
+    assert_eq!(list_paths(files.path()), Some(vec![bad.clone(), good.clone()]));
 
     // A drill must share nothing with the original cluster.
     let config = new.config(1).display().to_string();
@@ -224,19 +231,20 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
         ("TALLYKEEP__LEDGER__WITNESSES", "[{ url = 'u', key = 'k' }]", "[[ledger.witnesses]]"),
     ] {
         run_with(&drill, &[(variable, value.as_ref())]).fails(1, table).await;
-        assert_eq!(names(&new.data(1)), None);
+        assert_eq!(list_paths(&new.data(1)), None);
     }
 
-    // A backup of another cluster.
+    // A backup of another cluster is restored only with `--any-cluster`.
     new.reconfigure(1, &format!("\"{}\"", crate::support::CLUSTER), "\"another\"");
     assert_restore_rejected(&mut new, 1, &good, "--any-cluster").await;
-    let (code, _, complaint) = restore(&mut new, 1, &good, &["--any-cluster"]).await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let (code, _, stderr) = restore(&mut new, 1, &good, &["--any-cluster"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
     new.reconfigure(1, "\"another\"", &format!("\"{}\"", crate::support::CLUSTER));
     assert_restore_rejected(&mut new, 1, &good, "is not empty").await;
     new.wipe(1);
 
-    // Files that the node's user could not read. Only root can change the owner of a directory.
+    // A restore must not create files that the node's user cannot read. This case runs only as root, who may call
+    // `chown`.
     fs::create_dir_all(new.data(1)).expect("a directory");
     if chown(new.data(1), Some(12_345), None).is_ok() {
         assert_restore_rejected(&mut new, 1, &good, "is owned by user 12345").await;
@@ -244,17 +252,17 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
     new.wipe(1);
 
     // A node does not start with the data of an interrupted restore, but it can be restored again.
-    restored(&mut new, &[1], &good).await;
+    restore_nodes(&mut new, &[1], &good).await;
     fs::write(new.data(1).join("RESTORING"), "").expect("a marker");
     new.assert_start_fails(1, "restore the backup again").await;
-    restored(&mut new, &[1], &good).await;
+    restore_nodes(&mut new, &[1], &good).await;
     // A single node forms a cluster of one.
     new.start_node(1).await;
     assert_eq!(new.api().query(1, &json!({"type": "kept"})).await["count"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_of_two_backups_or_of_none_do_not_mix() {
+async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start().await;
     let (one, two) = (files.path().join("one.tar"), files.path().join("two.tar"));
@@ -263,11 +271,11 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     old.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 8);
     backup(&old, 1, &two).await;
 
-    // A node of a running cluster cannot return with a backup, because it would have forgotten what it did since. It
-    // stops, and returns with an empty disk.
+    // A member of a running cluster cannot rejoin from a backup, because it has lost its later votes and entries. It
+    // exits, and can rejoin with an empty disk.
     old.kill(3);
     old.wipe(3);
-    restored(&mut old, &[3], &two).await;
+    restore_nodes(&mut old, &[3], &two).await;
     old.assert_start_fails(3, "has data that is not from that backup").await;
     old.wipe(3);
     old.start_node(3).await;
@@ -275,15 +283,15 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     old.kill_all();
 
     let mut new = TestCluster::prepare(Setup::default());
-    restored(&mut new, &[2], &two).await;
-    restored(&mut new, &[3], &one).await;
+    restore_nodes(&mut new, &[2], &two).await;
+    restore_nodes(&mut new, &[3], &one).await;
     for node in new.ids() {
         new.restart(node);
     }
     new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
     new.wait_logged(2, "was restored from a different backup").await;
     new.wait_logged(3, "was restored from a different backup").await;
-    // A drill does not mix with a successor from the same backup either.
+    // A drill node does not form a cluster with a successor node either, even if both use the same backup.
     new.kill(1);
     new.wipe(1);
     new.kill(3);
@@ -295,7 +303,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     new.kill(1);
     for node in [1, 3] {
         new.wipe(node);
-        restored(&mut new, &[node], &two).await;
+        restore_nodes(&mut new, &[node], &two).await;
         new.restart(node);
     }
     new.wait_ready().await;
@@ -308,9 +316,9 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
     new.assert_start_fails(1, "A drill must list only its own nodes").await;
 
-    // A node that is restored again has forgotten what it did since, so it catches up before it votes.
+    // A node that is restored again has lost its later votes and entries, so it catches up before it votes.
     new.wipe(1);
-    restored(&mut new, &[1], &two).await;
+    restore_nodes(&mut new, &[1], &two).await;
     new.start_node(1).await;
     new.wait_logged(1, "has caught up and votes again").await;
     new.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 6);
@@ -318,38 +326,40 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_goes_away_leaves_nothing_behind() {
+async fn aborted_backup_download_leaves_no_checkpoint() {
     let files = TempDir::new().expect("a directory");
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
+    // The text only has to resist compression, so the seed never varies.
+    let mut rng = StdRng::seed_from_u64(0);
     for number in 0..LARGE_ENTRIES {
-        let noise: String = (0..LARGE_BYTES).map(|_| rand::random_range('a'..='z')).collect();
+        let noise: String = (0..LARGE_BYTES).map(|_| rng.random_range('a'..='z')).collect();
         let body =
             json!({"type": "large", "action": "a", "details": {"n": number, "noise": noise}});
         api.log(1, body.to_string()).await;
     }
-    let ask = async || {
+    let start_download = async || {
         let mut response =
             api.request(Method::GET, 1, "/admin/backup").send().await.expect("a backup");
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "application/x-tar");
-        let first = response.chunk().await.expect("a piece").expect("not all of it");
+        let first = response.chunk().await.expect("a chunk").expect("the stream is still open");
         assert!(first.starts_with(b"backup.json\0"));
         response
     };
-    let first = ask().await;
+    let first = start_download().await;
     let incoming = cluster.data(1).join("incoming");
-    assert_eq!(names(&incoming).map(|left| left.len()), Some(1));
-    // A client gets one of the two places; the other one is for other clients.
-    let answer = api.get(1, "/admin/backup").await;
-    answer.problem(503, "overloaded");
+    assert_eq!(list_paths(&incoming).map(|left| left.len()), Some(1));
+    // A client may use only one of the node's two backup slots, so that the other remains free for other clients.
+    let response = api.get(1, "/admin/backup").await;
+    response.problem(503, "overloaded");
     drop(first);
-    nothing_left(&cluster, 1).await;
+    wait_until_checkpoints_removed(&cluster, 1).await;
     let file = files.path().join("backup.tar");
     let summary = backup(&cluster, 1, &file).await;
     assert!(
         summary["bytes"].as_u64() > Some((LARGE_ENTRIES * LARGE_BYTES / 2) as u64),
         "{summary}"
     );
-    nothing_left(&cluster, 1).await;
+    wait_until_checkpoints_removed(&cluster, 1).await;
 }

@@ -17,7 +17,7 @@ pub struct Exchange {
     /// The method and the path, such as `GET /ledger`.
     request: String,
     body: Value,
-    /// Replaces the operator's token.
+    /// The token to send instead of the operator's token.
     token: Option<String>,
     idempotency_key: Option<String>,
     response: Value,
@@ -55,20 +55,29 @@ impl Exchange {
 
     /// Asserts that a node returns the recorded response, possibly with additional fields.
     pub async fn assert_repeats(&self, api: &Api, node: u64) {
-        let (request, now, then) = (&self.request, self.send(api, node).await, &self.response);
-        assert!(includes(&now, then), "{request} at node {node}\nnow:  {now}\nthen: {then}");
+        let (request, actual, recorded) =
+            (&self.request, self.send(api, node).await, &self.response);
+        assert!(
+            includes(&actual, recorded),
+            "{request} at node {node}\nactual:   {actual}\nrecorded: {recorded}"
+        );
     }
 }
 
-fn includes(now: &Value, then: &Value) -> bool {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => then.iter().all(|(name, then)| {
-            now.get(name).is_some_and(|now| VOLATILE.contains(&&**name) || includes(now, then))
-        }),
-        (Value::Array(now), Value::Array(then)) => {
-            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| includes(now, then))
+fn includes(actual: &Value, recorded: &Value) -> bool {
+    match (actual, recorded) {
+        (Value::Object(actual), Value::Object(recorded)) => {
+            recorded.iter().all(|(name, recorded)| {
+                actual
+                    .get(name)
+                    .is_some_and(|actual| VOLATILE.contains(&&**name) || includes(actual, recorded))
+            })
         }
-        _ => now == then,
+        (Value::Array(actual), Value::Array(recorded)) => {
+            actual.len() == recorded.len()
+                && actual.iter().zip(recorded).all(|(actual, recorded)| includes(actual, recorded))
+        }
+        _ => actual == recorded,
     }
 }
 
@@ -112,7 +121,8 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         json!({"type": name, "identifier": "alice", "id": "p", "limit": "tokens", "amount": 30});
     send("POST /grants", grant).await;
 
-    let check = |who: &str, cost: u64| json!({"type": name, "identifier": who, "cost": cost});
+    let check =
+        |identifier: &str, cost: u64| json!({"type": name, "identifier": identifier, "cost": cost});
     assert_eq!(send("POST /check", check("alice", 17)).await["balance"], 23);
     send("POST /charge", check("bob", 100)).await;
     let mut reserve = check("carol", 9);

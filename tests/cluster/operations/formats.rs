@@ -1,4 +1,4 @@
-//! What this build does with the files that releases have written. See `tests/data/formats/README.md`.
+//! Tests that this build reads, or cleanly rejects, the files of earlier releases. See `tests/data/formats/README.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::backup::restored;
+use super::backup::restore_nodes;
 use super::exchanges::{Exchange, store_samples};
 use crate::audit::archive::wait_having;
 use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
@@ -65,17 +65,17 @@ fn read_tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let modified = path.metadata().unwrap().modified().unwrap();
     let bytes = if path.is_dir() { Vec::new() } else { fs::read(path).unwrap() };
     let entries = fs::read_dir(path).into_iter().flatten();
-    let below = entries.flat_map(|entry| read_tree(&entry.unwrap().path()));
-    below.chain([(path.to_owned(), (modified, bytes))]).collect()
+    let descendants = entries.flat_map(|entry| read_tree(&entry.unwrap().path()));
+    descendants.chain([(path.to_owned(), (modified, bytes))]).collect()
 }
 
-/// Runs a command that must fail, name the way to migrate, and change nothing in `dir`.
+/// Runs a command that must fail, explain how to migrate, and change nothing in `dir`.
 async fn assert_rejected(dir: &Path, arguments: &[&str]) {
     let before = read_tree(dir);
-    let (code, _, error) = run(arguments).output().await;
-    assert!(code.is_some_and(|code| code != 0), "{arguments:?}: {error}");
+    let (code, _, stderr) = run(arguments).output().await;
+    assert!(code.is_some_and(|code| code != 0), "{arguments:?}: {stderr}");
     let advice = "`tallykeep export` with the old program, then `tallykeep import`";
-    assert!(error.contains(advice), "{arguments:?}: {error}");
+    assert!(stderr.contains(advice), "{arguments:?}: {stderr}");
     assert!(read_tree(dir) == before, "{arguments:?} has changed a file");
 }
 
@@ -103,9 +103,9 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
     let (dir, config) = (cluster.dir().to_owned(), cluster.config(1).display().to_string());
     let path = |name: &str| dir.join(name).display().to_string();
     // A backup is named directly, or found in a directory of scheduled backups.
-    let folder = path("earliest");
-    let file = format!("{folder}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
-    fs::create_dir(&folder).unwrap();
+    let directory = path("earliest");
+    let file = format!("{directory}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
+    fs::create_dir(&directory).unwrap();
     fs::copy(format!("{RELEASES}/0.1.0/rejected/backup.tar"), &file).unwrap();
     for sample in ["backups.tar.gz", "recovery.tar.gz"] {
         unpack(&Path::new(RELEASES).join("0.2.0/rejected").join(sample), &dir);
@@ -122,7 +122,7 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
         format!("--data={}", path("lib/data")),
     ];
     let init = init.each_ref().map(String::as_str);
-    for backup in [file.as_str(), &folder, &path("backups"), &complete] {
+    for backup in [file.as_str(), &directory, &path("backups"), &complete] {
         assert_rejected(&dir, &["restore", backup, "--check"]).await;
         assert_rejected(&dir, &["restore", backup, "--successor", "--config", &config]).await;
         assert_rejected(&dir, &[&init[..], &["--restore", backup, "--new-keys"]].concat()).await;
@@ -134,8 +134,8 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
 /// Verifies `files` with a release's trust policy.
 async fn verify(release: &Path, files: &[PathBuf]) -> Result<(), String> {
     let arguments = ["verify".into(), "--trust-policy".into(), release.join("policy")];
-    let (code, output, error) = run(&[&arguments, files].concat()).output().await;
-    if code == Some(0) { Ok(()) } else { Err(format!("{files:?}: {output}{error}")) }
+    let (code, stdout, stderr) = run(&[&arguments, files].concat()).output().await;
+    if code == Some(0) { Ok(()) } else { Err(format!("{files:?}: {stdout}{stderr}")) }
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
         unpack(&release.join("data1.tar.gz"), cluster.dir());
         assert_same_responses(&mut cluster, &release).await;
 
-        // The ledger continues the one that an auditor has kept.
+        // The current ledger must be consistent with the copy that an auditor saved from the release.
         let bundle = cluster.dir().join("ledger.bundle");
         fs::write(&bundle, cluster.api().get(1, "/ledger/tlog/bundle").await.body).unwrap();
         verify(&release, &[release.join("ledger.bundle"), bundle]).await.unwrap();
@@ -189,7 +189,7 @@ async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
         let mut cluster = TestCluster::prepare(single_node());
         unpack(&release.join("backups.tar.gz"), cluster.dir());
         let backups = cluster.dir().join("backups");
-        restored(&mut cluster, &[1], &backups).await;
+        restore_nodes(&mut cluster, &[1], &backups).await;
         assert_same_responses(&mut cluster, &release).await;
     }
 }
@@ -204,7 +204,7 @@ async fn write_samples_to(release: &Path) {
     let responses_path = new_sample_path(release, "responses.json");
     let mut cluster = TestCluster::start_as(single_node()).await;
     let (api, dir) = (cluster.api().clone(), cluster.dir().to_owned());
-    // The first samples end up in table files, and most of the second only in the Raft log.
+    // The first set of samples ends up in table files, while most of the second set is only in the Raft log.
     let mut exchanges = store_samples(&api, 1, "first").await;
     exchanges.extend(store_samples(&api, 1, "second").await);
     exchanges.push(Exchange::get("/admin/legal-holds").record(&api, 1).await);
@@ -228,7 +228,7 @@ async fn write_samples_to(release: &Path) {
     cluster.start_node(1).await;
     wait_until("a backup is complete", async || {
         let entries = api.admin_log(1, &json!({"action": "backup.scheduled"})).await;
-        if entries.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
+        if entries.is_empty() { Err("no backup yet".to_owned()) } else { Ok(()) }
     })
     .await;
     pack(release, &dir, "backups");

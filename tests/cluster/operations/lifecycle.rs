@@ -1,4 +1,4 @@
-//! Starting and stopping real nodes: first starts, graceful stops, and what stops a start.
+//! Tests starting and stopping real nodes: first starts, graceful shutdowns and startup errors.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -7,13 +7,12 @@ use crate::support::{
     Api, Cause, Failure, Load, Ports, Record, Setup, Shim, TestCluster, is_free, run, wait_until,
 };
 
-/// Workers of a load.
+/// The number of concurrent clients that generate load.
 const WORKERS: usize = 12;
-/// Requests that must be acknowledged between two events.
-const SOME: u64 = 200;
+/// The number of requests that must be acknowledged between two steps of a test.
+const REQUESTS_PER_STEP: u64 = 200;
 
-/// Nodes form exactly one cluster, in any order and with any delays, and only when all three are
-/// there.
+/// The nodes form exactly one cluster, regardless of their start order and delays, and only once all three are running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_start_in_any_order_form_one_cluster() {
     let mut cluster = TestCluster::prepare(Setup::default());
@@ -56,16 +55,16 @@ async fn a_rolling_restart_fails_no_request() {
     let mut cluster = TestCluster::start().await;
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
     for id in cluster.ids() {
-        load.progress(SOME).await;
-        stops_in_time(&mut cluster, id).await;
-        load.progress(SOME).await;
+        load.progress(REQUESTS_PER_STEP).await;
+        assert_stops_promptly(&mut cluster, id).await;
+        load.progress(REQUESTS_PER_STEP).await;
         cluster.start_node(id).await;
     }
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
-    no_request_failed(&record, &cluster.ids());
-    record.verify(cluster.api(), cluster.a_follower().await, true).await;
+    assert_no_request_failed(&record, &cluster.ids());
+    record.verify(cluster.api(), cluster.follower().await, true).await;
     cluster.assert_equal_state().await;
 }
 
@@ -74,12 +73,12 @@ async fn a_rolling_restart_fails_no_request() {
 async fn a_cluster_that_was_stopped_keeps_its_data() {
     let mut cluster = TestCluster::start().await;
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     assert!(record.failures.is_empty(), "{:?}", record.failures);
     for id in cluster.ids() {
-        // The last ones have no other node that could take over.
-        stops_in_time(&mut cluster, id).await;
+        // The last nodes to stop cannot hand over the leadership, but must still exit promptly.
+        assert_stops_promptly(&mut cluster, id).await;
     }
     for id in [2, 3, 1] {
         cluster.restart(id);
@@ -89,12 +88,12 @@ async fn a_cluster_that_was_stopped_keeps_its_data() {
     record.verify(cluster.api(), 1, true).await;
     for id in cluster.ids() {
         let log = cluster.log(id);
-        assert_eq!(log.matches("was recreated").count(), 0, "a node with data goes on: {log}");
+        assert_eq!(log.matches("was recreated").count(), 0, "a node must reuse its data: {log}");
     }
 }
 
-/// Stops a node. SPEC and the issue require exit 0 within five seconds.
-async fn stops_in_time(cluster: &mut TestCluster, id: u64) {
+/// Stops a node with SIGTERM, and asserts that it exits with code 0 within five seconds.
+async fn assert_stops_promptly(cluster: &mut TestCluster, id: u64) {
     let (status, elapsed) = cluster.terminate(id).await;
     assert_eq!(status.code(), Some(0), "{status}");
     assert!(elapsed < Duration::from_secs(5), "node {id} took {elapsed:?} to stop");
@@ -103,30 +102,31 @@ async fn stops_in_time(cluster: &mut TestCluster, id: u64) {
 /// Asserts that no request failed. A client of a stopped node may find that no process listens or,
 /// at most once for each stop, that its connection was cleanly closed. Then it continues at another
 /// node.
-fn no_request_failed(record: &Record, stopped: &[u64]) {
-    let fine = |failure: &Failure| {
+fn assert_no_request_failed(record: &Record, stopped: &[u64]) {
+    let is_expected = |failure: &Failure| {
         stopped.contains(&failure.node)
-            && matches!(failure.why, Cause::NotConnected | Cause::Closed)
+            && matches!(failure.cause, Cause::NotConnected | Cause::Closed)
     };
-    let bad: Vec<_> = record.failures.iter().filter(|failure| !fine(failure)).collect();
-    assert!(bad.is_empty(), "{bad:?}");
-    let closed = record.failures.iter().filter(|failure| failure.why == Cause::Closed).count();
+    let unexpected: Vec<_> =
+        record.failures.iter().filter(|failure| !is_expected(failure)).collect();
+    assert!(unexpected.is_empty(), "{unexpected:?}");
+    let closed = record.failures.iter().filter(|failure| failure.cause == Cause::Closed).count();
     assert!(closed <= WORKERS * stopped.len(), "{closed} connections were closed");
 }
 
 /// The process may end while another thread still closes a database. Everything is on disk by then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_files_close_slowly_ends_well() {
+async fn node_exits_cleanly_when_files_close_slowly() {
     let shim = Shim::compile("support/shims/slow_close.c");
     let mut cluster = TestCluster::start_single().await;
     cluster.kill(1);
     cluster.restart_with(1, &[("LD_PRELOAD", shim.path().as_os_str())]);
     cluster.wait_ready().await;
-    stops_in_time(&mut cluster, 1).await;
+    assert_stops_promptly(&mut cluster, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_may_not_set_priorities_serves() {
+async fn node_serves_without_permission_to_set_thread_priorities() {
     let shim = Shim::compile("support/shims/no_priorities.c");
     let mut cluster = TestCluster::start_single().await;
     cluster.kill(1);
@@ -140,17 +140,17 @@ async fn a_node_that_may_not_set_priorities_serves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_certificates_survives_a_reload() {
     let mut cluster = TestCluster::start_single().await;
-    cluster.hang_up(1);
-    stops_in_time(&mut cluster, 1).await;
+    cluster.send_sighup(1);
+    assert_stops_promptly(&mut cluster, 1).await;
 }
 
-/// `tallykeep dev` starts one node without a configuration, always at the same ports. If a cluster
-/// runs there already, it must say so.
+/// `tallykeep dev` starts one node on fixed default ports, without a configuration. If those ports are in use on this
+/// machine, the test checks the error message instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_developers_node_serves_alone_or_says_why_not() {
-    let is_possible = is_free(7001) && is_free(7101);
+async fn dev_command_starts_a_single_node_or_reports_a_port_conflict() {
+    let are_ports_free = is_free(7001) && is_free(7101);
     let mut dev = run(&["dev"]);
-    if !is_possible {
+    if !are_ports_free {
         dev.fails(1, "cannot listen for").await;
         return;
     }
@@ -158,16 +158,16 @@ async fn a_developers_node_serves_alone_or_says_why_not() {
     api.wait_status(1, "/readyz", 200).await;
     api.check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
-    assert!(dev.dir().join(".tallykeep").is_dir(), "its data is where it was started");
+    assert!(dev.dir().join(".tallykeep").is_dir(), "the data is in the working directory");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_start_says_why_and_exits_1() {
+async fn failed_startup_reports_the_cause_and_exits_with_code_1() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let config = cluster.config(1).to_owned();
-    let file = config.to_str().expect("a path of UTF-8").to_owned();
+    let file = config.to_str().expect("a UTF-8 path").to_owned();
     let text = std::fs::read_to_string(&config).expect("a configuration");
-    let refused = async |arguments: &[&str], parts: &[&str]| {
+    let assert_fails = async |arguments: &[&str], parts: &[&str]| {
         let (code, stdout, stderr) = run(arguments).output().await;
         assert_eq!(code, Some(1), "{stderr}");
         assert_eq!(stdout, "");
@@ -177,34 +177,34 @@ async fn what_cannot_start_says_why_and_exits_1() {
         assert!(!stderr.contains("panicked"), "{stderr}");
     };
 
-    // Ports in use.
+    // The node does not start if one of its ports is in use.
     let addresses: Vec<String> = text
         .lines()
         .filter_map(|line| line.split_once("= \"127.0.0.1:"))
         .map(|(_, port)| format!("127.0.0.1:{}", port.trim_end_matches('"')))
         .collect();
     let [clients, peers] = &addresses[..] else { panic!("two addresses in {text}") };
-    for (whom, address) in [("clients", clients), ("peers", peers)] {
-        let taken = TcpListener::bind(address).expect("a port of ours");
-        let told = format!("cannot listen for {whom} on {address}");
-        refused(&["serve", "--config", &file], &[&told]).await;
-        drop(taken);
+    for (audience, address) in [("clients", clients), ("peers", peers)] {
+        let listener = TcpListener::bind(address).expect("a reserved port");
+        let message = format!("cannot listen for {audience} on {address}");
+        assert_fails(&["serve", "--config", &file], &[&message]).await;
+        drop(listener);
     }
 
-    // Wrong configurations.
+    // The node does not start with a missing or invalid configuration file.
     let dir = tempfile::tempdir().expect("a temporary directory");
     let wrong = dir.path().join("wrong.toml");
-    let path = wrong.to_str().expect("a path of UTF-8").to_owned();
-    refused(&["serve", "--config", &path], &["wrong.toml"]).await;
+    let path = wrong.to_str().expect("a UTF-8 path").to_owned();
+    assert_fails(&["serve", "--config", &path], &["wrong.toml"]).await;
     std::fs::write(&wrong, format!("retenion = \"30d\"\n{text}")).expect("a temporary file");
-    refused(&["serve", "--config", &path], &["retenion", "wrong.toml"]).await;
-    // An impossible data directory: a file has its path.
+    assert_fails(&["serve", "--config", &path], &["retenion", "wrong.toml"]).await;
+    // The node does not start if the path of its data directory is a regular file.
     let data = dir.path().join("file");
     std::fs::write(&data, "no folder").expect("a temporary file");
-    let data = data.to_str().expect("a path of UTF-8").to_owned();
-    refused(&["serve", "--config", &file, "--data", &data], &[&data]).await;
+    let data = data.to_str().expect("a UTF-8 path").to_owned();
+    assert_fails(&["serve", "--config", &file, "--data", &data], &[&data]).await;
 
-    // `--data` moves the data of a valid configuration.
+    // `--data` overrides the configured data directory.
     let moved = dir.path().join("moved");
     let arguments = ["serve", "--config", &file, "--data", moved.to_str().expect("UTF-8")];
     let _node = run(&arguments);
@@ -213,13 +213,13 @@ async fn what_cannot_start_says_why_and_exits_1() {
     assert!(moved.is_dir());
     // Two processes would corrupt a shared data directory, so the second process is rejected.
     let other = Ports::reserve(2);
-    let mut elsewhere = text;
+    let mut other_config = text;
     for (port, address) in other.numbers().iter().zip([clients, peers]) {
-        elsewhere = elsewhere.replace(address, &format!("127.0.0.1:{port}"));
+        other_config = other_config.replace(address, &format!("127.0.0.1:{port}"));
     }
-    std::fs::write(&wrong, elsewhere).expect("a temporary file");
+    std::fs::write(&wrong, other_config).expect("a temporary file");
     let moved = moved.to_str().expect("UTF-8");
-    refused(&["serve", "--config", &path, "--data", moved], &[moved]).await;
+    assert_fails(&["serve", "--config", &path, "--data", moved], &[moved]).await;
     assert_eq!(api.get(1, "/readyz").await.status, 200);
 }
 
@@ -228,40 +228,40 @@ async fn what_cannot_start_says_why_and_exits_1() {
 async fn a_node_of_another_cluster_is_rejected() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    let stranger = cluster.a_follower().await;
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != stranger).collect();
-    cluster.kill(stranger);
-    cluster.wipe(stranger);
-    cluster.reconfigure(stranger, "cluster = \"black-box\"", "cluster = \"other\"");
-    cluster.restart(stranger);
+    let foreign_node = cluster.follower().await;
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != foreign_node).collect();
+    cluster.kill(foreign_node);
+    cluster.wipe(foreign_node);
+    cluster.reconfigure(foreign_node, "cluster = \"black-box\"", "cluster = \"other\"");
+    cluster.restart(foreign_node);
     for id in &others {
-        wait_until(&format!("node {id} refuses the stranger"), async || {
-            let response = api.try_get(stranger, "/healthz").await;
+        wait_until(&format!("node {id} rejects the foreign node"), async || {
+            let response = api.try_get(foreign_node, "/healthz").await;
             response.map_err(|error| error.to_string())?;
             let log = cluster.log(*id);
-            let has_refused = log.contains("rejected a peer") && log.contains("not \\\"other\\\"");
-            if has_refused { Ok(()) } else { Err(log) }
+            let has_rejected = log.contains("rejected a peer") && log.contains("not \\\"other\\\"");
+            if has_rejected { Ok(()) } else { Err(log) }
         })
         .await;
         let report = cluster.report(*id).await.expect("a report");
-        let seen = &report["nodes"][stranger as usize - 1];
-        assert_eq!((&seen["role"], &seen["ready"]), (&"unreachable".into(), &false.into()));
+        let member = &report["nodes"][foreign_node as usize - 1];
+        assert_eq!((&member["role"], &member["ready"]), (&"unreachable".into(), &false.into()));
     }
-    api.get(stranger, "/readyz").await.problem(503, "no_leader");
-    api.check(stranger, "stranger", 1, 1000).await.problem(503, "no_leader");
+    api.get(foreign_node, "/readyz").await.problem(503, "no_leader");
+    api.check(foreign_node, "stranger", 1, 1000).await.problem(503, "no_leader");
     for (id, remaining) in others.iter().zip([1, 0]) {
         api.check(*id, "still here", 2, 600_000).await.assert_allowed(2, remaining);
     }
-    // With the right name, it is accepted again.
-    cluster.kill(stranger);
-    cluster.wipe(stranger);
-    cluster.reconfigure(stranger, "cluster = \"other\"", "cluster = \"black-box\"");
-    cluster.start_node(stranger).await;
+    // With the correct cluster name, the node is accepted again.
+    cluster.kill(foreign_node);
+    cluster.wipe(foreign_node);
+    cluster.reconfigure(foreign_node, "cluster = \"other\"", "cluster = \"black-box\"");
+    cluster.start_node(foreign_node).await;
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_leader_says_that_it_leads() {
+async fn only_the_leader_sets_the_leader_header() {
     let cluster = TestCluster::start().await;
     wait_until("the leader has the header, and no other node", async || {
         let leader = cluster.leader().await;

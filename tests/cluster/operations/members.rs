@@ -1,24 +1,23 @@
-//! Nodes that are added and removed while clients continue, and changes that are rejected because they would stop the
-//! cluster.
+//! Tests adding and removing nodes under load, and the rejection of membership changes that would stop the cluster.
 
 use serde_json::{Value, json};
 
 use crate::resilience::directories::copy;
 use crate::support::{Load, Setup, TestCluster, run, wait_until};
 
-/// Workers of a load.
+/// The number of concurrent clients that generate load.
 const WORKERS: usize = 8;
-/// Requests that must be acknowledged between two events.
-const SOME: u64 = 200;
-/// The smallest valid value: a new node gets a snapshot first, and then entries.
-const SNAPSHOTS_OFTEN: &str = "snapshot_log_bytes = 65536";
+/// The number of requests that must be acknowledged between two steps of a test.
+const REQUESTS_PER_STEP: u64 = 200;
+/// This is the smallest valid value. It makes a new node receive a snapshot before any log entries.
+const FREQUENT_SNAPSHOTS: &str = "snapshot_log_bytes = 65536";
 
 fn with_spares(spares: u64) -> Setup {
-    Setup { spares, ..Setup::with(SNAPSHOTS_OFTEN) }
+    Setup { spares, ..Setup::with(FREQUENT_SNAPSHOTS) }
 }
 
 /// Runs `tallykeep members` against these nodes. Returns the exit code, standard output and standard error.
-async fn members(
+async fn run_members(
     cluster: &TestCluster,
     nodes: &[u64],
     arguments: &[&str],
@@ -31,22 +30,22 @@ async fn members(
     run(&all).output().await
 }
 
-/// Runs [`members`], which must succeed. Returns the rows of the table, one for each node.
-async fn change(cluster: &TestCluster, nodes: &[u64], arguments: &[&str]) -> Vec<String> {
-    let (code, told, complaint) = members(cluster, nodes, arguments).await;
-    assert_eq!(code, Some(0), "{arguments:?}: {told}{complaint}");
-    told.lines().skip(1).map(str::to_owned).collect()
+/// Runs [`run_members`], which must succeed. Returns the rows of the table, one for each node.
+async fn run_members_ok(cluster: &TestCluster, nodes: &[u64], arguments: &[&str]) -> Vec<String> {
+    let (code, stdout, stderr) = run_members(cluster, nodes, arguments).await;
+    assert_eq!(code, Some(0), "{arguments:?}: {stdout}{stderr}");
+    stdout.lines().skip(1).map(str::to_owned).collect()
 }
 
-/// Runs [`members`], which must be rejected with the code `why`.
-async fn assert_rejected(cluster: &TestCluster, nodes: &[u64], arguments: &[&str], why: &str) {
-    let (code, told, complaint) = members(cluster, nodes, arguments).await;
-    assert_eq!((code, told.as_str()), (Some(4), ""), "{arguments:?}: {complaint}");
-    assert!(complaint.contains(why), "{arguments:?}: {complaint}");
+/// Runs [`run_members`], which must be rejected with the code `reason`.
+async fn assert_rejected(cluster: &TestCluster, nodes: &[u64], arguments: &[&str], reason: &str) {
+    let (code, stdout, stderr) = run_members(cluster, nodes, arguments).await;
+    assert_eq!((code, stdout.as_str()), (Some(4), ""), "{arguments:?}: {stderr}");
+    assert!(stderr.contains(reason), "{arguments:?}: {stderr}");
 }
 
-/// The ids in a table, and whether each votes.
-fn votes(table: &[String]) -> Vec<(u64, bool)> {
+/// Parses a membership table into pairs of a node id and whether that node is a voter.
+fn parse_voters(table: &[String]) -> Vec<(u64, bool)> {
     let row = |line: &String| {
         let cells: Vec<&str> = line.split_whitespace().collect();
         (cells[0].parse().expect("an id"), cells[1] == "yes")
@@ -55,12 +54,12 @@ fn votes(table: &[String]) -> Vec<(u64, bool)> {
 }
 
 /// Starts a new node and adds it.
-async fn add(cluster: &mut TestCluster, asked: &[u64], id: u64) -> Vec<String> {
+async fn add(cluster: &mut TestCluster, endpoints: &[u64], id: u64) -> Vec<String> {
     cluster.restart(id);
     let new = cluster.new_node(id);
     let mut arguments = vec!["add"];
     arguments.extend(new.iter().map(String::as_str));
-    let table = change(cluster, asked, &arguments).await;
+    let table = run_members_ok(cluster, endpoints, &arguments).await;
     cluster.wait_ready_one(id).await;
     table
 }
@@ -69,44 +68,45 @@ async fn add(cluster: &mut TestCluster, asked: &[u64], id: u64) -> Vec<String> {
 async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
     let mut cluster = TestCluster::start_as(with_spares(2)).await;
     let load = Load::start(cluster.api(), &[2, 3], WORKERS);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     add(&mut cluster, &[1, 2, 3], 4).await;
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let table = add(&mut cluster, &[3], 5).await;
-    assert_eq!(votes(&table), [(1, true), (2, true), (3, true), (4, true), (5, true)]);
-    load.progress(SOME).await;
+    assert_eq!(parse_voters(&table), [(1, true), (2, true), (3, true), (4, true), (5, true)]);
+    load.progress(REQUESTS_PER_STEP).await;
 
-    // A new node, too, can be asked to transfer the leadership.
-    let (code, _, complaint) = members(&cluster, &[5], &["transfer-leader", "1"]).await;
-    assert_eq!(code, Some(0), "{complaint}");
+    // A newly added node also accepts a request to transfer the leadership.
+    let (code, _, stderr) = run_members(&cluster, &[5], &["transfer-leader", "1"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
     assert_eq!(cluster.leader().await, 1);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     // The leader is asked to remove itself.
-    let table = change(&cluster, &[1], &["remove", "1"]).await;
-    assert_eq!(votes(&table), [(2, true), (3, true), (4, true), (5, true)]);
+    let table = run_members_ok(&cluster, &[1], &["remove", "1"]).await;
+    assert_eq!(parse_voters(&table), [(2, true), (3, true), (4, true), (5, true)]);
     let recorded = cluster.api().admin_log(2, &json!({"action": "members.post"})).await;
-    let names_it = |entry: &Value| entry["details"]["what"]["remove"]["id"] == 1;
-    assert!(recorded.iter().any(names_it), "{recorded:?}");
-    load.progress(SOME).await;
-    let table = change(&cluster, &[2, 3], &["remove", "4"]).await;
-    assert_eq!(votes(&table), [(2, true), (3, true), (5, true)]);
-    load.progress(SOME).await;
+    let is_removal = |entry: &Value| entry["details"]["what"]["remove"]["id"] == 1;
+    assert!(recorded.iter().any(is_removal), "{recorded:?}");
+    load.progress(REQUESTS_PER_STEP).await;
+    let table = run_members_ok(&cluster, &[2, 3], &["remove", "4"]).await;
+    assert_eq!(parse_voters(&table), [(2, true), (3, true), (5, true)]);
+    load.progress(REQUESTS_PER_STEP).await;
 
     // A removed node detects its removal, serves no clients, and does not disturb the members.
     let api = cluster.api().clone();
-    for gone in [1, 4] {
-        wait_until(&format!("node {gone} knows that it was removed"), async || {
-            let response = api.try_get(gone, "/readyz").await.map_err(|error| error.to_string())?;
+    for removed in [1, 4] {
+        wait_until(&format!("node {removed} detects its removal"), async || {
+            let response =
+                api.try_get(removed, "/readyz").await.map_err(|error| error.to_string())?;
             let text = response.text();
             if text.contains("no longer a member") { Ok(()) } else { Err(text) }
         })
         .await;
         let (write, read) =
-            tokio::join!(api.check(gone, "u", 1, 1000), api.post(gone, "/query", "{}"));
+            tokio::join!(api.check(removed, "u", 1, 1000), api.post(removed, "/query", "{}"));
         assert_eq!((write.status, read.status), (503, 503));
-        cluster.terminate(gone).await;
+        cluster.terminate(removed).await;
     }
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
     record.verify(&api, 5, false).await;
@@ -119,34 +119,35 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
 async fn a_dead_machine_is_replaced_under_load() {
     let mut cluster = TestCluster::start_as(with_spares(1)).await;
     let load = Load::start(cluster.api(), &[1, 2], WORKERS);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     cluster.kill(3);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
 
     cluster.restart(4);
     let new = cluster.new_node(4);
     let mut arguments = vec!["replace", "3"];
     arguments.extend(new.iter().map(String::as_str));
-    let table = change(&cluster, &[1, 2], &arguments).await;
-    assert_eq!(votes(&table), [(1, true), (2, true), (4, true)]);
+    let table = run_members_ok(&cluster, &[1, 2], &arguments).await;
+    assert_eq!(parse_voters(&table), [(1, true), (2, true), (4, true)]);
     cluster.wait_ready_one(4).await;
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     // A node that lost its disk finds a leader that its configuration does not name.
-    change(&cluster, &[1], &["transfer-leader", "4"]).await;
+    run_members_ok(&cluster, &[1], &["transfer-leader", "4"]).await;
     cluster.kill(2);
     cluster.wipe(2);
     cluster.restart(2);
     cluster.wait_ready_one(2).await;
     assert_eq!(cluster.leader().await, 4);
-    load.progress(SOME).await;
-    // The new node is a voter: without another of the old ones, the majority needs it.
+    load.progress(REQUESTS_PER_STEP).await;
+    // With another original node down, progress requires the new node's vote.
     cluster.kill(1);
-    load.progress(SOME).await;
-    // The new node's configuration names the first three nodes. The log has the current ones, also after a restart.
+    load.progress(REQUESTS_PER_STEP).await;
+    // The new node's configuration lists the original three nodes. After a restart, it must use the membership in its
+    // log.
     cluster.kill(4);
     cluster.restart(4);
     cluster.wait_ready_one(4).await;
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     cluster.start_node(1).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
@@ -154,7 +155,7 @@ async fn a_dead_machine_is_replaced_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
+async fn invalid_membership_changes_are_rejected_without_effect() {
     let mut cluster = TestCluster::start_as(with_spares(2)).await;
     let new = |id: u64, at: u64| {
         let mut arguments = vec!["add".to_owned()];
@@ -163,16 +164,16 @@ async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
         arguments
     };
     let all = [1, 2, 3];
-    let before = change(&cluster, &all, &["list"]).await;
-    assert_eq!(votes(&before), [(1, true), (2, true), (3, true)]);
+    let before = run_members_ok(&cluster, &all, &["list"]).await;
+    assert_eq!(parse_voters(&before), [(1, true), (2, true), (3, true)]);
     let cases = [
         (new(2, 4), "already_member"),
         (new(4, 2), "already_member"),
         (vec!["transfer-leader".into(), "9".into()], "not_a_member"),
     ];
-    for (arguments, why) in &cases {
+    for (arguments, reason) in &cases {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        assert_rejected(&cluster, &all, &arguments, why).await;
+        assert_rejected(&cluster, &all, &arguments, reason).await;
     }
     let api = cluster.api().clone();
     for (body, code) in [
@@ -188,41 +189,42 @@ async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
         let response = api.post(2, "/admin/members", body.to_string()).await;
         response.problem(400, code);
     }
-    // `tallykeep members` would wait for a node that was just started.
+    // Use the API directly, because `tallykeep members` would wait for the unreachable node to start.
     let [_, _, _, http, _, peer] = cluster.new_node(4);
     let add = json!({"add": {"id": 4, "http": http, "peer": peer}});
-    let why = api.post(1, "/admin/members", add.to_string()).await.problem(409, "node_unreachable");
-    assert!(why.contains("cannot reach peer"), "{why}");
+    let reason =
+        api.post(1, "/admin/members", add.to_string()).await.problem(409, "node_unreachable");
+    assert!(reason.contains("cannot reach peer"), "{reason}");
     // Removing a node that is not there, or transferring the leadership to the leader, succeeds without a change.
-    change(&cluster, &all, &["remove", "9"]).await;
+    run_members_ok(&cluster, &all, &["remove", "9"]).await;
     let leader = cluster.leader().await.to_string();
-    let after = change(&cluster, &all, &["transfer-leader", &leader]).await;
-    assert_eq!(votes(&after), votes(&before));
+    let after = run_members_ok(&cluster, &all, &["transfer-leader", &leader]).await;
+    assert_eq!(parse_voters(&after), parse_voters(&before));
 
     // While one node is down, another one cannot be removed.
-    let down = cluster.a_follower().await;
+    let down = cluster.follower().await;
     let other = cluster.ids().into_iter().find(|id| *id != down && id.to_string() != leader);
     let other = other.expect("three nodes").to_string();
     cluster.kill(down);
-    let left: Vec<u64> = cluster.active();
-    wait_until("the dead node is seen to be", async || {
-        let report = cluster.report(left[0]).await?;
-        let node = &report["nodes"][usize::try_from(down).expect("small") - 1];
+    let running: Vec<u64> = cluster.active();
+    wait_until("the killed node is reported as unreachable", async || {
+        let report = cluster.report(running[0]).await?;
+        let node = &report["nodes"][usize::try_from(down).expect("a small id") - 1];
         if node["role"] == "unreachable" { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
-    assert_rejected(&cluster, &left, &["remove", &other], "would_lose_quorum").await;
-    // The dead one can.
-    let table = change(&cluster, &left, &["remove", &down.to_string()]).await;
-    assert_eq!(votes(&table).len(), 2);
-    api.check(left[0], "still", 5, 600_000).await.assert_allowed(5, 4);
+    assert_rejected(&cluster, &running, &["remove", &other], "would_lose_quorum").await;
+    // The node that is down can be removed.
+    let table = run_members_ok(&cluster, &running, &["remove", &down.to_string()]).await;
+    assert_eq!(parse_voters(&table).len(), 2);
+    api.check(running[0], "still", 5, 600_000).await.assert_allowed(5, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_goes_on_when_the_others_are_gone_for_good() {
+async fn recover_rebuilds_a_cluster_from_the_only_surviving_node() {
     let mut cluster = TestCluster::start_as(with_spares(2)).await;
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
     cluster.kill_all();
@@ -231,40 +233,40 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
 
     let config = cluster.config(3).to_string_lossy().into_owned();
     let show = ["recover", "--config", &config];
-    let told = run(&show).succeeds().await;
-    assert!(told.starts_with("node 3 has the log up to index "), "{told}");
-    assert!(told.contains("Nothing was changed"), "{told}");
+    let stdout = run(&show).succeeds().await;
+    assert!(stdout.starts_with("node 3 has the log up to index "), "{stdout}");
+    assert!(stdout.contains("Nothing was changed"), "{stdout}");
     // A node without data cannot recover.
     let other = cluster.config(2).to_string_lossy().into_owned();
-    let (code, _, complaint) = run(&["recover", "--config", &other]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
+    let (code, _, stderr) = run(&["recover", "--config", &other]).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
 
     let force = ["recover", "--config", &config, "--unsafe-forget-others"];
-    let told = run(&force).succeeds().await;
-    assert!(told.contains("now a single-node cluster"), "{told}");
+    let stdout = run(&force).succeeds().await;
+    assert!(stdout.contains("now a single-node cluster"), "{stdout}");
 
     cluster.restart(3);
     cluster.wait_ready_one(3).await;
     let api = cluster.api().clone();
     record.verify(&api, 3, false).await;
     // `recover` is rejected while the node runs.
-    let (code, _, complaint) = run(&force).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
+    let (code, _, stderr) = run(&force).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
     let load = Load::start(&api, &[3], WORKERS);
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     add(&mut cluster, &[3], 4).await;
     let table = add(&mut cluster, &[3], 5).await;
-    assert_eq!(votes(&table), [(3, true), (4, true), (5, true)]);
-    load.progress(SOME).await;
+    assert_eq!(parse_voters(&table), [(3, true), (4, true), (5, true)]);
+    load.progress(REQUESTS_PER_STEP).await;
     let second = load.stop().await;
     assert_eq!(second.failures, []);
     cluster.assert_equal_state().await;
     second.verify(&api, 4, false).await;
 }
 
-/// Its log begins with entries that say that it is alone. It must not believe them.
+/// The first node's log begins with a membership in which it is the only voter. It must not elect itself on that basis.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
+async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
     let mut cluster =
         TestCluster::start_as(Setup { nodes: 1, spares: 2, ..Setup::default() }).await;
     let api = cluster.api().clone();
@@ -288,7 +290,7 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
         }
         let leader = cluster.leader().await;
         api.check(leader, "u", 9, 600_000).await.assert_allowed(9, 8 - count);
-        let term = cluster.report(leader).await.expect("it responses")["term"].clone();
+        let term = cluster.report(leader).await.expect("a report")["term"].clone();
         cluster.wipe(1);
         if has_old_disk {
             copy(&old, &data);
@@ -296,12 +298,12 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
         cluster.restart(1);
         cluster.wait_ready_one(1).await;
         cluster.assert_equal_state().await;
-        let report = cluster.report(1).await.expect("it responses");
+        let report = cluster.report(1).await.expect("a report");
         // On a slow machine, one of the others may have been elected meanwhile.
-        assert!(report["term"] == term || report["leader"] != 1, "it stood alone: {report}");
+        assert!(report["term"] == term || report["leader"] != 1, "node 1 elected itself: {report}");
     }
 
-    // No node is running that it could query.
+    // With no peer running, node 1 cannot check whether its data is outdated, so it must wait.
     for id in 1..=3 {
         cluster.kill(id);
     }
@@ -316,33 +318,33 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
     cluster.assert_equal_state().await;
 }
 
-/// A node that was removed while it was down may not know it yet. Its list is not trusted.
+/// A node that was removed while it was down still has the old membership, so commands must not trust its list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_that_comes_back_is_rejected_reported_and_never_added() {
+async fn removed_node_is_reported_and_cannot_rejoin() {
     let mut cluster = TestCluster::start().await;
     cluster.kill(3);
-    change(&cluster, &[1, 2], &["remove", "3"]).await;
+    run_members_ok(&cluster, &[1, 2], &["remove", "3"]).await;
     // Node 2 must remember the removal.
     cluster.terminate(2).await;
     cluster.start_node(2).await;
     cluster.restart(3);
-    wait_until("node 3 answers", async || cluster.report(3).await.map(drop)).await;
-    for asked in [&[3, 1][..], &[3, 2, 1]] {
-        let table = change(&cluster, asked, &["list"]).await;
-        assert_eq!(votes(&table), [(1, true), (2, true)], "{asked:?}");
+    wait_until("node 3 responds", async || cluster.report(3).await.map(drop)).await;
+    for endpoints in [&[3, 1][..], &[3, 2, 1]] {
+        let table = run_members_ok(&cluster, endpoints, &["list"]).await;
+        assert_eq!(parse_voters(&table), [(1, true), (2, true)], "{endpoints:?}");
     }
-    wait_until("node 3 knows that it was removed", async || {
+    wait_until("node 3 detects its removal", async || {
         let report = cluster.report(3).await?;
         if report["removed"] == true { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
-    let (code, told, complaint) = members(&cluster, &[3], &["list"]).await;
-    assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
-    assert!(complaint.contains("node 3 was removed"), "{complaint}");
+    let (code, stdout, stderr) = run_members(&cluster, &[3], &["list"]).await;
+    assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");
+    assert!(stderr.contains("node 3 was removed"), "{stderr}");
     wait_until("both members warn", async || {
-        let (code, told, _) = cluster.command("status").await;
+        let (code, stdout, _) = cluster.command("status").await;
         let warning = "warning: nodes 1, 2: recent contact from node 3, which was removed";
-        if code == Some(0) && told.contains(warning) { Ok(()) } else { Err(told) }
+        if code == Some(0) && stdout.contains(warning) { Ok(()) } else { Err(stdout) }
     })
     .await;
 
@@ -355,21 +357,22 @@ async fn a_removed_node_that_comes_back_is_rejected_reported_and_never_added() {
     cluster.wait_logged(3, "this node has been removed from its cluster").await;
 }
 
-/// A step that leaves no majority is written to the log, and takes effect when enough nodes are back.
+/// A membership change that leaves no running majority is written to the log, and takes effect when enough nodes
+/// return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_step_that_no_majority_confirms_is_said_to_be_open() {
+async fn membership_change_without_a_quorum_is_reported_as_unconfirmed() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
-    let (dead, gone) = (others[0], others[1]);
+    let (dead, removed) = (others[0], others[1]);
     cluster.kill(dead);
-    let remove = ["remove", &gone.to_string(), "--unsafe-without-quorum"];
-    let (code, told, complaint) = members(&cluster, &[leader], &remove).await;
-    assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
-    assert!(complaint.contains("may still be applied"), "{complaint}");
-    let (code, _, complaint) = members(&cluster, &[leader], &["list"]).await;
-    assert_eq!(code, Some(0), "{complaint}");
-    assert!(complaint.contains("not confirmed yet"), "{complaint}");
+    let remove = ["remove", &removed.to_string(), "--unsafe-without-quorum"];
+    let (code, stdout, stderr) = run_members(&cluster, &[leader], &remove).await;
+    assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");
+    assert!(stderr.contains("may still be applied"), "{stderr}");
+    let (code, _, stderr) = run_members(&cluster, &[leader], &["list"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("not confirmed yet"), "{stderr}");
     cluster.restart(dead);
     wait_until("the node is removed", async || {
         let report = cluster.report(leader).await?;
@@ -378,8 +381,11 @@ async fn a_step_that_no_majority_confirms_is_said_to_be_open() {
         if is_done { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
-    let (code, told, complaint) = members(&cluster, &[gone, leader], &["list"]).await;
-    assert_eq!((code, complaint.as_str()), (Some(0), ""), "{told}");
-    let table: Vec<String> = told.lines().skip(1).map(str::to_owned).collect();
-    assert!(votes(&table).iter().all(|(id, is_voter)| *id != gone && *is_voter), "{told}");
+    let (code, stdout, stderr) = run_members(&cluster, &[removed, leader], &["list"]).await;
+    assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
+    let table: Vec<String> = stdout.lines().skip(1).map(str::to_owned).collect();
+    assert!(
+        parse_voters(&table).iter().all(|(id, is_voter)| *id != removed && *is_voter),
+        "{stdout}"
+    );
 }

@@ -1,4 +1,4 @@
-//! What operators do: installation, membership, backups, security and monitoring.
+//! Tests of operational tasks: installation, membership, backups, security and monitoring.
 
 pub mod backup;
 mod exchanges;

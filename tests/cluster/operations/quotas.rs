@@ -1,14 +1,14 @@
-//! Quotas limit the size of an object, and the number of objects of a binding. What is stored stays and keeps working.
-//! Resets, windows that end, the retention and a larger quota free space.
+//! Quotas limit the size of an object and the number of objects in a binding. Existing data stays usable at the quota.
+//! Space becomes available through resets, expired windows, retention or a larger quota.
 
 use serde_json::{Value, json};
 
 use crate::support::{Api, Setup, TestCluster, check_body, run, wait_until};
 
-const LONG_MS: u64 = 3_600_000;
+const HOUR_MS: u64 = 3_600_000;
 /// The smallest valid quota.
 const BYTES_MAX: u64 = 65_536;
-/// The bytes of a key in addition to its identifier or entry.
+/// The overhead that each key counts against the quota, in addition to its identifier or entry.
 const KEY_BYTES: u64 = 64;
 const SHARED: &str = "/do/RATE_LIMITER/name/shared";
 
@@ -19,14 +19,14 @@ fn quotas(limiters: &str, audit: &str) -> String {
     )
 }
 
-fn both() -> String {
+fn small_quotas() -> String {
     let bytes = format!("object_max_bytes = {BYTES_MAX}");
     quotas(&format!("{bytes}, objects_max = 20"), &bytes)
 }
 
-/// How often a text occurs in a node's log.
-fn count_in_log(cluster: &TestCluster, id: u64, what: &str) -> usize {
-    cluster.log(id).matches(what).count()
+/// Counts the occurrences of `text` in a node's log.
+fn count_in_log(cluster: &TestCluster, id: u64, text: &str) -> usize {
+    cluster.log(id).matches(text).count()
 }
 
 /// An identifier of 500 bytes.
@@ -50,21 +50,21 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
 /// A full limiter rejects a new identifier, and the API, the metrics, the log and the commands report it.
 #[tokio::test]
 async fn a_limiter_that_has_reached_its_quota_is_reported() {
-    let cluster = TestCluster::start_as(Setup::single(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let api = cluster.api().clone();
-    let room = BYTES_MAX / (KEY_BYTES + 500);
+    let capacity = BYTES_MAX / (KEY_BYTES + 500);
     let path = format!("{SHARED}/check");
     let check =
-        async |number: u64| api.post(1, &path, check_body(&identifier(number), 2, LONG_MS)).await;
-    for number in 0..room {
+        async |number: u64| api.post(1, &path, check_body(&identifier(number), 2, HOUR_MS)).await;
+    for number in 0..capacity {
         check(number).await.assert_allowed(2, 1);
     }
-    let detail = check(room).await.problem(507, "object_full");
+    let detail = check(capacity).await.problem(507, "object_full");
     assert!(detail.contains("object_max_bytes"), "{detail}");
-    let shown = api.get_json(1, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
-    let bytes = room * (KEY_BYTES + 500);
-    assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
-    assert_eq!(shown["maxBytes"], BYTES_MAX);
+    let object = api.get_json(1, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
+    let bytes = capacity * (KEY_BYTES + 500);
+    assert_eq!((&object["keys"], &object["bytes"]), (&json!(capacity), &json!(bytes)));
+    assert_eq!(object["maxBytes"], BYTES_MAX);
     let list = api.get_json(1, "/admin/objects?binding=RATE_LIMITER").await;
     assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
     let bindings = api.get_json(1, "/admin/bindings").await;
@@ -72,7 +72,7 @@ async fn a_limiter_that_has_reached_its_quota_is_reported() {
     assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
     assert_eq!(limiters["objectsMax"], 20);
     assert_eq!(limiters["objectMaxBytes"], BYTES_MAX);
-    wait_until("the node reports it", async || {
+    wait_until("the node reports the quota", async || {
         api.has_finding(1, "quota_reached").await.then_some(()).ok_or_else(String::new)
     })
     .await;
@@ -81,21 +81,21 @@ async fn a_limiter_that_has_reached_its_quota_is_reported() {
     assert_eq!(count_in_log(&cluster, 1, "an object has nearly reached its quota"), 1);
     assert_eq!(count_in_log(&cluster, 1, "an object has reached its quota"), 1);
 
-    let out = cluster.command_ok("objects bindings").await;
-    let line = out.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
+    let stdout = cluster.command_ok("objects bindings").await;
+    let line = stdout.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
     let words: Vec<_> = line.split_whitespace().collect();
-    let bytes = (room * (KEY_BYTES + 500)).to_string();
+    let bytes = (capacity * (KEY_BYTES + 500)).to_string();
     assert_eq!(words, ["RATE_LIMITER", "RateLimiter", "1", &bytes, "20", "65536"]);
-    let out = cluster.command_ok("objects list --binding RATE_LIMITER").await;
-    assert!(out.contains(" 99% "), "{out}");
+    let stdout = cluster.command_ok("objects list --binding RATE_LIMITER").await;
+    assert!(stdout.contains(" 99% "), "{stdout}");
 }
 
-/// A binding rejects one object too many, alone and in a batch, until its quota is raised.
+/// The quota applies to both single checks and batches.
 #[tokio::test]
-async fn a_binding_has_its_objects_and_no_more() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
+async fn binding_rejects_new_objects_until_its_quota_is_raised() {
+    let cluster = TestCluster::start_as(Setup::with(&small_quotas())).await;
     let api = cluster.api();
-    let check = async |node: u64, name: &str| api.check(node, name, 9, LONG_MS).await;
+    let check = async |node: u64, name: &str| api.check(node, name, 9, HOUR_MS).await;
     for number in 0..20 {
         check(number % 3 + 1, &format!("u{number}")).await.assert_allowed(9, 8);
     }
@@ -103,12 +103,12 @@ async fn a_binding_has_its_objects_and_no_more() {
         let detail = check(node, "one more").await.problem(507, "objects_full");
         assert!(detail.contains("objects_max"), "{detail}");
     }
-    let item = |name: &str| serde_json::from_str::<Value>(&check_body(name, 9, LONG_MS)).unwrap();
+    let item = |name: &str| serde_json::from_str::<Value>(&check_body(name, 9, HOUR_MS)).unwrap();
     let batch = json!({"checks": [item("u4"), item("another"), item("u5"), item("u4")]});
     let results = api.post(3, "/check/batch", batch.to_string()).await.json();
-    let told = statuses_and_codes(&results);
+    let statuses = statuses_and_codes(&results);
     let (ok, none) = (Some(200), None);
-    assert_eq!(told, [(ok, none), (Some(507), Some("objects_full")), (ok, none), (ok, none)]);
+    assert_eq!(statuses, [(ok, none), (Some(507), Some("objects_full")), (ok, none), (ok, none)]);
 
     set_quota(api, "RATE_LIMITER", json!({"objectsMax": 99})).await;
     for node in api.ids() {
@@ -120,33 +120,33 @@ async fn a_binding_has_its_objects_and_no_more() {
 #[tokio::test]
 async fn a_full_shard_rejects_entries_and_can_be_read() {
     const PATH: &str = "/do/AUDIT_LOGGER/name/tenant";
-    let cluster = TestCluster::start_as(Setup::single(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let api = cluster.api();
     let entry = json!({"type": "t", "action": "a", "details": {"text": "x".repeat(4_000)}});
     let batch = json!({"entries": vec![entry.clone(); 20]}).to_string();
     let results = api.post(1, &format!("{PATH}/log/batch"), batch).await.json();
     let statuses = statuses_and_codes(&results);
-    let taken = statuses.iter().filter(|(status, _)| *status == Some(200)).count();
-    // Each has about 4,200 bytes.
-    assert!((14..=16).contains(&taken), "{statuses:?}");
-    assert!(statuses[taken..].iter().all(|told| *told == (Some(507), Some("object_full"))));
-    let refused = api.post(1, &format!("{PATH}/log"), entry.to_string()).await;
-    refused.problem(507, "object_full");
+    let accepted = statuses.iter().filter(|(status, _)| *status == Some(200)).count();
+    // Each entry takes about 4,200 bytes.
+    assert!((14..=16).contains(&accepted), "{statuses:?}");
+    assert!(statuses[accepted..].iter().all(|status| *status == (Some(507), Some("object_full"))));
+    let rejected = api.post(1, &format!("{PATH}/log"), entry.to_string()).await;
+    rejected.problem(507, "object_full");
     let found = api.query_at(1, &format!("{PATH}/query"), &json!({"limit": 50})).await;
-    assert_eq!(found["count"], taken);
+    assert_eq!(found["count"], accepted);
     let exported = api.get_json(1, &format!("{PATH}/export")).await;
-    assert_eq!(exported["count"], taken);
+    assert_eq!(exported["count"], accepted);
     // Log shippers send an array, and get one status for all entries.
     let array = json!(vec![entry.clone(); 20]).to_string();
     let send = async || api.post(1, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
     let detail = send().await.problem(503, "unknown_outcome");
-    assert!(detail.starts_with(&format!("{taken} of the entries are in the log")), "{detail}");
+    assert!(detail.starts_with(&format!("{accepted} of the entries are in the log")), "{detail}");
     send().await.problem(507, "object_full");
 }
 
 /// No quota blocks operators, because their actions must be recorded.
 #[tokio::test]
-async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
+async fn admin_actions_are_recorded_even_when_the_audit_quota_is_reached() {
     let bytes = format!("object_max_bytes = {BYTES_MAX}");
     let settings = quotas(&bytes, &format!("{bytes}, objects_max = 1"));
     let setup = Setup { nodes: 1, tokens: true, settings, ..Setup::default() };
@@ -155,7 +155,7 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
     let entry = r#"{"type":"t","action":"a"}"#;
     api.log_at(1, "/do/AUDIT_LOGGER/name/first/log", entry).await;
     api.post(1, "/do/AUDIT_LOGGER/name/second/log", entry).await.problem(507, "objects_full");
-    // 200 actions are 400 entries of some 300 bytes: more than the quota.
+    // 200 actions write 400 entries of about 300 bytes each, which exceeds the quota.
     for number in 0..200 {
         let policy = json!({"limits": {"requests": number, "windowMs": 1_000}});
         api.put(1, "/admin/policies/wix", &policy).await;
@@ -166,53 +166,60 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
     assert!(record["keys"].as_u64() > Some(390), "{record}");
 }
 
-/// `tallykeep import` stops at the first entry that does not fit, and reports it. With a larger quota it continues,
-/// because no smaller entry after that one has taken its place.
+/// `tallykeep import` stops at the first entry that does not fit, and reports it. It can resume with a larger quota,
+/// because it has not imported any later, smaller entry out of order.
 #[tokio::test]
-async fn an_import_stops_at_the_quota_and_goes_on() {
-    let cluster = TestCluster::start_as(Setup::single(&both())).await;
+async fn import_stops_at_the_quota_and_resumes_after_it_is_raised() {
+    let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let api = cluster.api().clone();
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("day.ndjson");
-    let yesterday_ms = crate::support::now_ms() - 24 * LONG_MS;
+    let yesterday_ms = crate::support::now_ms() - 24 * HOUR_MS;
     let entries = (0..60_u64).map(|number| {
-        // Large entries, and small ones that would still fit when the large ones do not.
-        let more = "x".repeat(if number % 2 == 0 { 4_000 } else { 10 });
+        // Alternate large entries with small ones, which would still fit after a large one is rejected.
+        let padding = "x".repeat(if number % 2 == 0 { 4_000 } else { 10 });
         let at_ms = yesterday_ms + number;
         let entry = json!({"id": format!("{number:032x}"), "timestamp": at_ms, "type": "t",
-            "action": "a", "details": {"more": more}});
+            "action": "a", "details": {"more": padding}});
         format!("{entry}\n")
     });
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
     let import = async || {
-        let file = file.to_str().expect("a path of text");
+        let file = file.to_str().expect("a UTF-8 path");
         let arguments = ["import", file, "--json", "--endpoint", api.url(1)];
-        let (code, told, complaints) = run(&arguments).output().await;
-        let told: Value = serde_json::from_str(&told).expect("a summary");
-        (code, told, complaints)
+        let (code, stdout, stderr) = run(&arguments).output().await;
+        let summary: Value = serde_json::from_str(&stdout).expect("a summary");
+        (code, summary, stderr)
     };
-    let (code, told, complaints) = import().await;
-    assert_eq!((code, &told["isComplete"]), (Some(1), &json!(false)), "{told}{complaints}");
-    let (imported, full) =
-        (told["imported"].as_u64().unwrap(), told["overQuota"].as_u64().unwrap());
-    assert_eq!((imported + full, imported % 2), (60, 0), "none behind the first: {told}");
-    assert!(full > 1 && complaints.contains("object_max_bytes"), "{complaints}");
+    let (code, summary, stderr) = import().await;
+    assert_eq!((code, &summary["isComplete"]), (Some(1), &json!(false)), "{summary}{stderr}");
+    let (imported, over_quota) =
+        (summary["imported"].as_u64().unwrap(), summary["overQuota"].as_u64().unwrap());
+    assert_eq!(
+        (imported + over_quota, imported % 2),
+        (60, 0),
+        "the import must stop at the first rejection: {summary}"
+    );
+    assert!(over_quota > 1 && stderr.contains("object_max_bytes"), "{stderr}");
     let log = api.post(1, "/query", "{}").await.json();
     assert_eq!(log["count"], imported);
 
     set_quota(&api, "AUDIT_LOGGER", json!({"objectMaxBytes": BYTES_MAX * 10})).await;
-    let (code, told, complaints) = import().await;
-    assert_eq!((code, &told["isComplete"]), (Some(0), &json!(true)), "{told}{complaints}");
-    assert_eq!((&told["alreadyThere"], &told["imported"]), (&json!(imported), &json!(full)));
+    let (code, summary, stderr) = import().await;
+    assert_eq!((code, &summary["isComplete"]), (Some(0), &json!(true)), "{summary}{stderr}");
+    assert_eq!(
+        (&summary["alreadyThere"], &summary["imported"]),
+        (&json!(imported), &json!(over_quota))
+    );
 }
 
-/// The rest of the file is not sent.
+/// The command stops before it has sent the whole file, and must still report the cause.
 #[tokio::test]
-async fn an_import_of_a_large_file_says_why_it_stopped() {
-    let cluster = TestCluster::start_as(Setup::single(&both())).await;
+async fn import_of_a_large_file_reports_the_exceeded_quota() {
+    let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("day.ndjson");
-    let yesterday_ms = crate::support::now_ms() - 24 * LONG_MS;
+    let yesterday_ms = crate::support::now_ms() - 24 * HOUR_MS;
     let entries = (0..2_000_u64).map(|number| {
         let details = json!({"more": "x".repeat(5_000)});
         let entry = json!({"id": format!("{number:032x}"), "timestamp": yesterday_ms + number,
@@ -220,6 +227,6 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
         format!("{entry}\n")
     });
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
-    let file = file.to_str().expect("a path of text");
+    let file = file.to_str().expect("a UTF-8 path");
     run(&["import", file, "--endpoint", cluster.api().url(1)]).fails(1, "object_max_bytes").await;
 }

@@ -1,5 +1,5 @@
-//! Retention, archive and quotas are the cluster's: no node's file changes them, whichever node leads, and a command
-//! that deletes says so first.
+//! Retention, archive and quotas are cluster-wide settings. No node's configuration file overrides them, even on the
+//! leader, and a change that deletes data requires confirmation.
 
 use std::fs;
 use std::path::Path;
@@ -27,19 +27,19 @@ async fn import(api: &Api, days: u64, count: u64) {
     api.import((0..count).map(entry).collect()).await;
 }
 
-async fn entries(api: &Api) -> Value {
+async fn count_entries(api: &Api) -> Value {
     api.query(1, &json!({"type": "old", "startTime": 0})).await["count"].clone()
 }
 
 async fn wait_entries(api: &Api, count: u64) {
     wait_until(&format!("{count} entries are left"), async || {
-        let left = entries(api).await;
+        let left = count_entries(api).await;
         if left == count { Ok(()) } else { Err(left.to_string()) }
     })
     .await;
 }
 
-/// Waits for a tick, which would remove whatever has expired: it removes a limiter whose window has ended.
+/// Waits for a tick, which removes all expired data. The removal of a short-lived limiter shows that one has run.
 async fn wait_tick(api: &Api) {
     api.check(1, "brief", 1, 100).await.assert_allowed(1, 0);
     wait_until("a tick", async || {
@@ -49,10 +49,10 @@ async fn wait_tick(api: &Api) {
     .await;
 }
 
-async fn lead(cluster: &TestCluster, id: u64) {
+async fn transfer_leadership(cluster: &TestCluster, id: u64) {
     wait_until(&format!("node {id} leads"), async || {
-        let (_, _, said) = cluster.command(&format!("members transfer-leader {id}")).await;
-        if cluster.leader().await == id { Ok(()) } else { Err(said) }
+        let (_, _, stderr) = cluster.command(&format!("members transfer-leader {id}")).await;
+        if cluster.leader().await == id { Ok(()) } else { Err(stderr) }
     })
     .await;
 }
@@ -64,9 +64,9 @@ async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &
     cluster.wait_ready_one(id).await;
 }
 
-/// Only node 2 has the line at the first start, and later node 3 has another value.
+/// Only node 2 configures a retention at the first start. Node 3 later restarts with a shorter one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_leader_deletes_by_its_own_file() {
+async fn leader_applies_the_cluster_retention_instead_of_its_local_configuration() {
     let mut cluster = TestCluster::prepare(Setup::with("# retention"));
     cluster.reconfigure(2, "# retention", SEVEN_YEARS);
     cluster.start_all().await;
@@ -78,9 +78,9 @@ async fn no_leader_deletes_by_its_own_file() {
     let other = "retention = \"1d\"\nquotas = [{ binding = \"RATE_LIMITER\", objects_max = 1 }]";
     restart_with_file(&mut cluster, 3, "# retention", other).await;
     for id in [3, 1] {
-        lead(&cluster, id).await;
+        transfer_leadership(&cluster, id).await;
         wait_tick(&api).await;
-        assert_eq!(entries(&api).await, 20);
+        assert_eq!(count_entries(&api).await, 20);
     }
 
     let warning = "retention is 1day in the node's file, but the cluster has 7years";
@@ -89,10 +89,10 @@ async fn no_leader_deletes_by_its_own_file() {
         assert_eq!(api.has_finding(id, "settings_differ").await, id == 3, "{id}");
     }
     let urls = api.ids().map(|id| api.url(id)).collect::<Vec<_>>().join(",");
-    let (code, _, warned) = run(&["settings", "--endpoint", &urls]).output().await;
+    let (code, _, stderr) = run(&["settings", "--endpoint", &urls]).output().await;
     let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
     let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
-    assert_eq!((code, warned), (Some(0), expected));
+    assert_eq!((code, stderr), (Some(0), expected));
     wait_until("the status has the warning", async || {
         let (_, status, _) = run(&["status", "--endpoint", &urls]).output().await;
         if status.contains(&format!("warning: node 3: {warning}: ")) { Ok(()) } else { Err(status) }
@@ -101,7 +101,7 @@ async fn no_leader_deletes_by_its_own_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
+async fn shortening_the_retention_previews_deletions_and_requires_confirmation() {
     let cluster = TestCluster::start_as(Setup::with(SEVEN_YEARS)).await;
     let api = cluster.api();
     for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
@@ -113,24 +113,27 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     );
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
-    // `confirm` alone could confirm a change that no operator has seen.
+    // `confirm` without `If-Match` is rejected, because it could confirm a change that no operator has reviewed.
     let shorter = json!({"retentionMs": 30 * DAY_MS, "confirm": true});
-    let said = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
+    let detail = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
     let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
-    assert!(said.contains(&format!("deletes 12 entries in 2 logs now, up to {until}")), "{said}");
-    assert!(said.contains("Legal holds keep 3 more"), "{said}");
-    let (code, _, said) = cluster.command("settings set --retention 30d").await;
-    assert!(code == Some(4) && said.contains("deletes 12 entries"), "{said}");
-    for wrong in [
+    assert!(
+        detail.contains(&format!("deletes 12 entries in 2 logs now, up to {until}")),
+        "{detail}"
+    );
+    assert!(detail.contains("Legal holds keep 3 more"), "{detail}");
+    let (code, _, stderr) = cluster.command("settings set --retention 30d").await;
+    assert!(code == Some(4) && stderr.contains("deletes 12 entries"), "{stderr}");
+    for invalid in [
         json!({"retentionMs": 0}),
         json!({"archiveUrl": "memory:///a"}),
         json!({"archiveUrl": "file:///no/such"}),
     ] {
-        change(api, 3, &revision, wrong).await.problem(400, "invalid_field");
+        change(api, 3, &revision, invalid).await.problem(400, "invalid_field");
     }
     assert_eq!(api.get(1, PATH).await.json()["revision"], revision);
 
-    // Of two operators who have seen the same settings, one wins.
+    // Of two concurrent changes based on the same revision, exactly one succeeds.
     let longer = |days| json!({"retentionMs": days * DAY_MS});
     let (one, other) = tokio::join!(
         change(api, 1, &revision, longer(3000)),
@@ -139,66 +142,70 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     assert_eq!([one.status.min(other.status), one.status.max(other.status)], [200, 412]);
     change(api, 3, &revision, shorter).await.problem(412, "revision_changed");
     wait_tick(api).await;
-    assert_eq!(entries(api).await, 26);
+    assert_eq!(count_entries(api).await, 26);
 
-    let (code, shown, said) = cluster.command("settings set --retention 30d --yes").await;
-    assert!(code == Some(0) && shown.contains("30days"), "{shown}{said}");
+    let (code, stdout, stderr) = cluster.command("settings set --retention 30d --yes").await;
+    assert!(code == Some(0) && stdout.contains("30days"), "{stdout}{stderr}");
     wait_entries(api, 26 - 12).await;
     wait_until("the change is recorded", async || {
         let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
         let recorded = api.query_at(1, path, &json!({"action": "settings.post"})).await.to_string();
-        let is_there = recorded.contains(r#""status":200"#) && recorded.contains("2592000000");
-        if is_there { Ok(()) } else { Err(recorded) }
+        let is_recorded = recorded.contains(r#""status":200"#) && recorded.contains("2592000000");
+        if is_recorded { Ok(()) } else { Err(recorded) }
     })
     .await;
 
-    let (code, _, said) = cluster.command("settings set --lock-retention").await;
-    assert!(code == Some(4) && said.contains("never again be shorter than 30days"), "{said}");
+    let (code, _, stderr) = cluster.command("settings set --lock-retention").await;
+    assert!(code == Some(4) && stderr.contains("never again be shorter than 30days"), "{stderr}");
     assert_eq!(cluster.command("settings set --lock-retention --yes").await.0, Some(0));
     let revision = api.get(1, PATH).await.json()["revision"].clone();
-    for mut refused in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {
-        refused["confirm"] = json!(true);
-        change(api, 2, &revision, refused).await.problem(409, "retention_locked");
+    for mut forbidden in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {
+        forbidden["confirm"] = json!(true);
+        change(api, 2, &revision, forbidden).await.problem(409, "retention_locked");
     }
     change(api, 2, &revision, longer(31)).await.problem(409, "confirmation_required");
     let line = "settings set --binding RATE_LIMITER --object-max-bytes none --objects-max 5 --json";
-    let shown: Value = serde_json::from_str(&cluster.command(line).await.1).unwrap();
-    assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectMaxBytes": null, "objectsMax": 5}));
+    let settings: Value = serde_json::from_str(&cluster.command(line).await.1).unwrap();
+    assert_eq!(
+        settings["quotas"]["RATE_LIMITER"],
+        json!({"objectMaxBytes": null, "objectsMax": 5})
+    );
 }
 
 #[tokio::test]
-async fn an_operator_can_act_while_the_disk_is_too_low_for_checks() {
+async fn admin_operations_succeed_while_low_disk_space_blocks_checks() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let low = format!("storage.disk_reserve_bytes = {}", free / 4 * 11);
     let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
     cluster.start_node(1).await;
-    wait_until("writes are refused", async || {
+    wait_until("writes are rejected", async || {
         let response = cluster.api().check(1, "u", 1000, 1000).await;
         if response.status == 507 { Ok(()) } else { Err(response.text()) }
     })
     .await;
     let api = cluster.api();
-    // Entries still expire, so a legal hold cannot wait. One that has filled the disk must be ended.
+    // Entries still expire, so it must be possible to place a legal hold, and to release one that has filled the disk.
     api.put(1, "/admin/legal-holds/case", &json!({"reason": "a subpoena"})).await;
-    let end = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
-    assert_eq!(Response::fetch(end).await.unwrap().json()["existed"], true);
-    // A commit reaches the state machine, which does not know this reservation.
+    let release = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
+    assert_eq!(Response::fetch(release).await.unwrap().json()["existed"], true);
+    // Commits are still accepted: the 404 comes from the state machine.
     let commit = format!("/reservations/{}/commit", uuid::Uuid::now_v7());
     api.post(1, &commit, "{}").await.problem(404, "unknown_reservation");
     cluster.command_ok("tokens create reader --scope=read").await;
     cluster.command_ok("tokens revoke reader").await;
     cluster.command_ok("settings set --retention 1d --yes").await;
     api.check(1, "u", 1000, 1000).await.problem(507, "insufficient_storage");
-    let (code, _, said) = cluster.command("log --type t --action a").await;
-    assert!(code == Some(4) && said.contains("[insufficient_storage]"), "{code:?}: {said}");
+    let (code, _, stderr) = cluster.command("log --type t --action a").await;
+    assert!(code == Some(4) && stderr.contains("[insufficient_storage]"), "{code:?}: {stderr}");
 }
 
-/// The node's file specifies a different directory than the cluster, whose directory is missing at first.
+/// The node's configuration names a different archive directory than the cluster's settings. The cluster's directory is
+/// missing at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_writes_to_the_archive_of_the_cluster() {
+async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let [first, other] = ["first", "other"].map(|name| dir.path().join(name));
-    let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
+    let line = |directory: &Path| format!("archive.url = \"file://{}\"", directory.display());
     let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
     let api = cluster.api().clone();
     // A node responds once the cluster has recorded its configuration file.
@@ -209,11 +216,11 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     }
     import(&api, 20, 4).await;
     assert_eq!(cluster.command("settings set --retention 1d --yes").await.0, Some(0));
-    let (code, _, said) = cluster.command("settings set --archive none").await;
-    assert!(code == Some(4) && said.contains("4 of them are in no archive"), "{said}");
+    let (code, _, stderr) = cluster.command("settings set --archive none").await;
+    assert!(code == Some(4) && stderr.contains("4 of them are in no archive"), "{stderr}");
 
     cluster.wait_logged(1, "does not exist on this node").await;
-    assert_eq!(entries(&api).await, 4);
+    assert_eq!(count_entries(&api).await, 4);
     fs::create_dir(&first).unwrap();
     wait_entries(&api, 0).await;
     assert!(!having(&first, "e20-03").is_empty());
@@ -221,34 +228,39 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", folder.path().display());
+async fn partly_expired_day_does_not_overwrite_its_archive_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", directory.path().display());
     let file = format!("archive.url = \"{url}\"");
     let cluster = TestCluster::start_as(Setup::single(&file)).await;
     let (api, noon_ms) = (cluster.api(), (now_ms() / DAY_MS - 3) * DAY_MS + DAY_MS / 2);
     let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
     let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
     api.import(json!(day)).await;
-    wait_having(folder.path(), "evening", 1).await;
-    let off = format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
-    assert_eq!(cluster.command(&off).await.0, Some(0));
+    wait_having(directory.path(), "evening", 1).await;
+    let disable_archive =
+        format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
+    assert_eq!(cluster.command(&disable_archive).await.0, Some(0));
     wait_entries(api, 1).await;
     assert_eq!(cluster.command(&format!("settings set --archive {url} --yes")).await.0, Some(0));
-    wait_having(folder.path(), "evening", 2).await;
-    assert!(!having(folder.path(), "morning").is_empty());
+    wait_having(directory.path(), "evening", 2).await;
+    assert!(!having(directory.path(), "morning").is_empty());
 }
 
-/// A file that omits the retention changes nothing, and one that keeps more stops the expiry.
+/// A configuration file without a retention changes nothing, and one with a longer retention suspends expiry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_has_the_settings_of_its_backup() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup.tar").display().to_string();
-    let restored = async |settings| {
+    let start_restored = async |settings| {
         let mut cluster = TestCluster::prepare(Setup::single(settings));
         let config = cluster.config(1).display().to_string();
-        let told = run(&["restore", &backup, "--successor", "--config", &config]).succeeds().await;
-        assert!(told.contains("retention   100days") && told.contains("not locked"), "{told}");
+        let stdout =
+            run(&["restore", &backup, "--successor", "--config", &config]).succeeds().await;
+        assert!(
+            stdout.contains("retention   100days") && stdout.contains("not locked"),
+            "{stdout}"
+        );
         cluster.start_node(1).await;
         wait_tick(cluster.api()).await;
         cluster
@@ -258,14 +270,14 @@ async fn a_restored_cluster_has_the_settings_of_its_backup() {
     assert_eq!(old.command(&format!("backup {backup}")).await.0, Some(0));
     drop(old);
 
-    let without = restored("").await;
-    assert_eq!(entries(without.api()).await, 5);
+    let without = start_restored("").await;
+    assert_eq!(count_entries(without.api()).await, 5);
     assert_eq!(without.command("settings").await.2, "");
 
-    let longer = restored(SEVEN_YEARS).await;
-    let (_, shown, warned) = longer.command("settings").await;
-    assert!(shown.contains("100days") && warned.contains("no audit entry expires"), "{warned}");
+    let longer = start_restored(SEVEN_YEARS).await;
+    let (_, stdout, stderr) = longer.command("settings").await;
+    assert!(stdout.contains("100days") && stderr.contains("no audit entry expires"), "{stderr}");
     assert_eq!(longer.command("settings set --retention 100d").await.0, Some(4));
-    let (code, _, warned) = longer.command("settings set --retention 7years --yes").await;
-    assert!(code == Some(0) && !warned.contains("warning"), "{warned}");
+    let (code, _, stderr) = longer.command("settings set --retention 7years --yes").await;
+    assert!(code == Some(0) && !stderr.contains("warning"), "{stderr}");
 }

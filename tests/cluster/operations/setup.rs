@@ -1,5 +1,5 @@
-//! `tallykeep init` and `join`, with a directory and two ports for each machine. `tests/e2e/install` has real hosts, and
-//! load.
+//! Tests `tallykeep init` and `join`, simulating each machine with a directory and two ports. `tests/e2e/install` tests
+//! them on real hosts and under load.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -23,7 +23,7 @@ use crate::support::{
     Api, Ports, Process, Response, check_body, is_free, run, run_with, wait_until,
 };
 
-/// A machine. Dropping it kills its node.
+/// A simulated machine. Dropping it kills its node.
 struct Host {
     root: TempDir,
     ports: Ports,
@@ -34,7 +34,7 @@ impl Host {
         Self { root: tempfile::tempdir().unwrap(), ports: Ports::reserve(2) }
     }
 
-    /// The first machine of a new cluster, and the commands that it has printed for two more.
+    /// Runs `init` on a new machine. Returns the machine and the two `join` commands that `init` printed.
     async fn first() -> (Self, Vec<String>) {
         let host = Self::new();
         let printed = host.start("init").succeeds().await;
@@ -69,7 +69,7 @@ impl Host {
     }
 
     /// Starts a command as the operator on this machine.
-    fn operate(&self, command: &str) -> Process {
+    fn run_as_operator(&self, command: &str) -> Process {
         let (root, http) = (self.root.path().display(), self.http());
         let line = format!(
             "{command} --endpoint https://{http} --ca {root}/etc/ca.crt --token-file {root}/etc/operator.token"
@@ -78,11 +78,12 @@ impl Host {
     }
 
     async fn join_command(&self, options: &str) -> String {
-        let printed = self.operate(format!("members join-token {options}").trim()).succeeds().await;
+        let printed =
+            self.run_as_operator(format!("members join-token {options}").trim()).succeeds().await;
         printed.trim().strip_prefix("tallykeep ").unwrap().to_owned()
     }
 
-    /// The operator's client of this node, which it calls node 1.
+    /// Returns a client with the operator's token. It addresses this node as node 1, whatever its real id is.
     fn api(&self) -> Api {
         let trust = Trust::from_file(&self.path("etc/ca.crt")).unwrap();
         let token = fs::read_to_string(self.path("etc/operator.token")).unwrap();
@@ -91,38 +92,43 @@ impl Host {
     }
 
     /// Waits until this node has these members, and all of them vote.
-    async fn has_voters(&self, ids: &[u64]) {
+    async fn wait_for_voters(&self, ids: &[u64]) {
         wait_until("the members are as expected", async || {
-            let cluster =
-                self.api().try_get(1, "/admin/cluster").await.map_err(|it| it.to_string())?.json();
+            let cluster = self
+                .api()
+                .try_get(1, "/admin/cluster")
+                .await
+                .map_err(|error| error.to_string())?
+                .json();
             let nodes = cluster["nodes"].as_array().cloned().unwrap_or_default();
-            let seen: Value = nodes.iter().map(|node| json!([node["id"], node["voter"]])).collect();
+            let actual: Value =
+                nodes.iter().map(|node| json!([node["id"], node["voter"]])).collect();
             let expected: Value = ids.iter().map(|id| json!([id, true])).collect();
-            if seen == expected { Ok(()) } else { Err(seen.to_string()) }
+            if actual == expected { Ok(()) } else { Err(actual.to_string()) }
         })
         .await;
     }
 
     /// Saves the current trust policy, as an auditor would. Returns its path.
-    async fn keep_policy(&self) -> PathBuf {
+    async fn save_trust_policy(&self) -> PathBuf {
         let response = self.api().get(1, "/ledger/tlog/policy").await;
         fs::write(self.path("policy"), response.text()).unwrap();
         self.path("policy")
     }
 
-    /// Verifies this node's ledger under `policy`. Returns the report, or why it is not proven.
+    /// Verifies this node's ledger against `policy`. Returns the report, or the verification error.
     async fn verify_ledger(&self, policy: &Path) -> Result<String, String> {
         let response = self.api().try_get(1, "/ledger/tlog/bundle").await;
         let ledger = self.path("ledger");
         fs::write(&ledger, response.map_err(|error| error.to_string())?.text()).unwrap();
         let arguments =
             ["verify", "--trust-policy", policy.to_str().unwrap(), ledger.to_str().unwrap()];
-        let (code, report, errors) = run(&arguments).output().await;
-        if code == Some(0) { Ok(report) } else { Err(errors) }
+        let (code, report, stderr) = run(&arguments).output().await;
+        if code == Some(0) { Ok(report) } else { Err(stderr) }
     }
 
-    /// Waits until the ledger is proven under `policy`, with `count` endorsements of keys for these nodes.
-    async fn has_endorsements(&self, policy: &Path, nodes: &str, count: usize) {
+    /// Waits until the ledger verifies against `policy` and contains `count` endorsements of these nodes' keys.
+    async fn wait_for_endorsements(&self, policy: &Path, nodes: &str, count: usize) {
         wait_until("the new keys are endorsed", async || {
             let report = self.verify_ledger(policy).await?;
             if report.matches(&format!("endorsed the keys of the nodes {nodes}.")).count() == count
@@ -145,9 +151,9 @@ impl Host {
     async fn kill(&self) {
         self.signal(Signal::KILL);
         fs::remove_file(self.path("lib/tallykeep.pid")).unwrap();
-        wait_until("the node has ended", async || {
+        wait_until("the node has exited", async || {
             let are_free = self.ports.numbers().iter().all(|port| is_free(*port));
-            are_free.then_some(()).ok_or_else(|| "it listens".to_owned())
+            are_free.then_some(()).ok_or_else(|| "a port is still in use".to_owned())
         })
         .await;
     }
@@ -156,10 +162,10 @@ impl Host {
         run(&["serve".as_ref(), "--config".as_ref(), self.path("etc/node.toml").as_os_str()])
     }
 
-    /// The command must fail with this message, and leave nothing behind.
-    async fn is_refused(&self, command: &str, why: &str) {
-        fails(self.start(command), why).await;
-        assert_eq!(fs::read_dir(self.root.path()).unwrap().count(), 0, "{why}");
+    /// Asserts that `command` fails with `reason` and creates no files.
+    async fn assert_rejected(&self, command: &str, reason: &str) {
+        assert_fails(self.start(command), reason).await;
+        assert_eq!(fs::read_dir(self.root.path()).unwrap().count(), 0, "{reason}");
     }
 }
 
@@ -174,52 +180,55 @@ impl Drop for Host {
 
 /// Asserts that only the owner has access to `path`, and to everything below it.
 fn assert_private(path: &Path) {
-    // A running node deletes files.
+    // The running node may have deleted the file since it was listed.
     let mode = path.metadata().map_or(0, |it| it.permissions().mode());
     assert_eq!(mode & 0o077, 0, "{}", path.display());
     fs::read_dir(path).into_iter().flatten().flatten().for_each(|it| assert_private(&it.path()));
 }
 
-async fn fails(mut command: Process, why: &str) {
-    let (code, _, errors) = command.output().await;
-    assert!(code != Some(0) && errors.contains(why), "expected {why:?}, got {code:?}: {errors}");
+async fn assert_fails(mut command: Process, reason: &str) {
+    let (code, _, stderr) = command.output().await;
+    assert!(
+        code != Some(0) && stderr.contains(reason),
+        "expected {reason:?}, got {code:?}: {stderr}"
+    );
 }
 
-/// A cluster of three, with one entry.
-async fn three() -> [Host; 3] {
+/// Starts a cluster of three nodes that contains one audit entry.
+async fn start_three_hosts() -> [Host; 3] {
     let (first, commands) = Host::first().await;
     first.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
     let hosts = [first, Host::new(), Host::new()];
     assert_eq!(commands.len(), 2);
-    // At once, as configuration management does it.
+    // Join both nodes concurrently, as a configuration management tool would.
     for mut join in [hosts[1].start(&commands[0]), hosts[2].start(&commands[1])] {
         join.succeeds().await;
     }
-    hosts[0].has_voters(&[1, 2, 3]).await;
+    hosts[0].wait_for_voters(&[1, 2, 3]).await;
     hosts
 }
 
-async fn has_the_entry(host: &Host) {
+async fn wait_for_entry(host: &Host) {
     wait_until("the node has the entry", async || {
         let response = host.api().try_post(1, "/query", r#"{"action":"kept"}"#).await;
         let response = response.map_err(|error| error.to_string())?;
         if response.status != 200 {
             return Err(response.text());
         }
-        assert_eq!(response.json()["count"], 1, "it serves another cluster");
+        assert_eq!(response.json()["count"], 1, "the node serves another cluster");
         Ok(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine() {
-    let [first, second, third] = three().await;
+async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_node() {
+    let [first, second, third] = start_three_hosts().await;
     third.api().with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
     for secret in ["etc/ca.key", "etc/operator.token"] {
         assert_eq!(third.path(secret).metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
-    fails(first.start("init"), "already has a node").await;
+    assert_fails(first.start("init"), "already has a node").await;
     let [written, copied] = [&first, &third].map(|host| {
         let mut settings = host.read_toml("etc/node.toml");
         settings.retain(|name, _| !["id", "data", "nodes"].contains(&name));
@@ -229,7 +238,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     assert!(!third.path("etc/recovery.toml").exists());
     let log = fs::read_to_string(first.path("lib/tallykeep.log")).unwrap();
     assert!(!log.contains("[[nodes]]"), "the file needs no editing: {log}");
-    let policy = second.keep_policy().await;
+    let policy = second.save_trust_policy().await;
     let is_endorsed = async || {
         let ledger = second.api().get(1, "/ledger").await.text();
         let mut events =
@@ -242,39 +251,40 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     let (command, fourth) = (third.join_command("--replace 1").await, Host::new());
     let spare = third.join_command("--replace 1").await;
     fourth.start(&command).succeeds().await;
-    Host::new().is_refused(&spare, "node 1 is not a member").await;
-    second.has_voters(&[2, 3, 4]).await;
-    has_the_entry(&fourth).await;
+    Host::new().assert_rejected(&spare, "node 1 is not a member").await;
+    second.wait_for_voters(&[2, 3, 4]).await;
+    wait_for_entry(&fourth).await;
 
-    // A new machine with the address of the dead one.
+    // A replacement machine may reuse the address of the failed one.
     fourth.kill().await;
-    for folder in ["etc", "lib"] {
-        fs::remove_dir_all(fourth.path(folder)).unwrap();
+    for directory in ["etc", "lib"] {
+        fs::remove_dir_all(fourth.path(directory)).unwrap();
     }
-    fourth.is_refused(&second.join_command("").await, "--replace 4").await;
+    fourth.assert_rejected(&second.join_command("").await, "--replace 4").await;
     fourth.start(&second.join_command("--replace 4").await).succeeds().await;
-    second.has_voters(&[2, 3, 5]).await;
-    has_the_entry(&fourth).await;
+    second.wait_for_voters(&[2, 3, 5]).await;
+    wait_for_entry(&fourth).await;
 
-    second.has_endorsements(&policy, "2, 3, 5", 1).await;
+    second.wait_for_endorsements(&policy, "2, 3, 5", 1).await;
 
-    // The node that joined first lists only node 1, which is gone.
+    // The node that joined first must recover from a lost disk, although the only peer in its configuration is the
+    // removed node 1.
     let oldest = [&second, &third].map(|host| (host.read_toml("etc/node.toml"), host));
     let (_, oldest) = oldest.iter().min_by_key(|(file, _)| file["id"].as_integer()).unwrap();
     oldest.kill().await;
     fs::remove_dir_all(oldest.path("lib/data")).unwrap();
     let _node = oldest.serve();
-    has_the_entry(oldest).await;
-    // Only one key of the first day is left.
-    oldest.has_endorsements(&policy, "2, 3, 5", 2).await;
+    wait_for_entry(oldest).await;
+    // The ledger still verifies, although only one of the original signing keys remains.
+    oldest.wait_for_endorsements(&policy, "2, 3, 5", 2).await;
 }
 
 #[tokio::test]
 async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
     let host = Host::new();
     // This address is reserved for documentation, so nothing forwards it.
-    let (code, printed, errors) = host.start_with("203.0.113.7", "init", &[]).output().await;
-    assert!(code == Some(0) && errors.contains("not an address of this machine"), "{errors}");
+    let (code, printed, stderr) = host.start_with("203.0.113.7", "init", &[]).output().await;
+    assert!(code == Some(0) && stderr.contains("not an address of this machine"), "{stderr}");
     let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
     assert!(printed.contains(&format!("tallykeep join 203.0.113.7:{} ", ports[0])), "{printed}");
     assert_eq!(file["peer_listen"].as_str().unwrap(), format!("0.0.0.0:{}", ports[1]));
@@ -289,13 +299,13 @@ async fn a_node_that_the_cluster_cannot_reach_does_not_join() {
         let host = Host::new();
         let number = host.ports.numbers()[port];
         let command = format!("{} {option} 127.0.0.9:{number} --timeout 0s", commands[port]);
-        fails(host.start(&command), &format!("cannot reach 127.0.0.1:{number}")).await;
+        assert_fails(host.start(&command), &format!("cannot reach 127.0.0.1:{number}")).await;
     }
-    first.has_voters(&[1]).await;
+    first.wait_for_voters(&[1]).await;
 }
 
 #[test]
-fn commands_use_the_node_in_the_file_or_say_why_they_cannot() {
+fn commands_default_to_the_local_node_and_report_an_invalid_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     assert!(local_node(&path).is_none());
@@ -316,33 +326,34 @@ fn commands_use_the_node_in_the_file_or_say_why_they_cannot() {
     assert_eq!(resolve("status --endpoint http://b:1").unwrap().endpoints, ["http://b:1/"]);
 }
 
-/// Its configuration lists only itself.
+/// The first node's configuration lists no other node, so it could mistake an empty disk for a first start.
 #[tokio::test]
 async fn the_first_node_starts_no_new_cluster_after_it_has_lost_its_disk() {
-    let [first, _second, _third] = &three().await;
+    let [first, _second, _third] = &start_three_hosts().await;
     first.kill().await;
     fs::remove_dir_all(first.path("lib/data")).unwrap();
     let _node = first.serve();
-    has_the_entry(first).await;
+    wait_for_entry(first).await;
 }
 
 #[tokio::test]
 async fn joining_requires_a_valid_token() {
     let ((first, commands), (_other, foreign)) = (Host::first().await, Host::first().await);
-    let (second, stranger, api) = (Host::new(), Host::new(), first.api());
+    let (second, unauthorized, api) = (Host::new(), Host::new(), first.api());
     let token = |command: &str| command.rsplit_once(' ').unwrap().1.to_owned();
     let (valid, foreign) = (token(&commands[0]), token(&foreign[0]));
     let ((secret, pin), (foreign_secret, _)) =
         (valid.split_once('.').unwrap(), foreign.split_once('.').unwrap());
-    let admin = first.operate("tokens create admin --scope admin").succeeds().await;
+    let admin = first.run_as_operator("tokens create admin --scope admin").succeeds().await;
     let admin = admin.split_whitespace().find(|word| word.starts_with("tk_")).unwrap();
     let operator = fs::read_to_string(first.path("etc/operator.token")).unwrap();
     let expired = token(&first.join_command("--expires-in 1ms").await);
-    // The node's first rejection, which it records without waiting for a minute.
+    // Send the expired token first, because a node records its first rejection immediately and later ones once a
+    // minute.
     let expired_secret = expired.split_once('.').unwrap().0.to_owned();
     let rejected = api.with_token(Some(&expired_secret)).post(1, "/admin/join", "{}").await;
     rejected.problem(401, "unauthenticated");
-    for (token, why) in [
+    for (token, reason) in [
         (secret.to_owned(), "not a whole join token"),
         (foreign.clone(), "the token is for another cluster"),
         (format!("{foreign_secret}.{pin}"), "is wrong, has expired"),
@@ -350,16 +361,18 @@ async fn joining_requires_a_valid_token() {
         (format!("{admin}.{pin}"), "scope_missing"),
         (format!("{}.{pin}", operator.trim()), "only a join token"),
     ] {
-        stranger.is_refused(&format!("join {} {token}", first.http()), why).await;
+        unauthorized.assert_rejected(&format!("join {} {token}", first.http()), reason).await;
     }
-    stranger.is_refused(&format!("join {} {valid}", stranger.http()), "cannot connect").await;
+    unauthorized
+        .assert_rejected(&format!("join {} {valid}", unauthorized.http()), "cannot connect")
+        .await;
 
     let as_admin = api.with_token(Some(admin));
     as_admin.post(1, "/admin/join-tokens", "{}").await.problem(403, "operator_required");
     let own_scope = r#"{"name":"n","scopes":["join"]}"#;
     as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_field");
     api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");
-    first.has_voters(&[1]).await;
+    first.wait_for_voters(&[1]).await;
     let logins = json!({"type": "login", "userId": expired_secret.split('_').nth(1)});
     wait_until("the expired join token is counted under its id", async || {
         let entries = api.admin_log(1, &logins).await;
@@ -369,17 +382,17 @@ async fn joining_requires_a_valid_token() {
     .await;
 
     second.start(&commands[0]).succeeds().await;
-    stranger.is_refused(&commands[0], "already been used").await;
+    unauthorized.assert_rejected(&commands[0], "already been used").await;
     let peer = format!("127.0.0.1:{}", second.ports.numbers()[1]);
     let impostor = json!({"secret": "x".repeat(32), "http": second.http(), "peer": peer});
     for path in ["/admin/join", "/admin/join/promote"] {
         let response = api.with_token(Some(secret)).post(1, path, impostor.to_string()).await;
         response.problem(409, "token_used");
     }
-    first.has_voters(&[1, 2]).await;
+    first.wait_for_voters(&[1, 2]).await;
 
-    // A removed machine does not get its id again, and neither does another.
-    first.operate("members remove 2").succeeds().await;
+    // The id of a removed node is never assigned again, to the same machine or to another.
+    first.run_as_operator("members remove 2").succeeds().await;
     let admit = async |command: &str, body: &Value| {
         let token = token(command);
         let api = first.api().with_token(token.split('.').next());
@@ -391,7 +404,7 @@ async fn joining_requires_a_valid_token() {
     returning["assignment"] = assignment;
     admit(&unused, &returning).await.problem(409, "node_removed");
 
-    // A new CA ends used and unused tokens, even before the node has loaded it.
+    // A new CA invalidates both used and unused join tokens, even before the node has loaded it.
     let new = first.path("new").display().to_string();
     run(&["certs", "init", &new, "--cluster", "tallykeep"]).succeeds().await;
     let both = ["etc/ca.crt", "new/ca.crt"].map(|it| fs::read_to_string(first.path(it)).unwrap());
@@ -405,22 +418,23 @@ async fn joining_requires_a_valid_token() {
 }
 
 #[tokio::test]
-async fn an_interrupted_join_is_repeated() {
+async fn interrupted_join_can_be_retried() {
     let (first, commands) = Host::first().await;
     let mut voters = vec![1];
     let mut hosts = Vec::new();
-    // It fails before it has written the configuration, or after. Then it is killed while the node runs.
+    // The join first fails either before or after writing the configuration. Its retry is killed once the node is
+    // running.
     for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.log", true)] {
         let (host, mut command) = (Host::new(), commands[hosts.len()].clone());
         fs::create_dir_all(host.path(obstacle)).unwrap();
-        fails(host.start(&command), obstacle).await;
-        first.has_voters(&voters).await;
-        Host::new().is_refused(&command, "already been used").await;
+        assert_fails(host.start(&command), obstacle).await;
+        first.wait_for_voters(&voters).await;
+        Host::new().assert_rejected(&command, "already been used").await;
 
         fs::remove_dir(host.path(obstacle)).unwrap();
         if needs_new_token {
             let (_other, foreign) = Host::first().await;
-            fails(host.start(&foreign[0]), "for another cluster").await;
+            assert_fails(host.start(&foreign[0]), "for another cluster").await;
             command = first.join_command("").await;
         }
         let interrupted = host.start(&command);
@@ -429,11 +443,11 @@ async fn an_interrupted_join_is_repeated() {
         })
         .await;
         drop(interrupted);
-        // The interrupted command may have been faster.
-        let (code, _, errors) = host.start(&command).output().await;
-        assert!(code == Some(0) || errors.contains("already has a node"), "{errors}");
+        // The interrupted command may have finished before it was killed.
+        let (code, _, stderr) = host.start(&command).output().await;
+        assert!(code == Some(0) || stderr.contains("already has a node"), "{stderr}");
         voters.push(voters.len() as u64 + 1);
-        first.has_voters(&voters).await;
+        first.wait_for_voters(&voters).await;
         hosts.push(host);
     }
 }
@@ -450,9 +464,9 @@ async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_clu
     let configured = host.read_toml("etc/node.toml")["ledger"]["recovery_key"].clone();
     assert_eq!(configured.as_str().unwrap(), public_key(&written));
     let command = format!("init --recovery-file {}", path.display());
-    Host::new().is_refused(&command, "already exists").await;
+    Host::new().assert_rejected(&command, "already exists").await;
 
-    assert!(host.operate("status").succeeds().await.contains("recovery_file_on_node"));
+    assert!(host.run_as_operator("status").succeeds().await.contains("recovery_file_on_node"));
     fs::rename(&path, host.path("away.toml")).unwrap();
     assert!(!host.api().has_finding(1, "recovery_file_on_node").await);
     fs::rename(host.path("away.toml"), &path).unwrap();
@@ -468,69 +482,74 @@ async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_clu
     expected["files"]["operator.token"] = "changed".into();
     assert_eq!(host.read_toml("etc/recovery.toml"), expected);
 
-    // A stolen key must not seem replaced.
-    fails(refresh("etc/recovery.toml", &["--new-key"]), "already exists").await;
-    fails(refresh("new.toml", &[]), "--new-key").await;
+    // `--new-key` must fail on an existing file, or an operator could believe that a stolen key had been replaced.
+    assert_fails(refresh("etc/recovery.toml", &["--new-key"]), "already exists").await;
+    assert_fails(refresh("new.toml", &[]), "--new-key").await;
     let printed: toml::Table =
         refresh("new.toml", &["--new-key"]).succeeds().await.parse().unwrap();
     let created = public_key(&host.read_toml("new.toml"));
     assert_eq!(printed["ledger"]["recovery_key"].as_str().unwrap(), created);
-    fails(refresh("new.toml", &[]), "another cluster").await;
+    assert_fails(refresh("new.toml", &[]), "another cluster").await;
 }
 
 #[tokio::test]
-async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_tokens() {
+async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens() {
     let old = Host::new();
     old.start("init --dns-name tally.invalid").succeeds().await;
     let join = old.join_command("").await;
     old.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
-    let url = old.operate("tokens create shop --scope check --connection-string").succeeds().await;
+    let url = old
+        .run_as_operator("tokens create shop --scope check --connection-string")
+        .succeeds()
+        .await;
     let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
     let recovery_file = old.path("etc/recovery.toml");
     let init = format!("init --restore {backup} --successor");
     let restore = format!("{init} --recovery-file {}", recovery_file.display());
     let drill = restore.replace("--successor", "--drill");
-    new.is_refused(&restore, "backup.tar").await;
-    old.operate(&format!("backup {backup}")).succeeds().await;
-    let policy = old.keep_policy().await;
+    new.assert_rejected(&restore, "backup.tar").await;
+    old.run_as_operator(&format!("backup {backup}")).succeeds().await;
+    let policy = old.save_trust_policy().await;
     old.kill().await;
-    new.is_refused(&init, "--new-keys").await;
-    new.is_refused(&format!("{restore} --cluster other"), "does not belong").await;
+    new.assert_rejected(&init, "--new-keys").await;
+    new.assert_rejected(&format!("{restore} --cluster other"), "does not belong").await;
 
     let obstacle = new.path("lib/tallykeep.log");
     fs::create_dir_all(&obstacle).unwrap();
-    fails(new.start(&restore), "tallykeep.log").await;
+    assert_fails(new.start(&restore), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
-    fails(new.start("init"), "was started with the backup").await;
-    fails(new.start(&drill), "and --successor").await;
+    assert_fails(new.start("init"), "was started with the backup").await;
+    assert_fails(new.start(&drill), "and --successor").await;
     assert!(new.start(&restore).succeeds().await.contains("members endorse"));
-    has_the_entry(&new).await;
+    wait_for_entry(&new).await;
     let url = url.trim().replace(&old.http(), &new.http());
     run(&["check", "alice", "--limit", "5/1m", "--url", &url]).succeeds().await;
     for name in ["allowed_hosts", "auth", "backups", "ledger"] {
         assert_eq!(new.read_toml("etc/node.toml")[name], old.read_toml("etc/node.toml")[name]);
     }
     assert!(!new.path("etc/recovery.toml").exists());
-    // It has got past the CA.
-    Host::new().is_refused(&join.replace(&old.http(), &new.http()), "predates a restore").await;
+    // The old join token passes the CA check, but is rejected because it was issued before the restore.
+    Host::new()
+        .assert_rejected(&join.replace(&old.http(), &new.http()), "predates a restore")
+        .await;
 
     let other = Host::new();
-    let told = other.start(&format!("{init} --new-keys")).succeeds().await;
-    let changed = told.lines().filter_map(|line| line.strip_prefix("changed")?.split(':').next());
+    let stdout = other.start(&format!("{init} --new-keys")).succeeds().await;
+    let changed = stdout.lines().filter_map(|line| line.strip_prefix("changed")?.split(':').next());
     let changed = Vec::from_iter(changed.map(str::trim));
     assert_eq!(
         changed,
         ["auth.operator_sha256", "backups", "ledger.recovery_key", "tls.ca"],
-        "{told}"
+        "{stdout}"
     );
     assert!(
-        told.contains("not the CA that") && told.contains("not the operator's token"),
-        "{told}"
+        stdout.contains("not the CA that") && stdout.contains("not the operator's token"),
+        "{stdout}"
     );
-    has_the_entry(&other).await;
+    wait_for_entry(&other).await;
     assert_ne!(other.read_toml("etc/recovery.toml"), old.read_toml("etc/recovery.toml"));
 
-    // The recovery file of another cluster with the same name is accepted only on request.
+    // The recovery file of another cluster with the same name is accepted only with `--any-recovery-key`.
     let (spare, mut file) = (Host::new(), other.read_toml("etc/recovery.toml"));
     let shared: toml::Table = "archive.url = 's3://a'\nallowed_hosts = ['tally.invalid']\n\
         ledger.witnesses = [{ url = 'u', key = 'k' }]"
@@ -540,25 +559,27 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     fs::write(other.path("foreign.toml"), file.to_string()).unwrap();
     let foreign = drill
         .replace(recovery_file.to_str().unwrap(), other.path("foreign.toml").to_str().unwrap());
-    spare.is_refused(&foreign, "--any-recovery-key").await;
+    spare.assert_rejected(&foreign, "--any-recovery-key").await;
     let foreign = format!("{foreign} --any-recovery-key");
 
-    // A drill takes no location from the recovery file or the environment, and cannot be endorsed.
+    // A drill uses no backup, archive or witness URL from the recovery file or the environment, and cannot be endorsed.
     let variable = [("TALLYKEEP__BACKUPS__URL", "s3://b".as_ref())];
-    fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
+    assert_fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
     assert!(!spare.path("lib/tallykeep.pid").exists(), "no node may have started");
-    let told = spare.start(&foreign).succeeds().await;
-    assert!(told.contains("This is a drill") && !told.contains("endorse"), "{told}");
-    has_the_entry(&spare).await;
+    let stdout = spare.start(&foreign).succeeds().await;
+    assert!(stdout.contains("This is a drill") && !stdout.contains("endorse"), "{stdout}");
+    wait_for_entry(&spare).await;
     let settings = spare.read_toml("etc/node.toml");
     for name in ["allowed_hosts", "archive", "backups", "ledger"] {
         assert!(!settings.contains_key(name), "{settings}");
     }
 
-    // The auditor's file accepts the restored cluster once its own recovery key has endorsed it.
+    // The auditor's trust policy accepts the restored cluster once the original recovery key has endorsed it.
     let endorse = |owner: &Host, option: &str| {
         let file = owner.path("etc/recovery.toml");
-        new.operate(format!("members endorse --recovery-file {} {option}", file.display()).trim())
+        new.run_as_operator(
+            format!("members endorse --recovery-file {} {option}", file.display()).trim(),
+        )
     };
     let has_finding =
         async || new.api().get(1, "/admin/cluster").await.text().contains("keys_not_endorsed");
@@ -567,8 +588,8 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
         wait_until("the finding is as expected", probe).await;
     };
     wait_for_finding(true).await;
-    fails(endorse(&old, ""), "join the others first").await;
-    fails(endorse(&other, "--single-node"), "ledger.recovery_key").await;
+    assert_fails(endorse(&old, ""), "join the others first").await;
+    assert_fails(endorse(&other, "--single-node"), "ledger.recovery_key").await;
     assert!(new.verify_ledger(&policy).await.unwrap_err().contains("was restored"));
     endorse(&old, "--single-node").succeeds().await;
     assert!(new.verify_ledger(&policy).await.unwrap().contains("was restored"));
@@ -588,7 +609,7 @@ async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
         let token = fs::read_to_string(host.path("recovery/token")).unwrap();
         let application = host.api().with_token(Some(&token));
         application.check(1, "alice", 5, 60_000).await.assert_allowed(5, 4);
-        host.operate(&format!("members endorse {key} --single-node")).succeeds().await;
+        host.run_as_operator(&format!("members endorse {key} --single-node")).succeeds().await;
         host.verify_ledger(&host.path("recovery/policy")).await.unwrap();
     }
 }
@@ -606,8 +627,8 @@ async fn write_samples_to(release: &Path) {
     let token = api.post(1, "/admin/tokens", r#"{"name":"shop","scopes":["check"]}"#).await.json();
     fs::write(dir.join("token"), token["token"].as_str().unwrap()).unwrap();
     api.wait_status(1, "/ledger/tlog/policy", 200).await;
-    fs::copy(host.keep_policy().await, dir.join("policy")).unwrap();
-    host.operate(&format!("backup {}/backup.tar", dir.display())).succeeds().await;
+    fs::copy(host.save_trust_policy().await, dir.join("policy")).unwrap();
+    host.run_as_operator(&format!("backup {}/backup.tar", dir.display())).succeeds().await;
     let mut file = host.read_toml("etc/recovery.toml");
     // A restored node would otherwise write its backups outside its own test's directory.
     file["settings"].as_table_mut().unwrap().remove("backups");
@@ -636,7 +657,7 @@ async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
         assert!(certificates.len() == 2 && certificates.iter().all(|one| one["renews"] == true));
         Ok(certificates.iter().map(|one| one["notAfter"].as_u64().unwrap()).min().unwrap())
     };
-    let first_ms = wait_until("the node answers at its new address", expiry_ms).await;
+    let first_ms = wait_until("the node responds at its new address", expiry_ms).await;
     wait_until("both certificates are renewed", async || {
         if expiry_ms().await? > first_ms + 5000 { Ok(()) } else { Err("not yet".to_owned()) }
     })
@@ -644,7 +665,7 @@ async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_string_has_the_names_the_members_the_ca_and_the_token() {
+async fn connection_string_contains_dns_names_members_ca_and_token() {
     let (first, second) = (Host::new(), Host::new());
     first.start("init --dns-name tally.invalid").succeeds().await;
     second.start(&first.join_command("").await).succeeds().await;
@@ -658,18 +679,18 @@ async fn a_connection_string_has_the_names_the_members_the_ca_and_the_token() {
 
     assert!(!first.api().has_finding(1, "token_expires").await, "join tokens are exempt");
     let create = "tokens create shop --scope check --expires-in 1h --connection-string";
-    let url = first.operate(create).succeeds().await;
+    let url = first.run_as_operator(create).succeeds().await;
     let (url, port) = (url.trim(), first.ports.numbers()[0]);
     let hosts = format!("@tally.invalid:{port},{},{}?ca=", first.http(), second.http());
     assert!(url.starts_with("tallykeep+https://tk_") && url.contains(&hosts), "{url}");
     run(&["check", "alice", "--limit", "5/1m", "--url", url]).succeeds().await;
-    fails(run(&["query", "--url", url]), "does not have the scope").await;
-    fails(first.operate(&format!("status --url {url}")), "cannot be combined").await;
+    assert_fails(run(&["query", "--url", url]), "does not have the scope").await;
+    assert_fails(first.run_as_operator(&format!("status --url {url}")), "cannot be combined").await;
     assert!(first.api().has_finding(1, "token_expires").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_rejects_other_environments_and_lists_its_members_on_request() {
+async fn node_rejects_other_wrangler_environments_and_supports_member_discovery() {
     let host = Host::new();
     let wrangler = r#"
         name = "shop"
@@ -690,14 +711,19 @@ async fn a_node_rejects_other_environments_and_lists_its_members_on_request() {
     let allowed = check(host.api(), "/check", "tallykeep-script", "shop%2Dprod").await;
     allowed.assert_allowed(5, 4);
 
-    let asked = check(host.api(), "/check", "tallykeep-discover", "true").await;
-    assert_eq!(asked.header("tallykeep-members"), format!("https://{}", host.http()));
-    let stranger = check(host.api().with_token(None), "/check", "tallykeep-discover", "true").await;
-    assert!([allowed, stranger].iter().all(|it| !it.headers.contains_key("tallykeep-members")));
+    let discovery = check(host.api(), "/check", "tallykeep-discover", "true").await;
+    assert_eq!(discovery.header("tallykeep-members"), format!("https://{}", host.http()));
+    let anonymous =
+        check(host.api().with_token(None), "/check", "tallykeep-discover", "true").await;
+    assert!(
+        [allowed, anonymous]
+            .iter()
+            .all(|response| !response.headers.contains_key("tallykeep-members"))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrangler_file_may_have_only_ratelimits() {
+async fn init_accepts_a_wrangler_file_with_only_ratelimit_bindings() {
     let host = Host::new();
     let wrangler = r#"{
         "name": "shop", // Its only binding is Cloudflare's own.

@@ -1,4 +1,4 @@
-//! A cluster whose nodes and clients speak TLS: it works like any other, and rejects strangers.
+//! Tests that a cluster with TLS works normally, and rejects peers without a valid certificate.
 
 use std::fs;
 use std::io;
@@ -41,70 +41,81 @@ fn secure_with(settings: &str) -> Setup {
 async fn serials(cluster: &TestCluster, id: u64) -> Result<Vec<String>, String> {
     let report = cluster.report(id).await?;
     let certificates = report["certificates"].as_array().ok_or("no certificates")?;
-    let serial = |one: &serde_json::Value| one["serial"].as_str().expect("a serial").to_owned();
+    let serial = |item: &serde_json::Value| item["serial"].as_str().expect("a serial").to_owned();
     Ok(certificates.iter().map(serial).collect())
 }
 
-/// A node that lost its disk gets nothing with another cluster's certificates. With its own, which it loads on SIGHUP,
-/// it gets a snapshot.
+/// A wiped node receives no data while it presents another cluster's certificate. It receives a snapshot after loading
+/// the correct certificate on SIGHUP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
     let mut cluster = TestCluster::start_as(secure_with("snapshot_log_bytes = 65536")).await;
-    let wiped = cluster.a_follower().await;
+    let wiped = cluster.follower().await;
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != wiped).collect();
     let load = Load::start(cluster.api(), &others, 4);
     for id in &others {
-        cluster.wait_log_cut(*id).await;
+        cluster.wait_log_truncated(*id).await;
     }
     cluster.kill(wiped);
     cluster.wipe(wiped);
-    let strangers = cluster.dir().join("strangers");
-    make_certificates(&strangers, 3);
+    let foreign_certs = cluster.dir().join("strangers");
+    make_certificates(&foreign_certs, 3);
     let certs = cluster.dir().join("certs");
-    // A separate directory of certificates, so that the other nodes' stay unchanged.
+    // Give the node its own certificate directory, so that the other nodes' files stay unchanged.
     let own = cluster.dir().join("own");
     fs::create_dir(&own).expect("a directory");
-    let put = |from: &Path| {
+    let install_certificates = |from: &Path| {
         for name in ["ca.crt".to_owned(), format!("node{wiped}.crt"), format!("node{wiped}.key")] {
             fs::copy(from.join(&name), own.join(&name)).expect("a copy");
         }
     };
-    put(&strangers);
-    // It trusts both CAs: its peers must reject it, but its clients must reach it.
-    let bundle = ["certs", "strangers"]
-        .map(|folder| fs::read_to_string(cluster.dir().join(folder).join("ca.crt")).expect("a CA"));
+    install_certificates(&foreign_certs);
+    // The node trusts both CAs, so it is its peers that reject the connection. Its certificate for clients stays valid.
+    let bundle = ["certs", "strangers"].map(|directory| {
+        fs::read_to_string(cluster.dir().join(directory).join("ca.crt")).expect("a CA")
+    });
     fs::write(own.join("ca.crt"), bundle.concat()).expect("a bundle");
     cluster.reconfigure(wiped, "ca = \"certs/ca.crt\"", "ca = \"own/ca.crt\"");
-    let pair = |folder: &str| {
-        format!("{folder}/node{wiped}.crt\"\nkey = \"{folder}/node{wiped}.key\"\n[tls.clients]")
+    let pair = |directory: &str| {
+        format!(
+            "{directory}/node{wiped}.crt\"\nkey = \"{directory}/node{wiped}.key\"\n[tls.clients]"
+        )
     };
     cluster.reconfigure(wiped, &pair("certs"), &pair("own"));
     cluster.restart(wiped);
 
-    wait_until("the others have refused the node", async || {
-        let is_told = others.iter().any(|id| {
+    wait_until("a peer has rejected the node", async || {
+        let is_rejected = others.iter().any(|id| {
             let log = cluster.log(*id);
             log.lines()
                 .any(|line| line.contains("rejected a peer") && line.contains("UnknownIssuer"))
         });
-        let knows = cluster.log(wiped).contains("no connection to a peer");
-        if is_told && knows { Ok(()) } else { Err(format!("told {is_told}, known {knows}")) }
+        let is_disconnected = cluster.log(wiped).contains("no connection to a peer");
+        if is_rejected && is_disconnected {
+            Ok(())
+        } else {
+            Err(format!("rejected: {is_rejected}, disconnected: {is_disconnected}"))
+        }
     })
     .await;
     let report = cluster.report(wiped).await.expect("a report");
-    let state = report["nodes"].as_array().expect("nodes").iter().find(|one| one["id"] == wiped);
+    let state = report["nodes"].as_array().expect("nodes").iter().find(|item| item["id"] == wiped);
     let state = state.expect("the node itself");
     assert_eq!(state["role"], "joining", "{report}");
     assert!(state["lastLog"].is_null() && state["applied"].is_null(), "{report}");
 
-    put(&certs);
-    cluster.hang_up(wiped);
+    install_certificates(&certs);
+    cluster.send_sighup(wiped);
     cluster.wait_ready_one(wiped).await;
     assert!(cluster.log(wiped).contains("installed a snapshot"));
     let record = load.stop().await;
     cluster.assert_equal_state().await;
     record.verify(cluster.api(), wiped, false).await;
-    assert!(record.failures.is_empty(), "the others' clients: {:?}", record.failures);
+    assert!(
+        record.failures.is_empty(),
+        "requests to the other nodes failed: {:?}",
+        record.failures
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,17 +153,17 @@ async fn certificates_are_renewed_under_load_without_a_failed_request() {
 }
 
 /// Connects to peers with or without a certificate, and accepts any certificate of theirs.
-struct Stranger {
+struct TestDialer {
     config: Arc<ClientConfig>,
 }
 
-impl Stranger {
+impl TestDialer {
     fn with(identity: Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>) -> Arc<dyn Dial> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("versions")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Credulous));
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate));
         let config = match identity {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
@@ -163,7 +174,7 @@ impl Stranger {
     }
 }
 
-impl Dial for Stranger {
+impl Dial for TestDialer {
     fn dial(&self, _: u64, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
         let (connector, address) = (TlsConnector::from(self.config.clone()), address.to_owned());
         Box::pin(async move {
@@ -175,9 +186,9 @@ impl Dial for Stranger {
 }
 
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -212,19 +223,19 @@ impl ServerCertVerifier for Credulous {
     }
 }
 
-/// Issues a certificate by the CA in `folder`, for both sides of a connection.
+/// Issues a certificate for both server and client authentication, signed by the CA in `directory`.
 fn issue(
-    folder: &Path,
+    directory: &Path,
     names: &[String],
     change: impl FnOnce(&mut CertificateParams),
 ) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
-    let key = fs::read_to_string(folder.join("ca.key")).expect("the CA's key");
+    let key = fs::read_to_string(directory.join("ca.key")).expect("the CA's key");
     let ca = KeyPair::from_pem(&key).expect("a key");
-    // The CA's name and key are enough: nothing else of its certificate is in those that it signs.
+    // The CA's name and key are enough, because an issued certificate contains nothing else from the CA's certificate.
     let mut authority = CertificateParams::default();
     authority.distinguished_name = DistinguishedName::new();
     authority.distinguished_name.push(DnType::OrganizationName, CLUSTER);
-    let own = Certificate::load(&folder.join("ca.crt")).expect("a CA").remove(0);
+    let own = Certificate::load(&directory.join("ca.crt")).expect("a CA").remove(0);
     let name = own.common_name.expect("a name");
     authority.distinguished_name.push(DnType::CommonName, name);
     let issuer = Issuer::new(authority, ca);
@@ -239,7 +250,7 @@ fn issue(
 }
 
 /// Sends the requests of a peer to node 2, as node 1, and returns the responses.
-async fn ask_all(
+async fn send_peer_requests(
     dial: Arc<dyn Dial>,
     address: &str,
     incarnation: Option<Incarnation>,
@@ -249,10 +260,10 @@ async fn ask_all(
         [STATUS.kind(), VOTE.kind(), APPEND.kind(), READ_INDEX.kind(), SNAPSHOT_BEGIN.kind()]
     {
         let (identity, address) = (Identity::new(CLUSTER, 1, incarnation), address.to_owned());
-        let there = Arc::new(move || vec![address.clone()]);
-        let (silence, essential) = (Duration::from_secs(2), TaskMonitor::default());
-        let link = Link::new(dial.clone(), identity, 2, there, silence, &essential);
-        // An empty address: node 1 keeps its known one.
+        let addresses = Arc::new(move || vec![address.clone()]);
+        let (silence_timeout, monitor) = (Duration::from_secs(2), TaskMonitor::default());
+        let link = Link::new(dial.clone(), identity, 2, addresses, silence_timeout, &monitor);
+        // Send an empty address, so that node 2 keeps the address that it has for node 1.
         let request = StatusRequest::new(NodeAddress::default());
         responses.push(link.call(Call::new("ANY", kind), &request).await);
     }
@@ -260,58 +271,64 @@ async fn ask_all(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_nodes_are_accepted_as_peers() {
+async fn peer_connections_require_a_valid_node_certificate() {
     let cluster = TestCluster::start_as(SECURE).await;
     cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
     let address = cluster.peer_address(2).to_owned();
-    let (certs, strangers) = (cluster.dir().join("certs"), cluster.dir().join("strangers"));
-    make_certificates(&strangers, 3);
+    let (certs, foreign_certs) = (cluster.dir().join("certs"), cluster.dir().join("strangers"));
+    make_certificates(&foreign_certs, 3);
     let own = [node_dns_name(CLUSTER, 1)];
-    let as_it_is = |_: &mut CertificateParams| {};
+    let unmodified = |_: &mut CertificateParams| {};
 
-    // The requests are correct: a node gets a response.
-    let good = issue(&certs, &own, as_it_is);
-    let responses = ask_all(Stranger::with(Some(good)), &address, None).await;
+    // As a control, the status request succeeds with a valid node certificate.
+    let good = issue(&certs, &own, unmodified);
+    let responses = send_peer_requests(TestDialer::with(Some(good)), &address, None).await;
     assert!(responses[0].is_ok(), "{responses:?}");
 
     let before = cluster.report(2).await.expect("a report");
     let expired = issue(&certs, &own, |params| params.not_after = date_time_ymd(2020, 1, 1));
-    let early = issue(&certs, &own, |params| params.not_before = date_time_ymd(2100, 1, 1));
+    let not_yet_valid = issue(&certs, &own, |params| params.not_before = date_time_ymd(2100, 1, 1));
     let servers_only = issue(&certs, &own, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
     let client_only = issue(&certs, &["app.example".to_owned()], |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     });
-    for (whom, dial) in [
-        ("who speaks no TLS", Arc::new(Tcp) as Arc<dyn Dial>),
-        ("who shows no certificate", Stranger::with(None)),
-        ("a node of another CA", Stranger::with(Some(issue(&strangers, &own, as_it_is)))),
-        ("a client of this CA", Stranger::with(Some(client_only))),
+    for (case, dial) in [
+        ("a peer without TLS", Arc::new(Tcp) as Arc<dyn Dial>),
+        ("a peer without a certificate", TestDialer::with(None)),
+        ("a node of another CA", TestDialer::with(Some(issue(&foreign_certs, &own, unmodified)))),
+        ("a client of this CA", TestDialer::with(Some(client_only))),
         (
             "another node",
-            Stranger::with(Some(issue(&certs, &[node_dns_name(CLUSTER, 3)], as_it_is))),
+            TestDialer::with(Some(issue(&certs, &[node_dns_name(CLUSTER, 3)], unmodified))),
         ),
         (
             "a node of another cluster of this CA",
-            Stranger::with(Some(issue(&certs, &[node_dns_name("other", 1)], as_it_is))),
+            TestDialer::with(Some(issue(&certs, &[node_dns_name("other", 1)], unmodified))),
         ),
-        ("an expired node", Stranger::with(Some(expired))),
-        ("a node that is not valid yet", Stranger::with(Some(early))),
-        ("a certificate for servers alone", Stranger::with(Some(servers_only))),
+        ("an expired certificate", TestDialer::with(Some(expired))),
+        ("a certificate that is not valid yet", TestDialer::with(Some(not_yet_valid))),
+        ("a server-only certificate", TestDialer::with(Some(servers_only))),
     ] {
-        let outdated = ask_all(dial.clone(), &address, Some(Incarnation::random())).await;
-        for response in ask_all(dial, &address, None).await.into_iter().chain(outdated) {
-            let error = response.expect_err(whom);
+        let outdated =
+            send_peer_requests(dial.clone(), &address, Some(Incarnation::random())).await;
+        for response in send_peer_requests(dial, &address, None).await.into_iter().chain(outdated) {
+            let error = response.expect_err(case);
             // This error shows that the request was not accepted.
-            assert!(matches!(error, CallError::Unreachable(_)), "{whom}: {error}");
+            assert!(matches!(error, CallError::Unreachable(_)), "{case}: {error}");
         }
     }
     assert!(cluster.log(2).contains("rejected a peer"));
-    // Only a node can raise the warning about another incarnation.
+    // Only a peer with a valid node certificate can trigger the warning about a different incarnation.
     assert!(!cluster.api().has_finding(2, "outdated_node").await);
-    let node = Stranger::with(Some(issue(&certs, &own, as_it_is)));
-    assert!(ask_all(node, &address, Some(Incarnation::random())).await.iter().all(Result::is_err));
+    let node = TestDialer::with(Some(issue(&certs, &own, unmodified)));
+    assert!(
+        send_peer_requests(node, &address, Some(Incarnation::random()))
+            .await
+            .iter()
+            .all(Result::is_err)
+    );
     assert!(cluster.api().has_finding(2, "outdated_node").await);
     let after = cluster.report(2).await.expect("a report");
     for unchanged in ["/term", "/leader", "/stateHash/hash"] {
@@ -321,19 +338,19 @@ async fn only_nodes_are_accepted_as_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_ends_soon_is_warned_of() {
+async fn node_warns_about_a_certificate_that_expires_soon() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..SECURE });
     let certs = cluster.dir().join("certs");
     let certs = certs.to_str().expect("UTF-8");
     run_to_end(&["certs", "renew", certs, "--days", "20"]);
-    let shown = run_to_end(&["certs", "show", certs]);
-    assert!(shown.contains("node1.crt\n") && shown.contains("19 days left"), "{shown}");
+    let stdout = run_to_end(&["certs", "show", certs]);
+    assert!(stdout.contains("node1.crt\n") && stdout.contains("19 days left"), "{stdout}");
     cluster.restart(1);
     cluster.wait_ready_one(1).await;
     let warnings = |log: String| {
         log.lines().filter(|line| line.contains("the certificate expires in 19 days")).count()
     };
-    wait_until("both listeners' certificates are warned of", async || {
+    wait_until("the node warns about both certificates", async || {
         let log = cluster.log(1);
         if warnings(log.clone()) == 2 { Ok(()) } else { Err(log) }
     })
@@ -341,7 +358,7 @@ async fn a_certificate_that_ends_soon_is_warned_of() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_is_not_open_to_other_machines_unless_configured() {
+async fn listening_publicly_without_tls_requires_the_insecure_option() {
     let ports = Ports::reserve(2);
     let [http, peer] = ports.numbers() else { panic!("two ports") };
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -354,16 +371,16 @@ async fn a_node_is_not_open_to_other_machines_unless_configured() {
         fs::write(&file, text).expect("a file in a temporary directory");
     };
     let path = file.to_str().expect("UTF-8");
-    for (top, whom) in [
+    for (top, audience) in [
         (format!("http_listen = \"0.0.0.0:{http}\""), "clients"),
         (format!("peer_listen = \"0.0.0.0:{peer}\""), "peers"),
     ] {
         config(&top, "");
         let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
         assert_eq!(code, Some(1), "{stderr}");
-        let told = format!("refusing to listen for {whom} at 0.0.0.0:");
-        assert!(stderr.contains(&told) && stderr.contains("--insecure"), "{stderr}");
-        assert!(!dir.path().join("data").exists(), "nothing was opened");
+        let message = format!("refusing to listen for {audience} at 0.0.0.0:");
+        assert!(stderr.contains(&message) && stderr.contains("--insecure"), "{stderr}");
+        assert!(!dir.path().join("data").exists(), "no data directory was created");
     }
     let open = format!("http_listen = \"0.0.0.0:{http}\"");
     for (top, arguments) in [
@@ -380,19 +397,19 @@ async fn a_node_is_not_open_to_other_machines_unless_configured() {
         .await;
     }
 
-    // With a bad certificate, the node does not start, and names the file.
+    // If a certificate file is missing, the node does not start, and its error names the file.
     let peers = "[tls.peers]\nca = \"ca.crt\"\ncertificate = \"a.crt\"\nkey = \"a.key\"\n";
     config("", peers);
     run(&["serve", "--config", path]).fails(1, "ca.crt: No such file").await;
     // Another node's certificate is rejected too.
     let certs = dir.path().join("certs");
     make_certificates(&certs, 2);
-    let folder = "certs/";
+    let prefix = "certs/";
     config(
         "",
         &format!(
-            "[tls.peers]\nca = \"{folder}ca.crt\"\ncertificate = \"{folder}node2.crt\"\n\
-             key = \"{folder}node2.key\"\n"
+            "[tls.peers]\nca = \"{prefix}ca.crt\"\ncertificate = \"{prefix}node2.crt\"\n\
+             key = \"{prefix}node2.key\"\n"
         ),
     );
     let (code, _, stderr) = run(&["serve", "--config", path]).output().await;

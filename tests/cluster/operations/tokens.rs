@@ -1,4 +1,4 @@
-//! API tokens: which requests they allow, which are rejected, and what is recorded of both.
+//! Tests which requests API tokens allow, and how accepted and rejected requests are recorded.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -19,9 +19,9 @@ use crate::support::{
 };
 
 const PATH: &str = "/admin/tokens";
-const RECORD: &str = "/do/AUDIT_LOGGER/name/tallykeep.system";
-/// Longer than anything here takes.
-const LONG: Duration = Duration::from_secs(60);
+const ADMIN_LOG: &str = "/do/AUDIT_LOGGER/name/tallykeep.system";
+/// A timeout that only a hanging test reaches.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn with_tokens() -> Setup {
     Setup { tokens: true, ..Setup::default() }
@@ -36,8 +36,8 @@ async fn create(api: &Api, id: u64, body: Value) -> (String, String) {
     let response = send(api, Method::POST, id, PATH, &body).await;
     assert_eq!(response.status, 200, "{}", response.text());
     assert_eq!(response.header("cache-control"), "no-store");
-    let made = response.json();
-    let text = |member: &str| made[member].as_str().expect("a text").to_owned();
+    let created = response.json();
+    let text = |field: &str| created[field].as_str().expect("a string").to_owned();
     (text("id"), text("token"))
 }
 
@@ -49,23 +49,23 @@ fn problem_without_id(response: &Response) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_is_good_for_what_it_was_made_for() {
+async fn token_is_limited_to_its_scopes_bindings_and_name_prefixes() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = cluster.api();
-    let nobody = operator.with_token(None);
+    let anonymous = operator.with_token(None);
     let body = check_body("u", 5, 600_000);
 
-    // Probes need no token. Everything else does, also routes that do not exist.
+    // Health probes need no token. All other routes do, including those that do not exist.
     for path in ["/healthz", "/readyz"] {
-        assert_eq!(nobody.get(1, path).await.status, 200);
+        assert_eq!(anonymous.get(1, path).await.status, 200);
     }
     // Readiness probes, such as a container's health check, need no token either.
     let wait = ["status", "--wait-ready", "5s", "--endpoint", operator.url(1)];
-    let (code, _, complaint) = run(&wait).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let (code, _, stderr) = run(&wait).output().await;
+    assert_eq!(code, Some(0), "{stderr}");
     let metrics = operator.get(1, "/metrics").await.text();
     assert!(!metrics.contains(r#"status="401""#), "a health check is not a rejected login");
-    let missing = nobody.get(1, "/metrics").await;
+    let missing = anonymous.get(1, "/metrics").await;
     missing.problem(401, "unauthenticated");
     assert_eq!(missing.header("www-authenticate"), "Bearer");
     for (method, path) in [
@@ -76,7 +76,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
         (Method::PATCH, "/check"),
         (Method::GET, "/admin/backup"),
     ] {
-        let response = send(&nobody, method, 1, path, &json!({})).await;
+        let response = send(&anonymous, method, 1, path, &json!({})).await;
         assert_eq!(
             (response.status, problem_without_id(&response)),
             (401, problem_without_id(&missing)),
@@ -98,43 +98,44 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     for api in [&check, &log, &read, &admin, &named, &bound] {
         api.wait_status(1, "/openapi.json", 200).await;
     }
-    let sent = async |api: &Api, method: Method, path: &str, body: &str| {
+    let request = async |api: &Api, method: Method, path: &str, body: &str| {
         api.send(method, 1, path, body.to_owned()).await
     };
-    let post = async |api: &Api, path: &str, body: &str| sent(api, Method::POST, path, body).await;
+    let post =
+        async |api: &Api, path: &str, body: &str| request(api, Method::POST, path, body).await;
     let entry = r#"{"type":"t","action":"a"}"#;
-    let good = [
+    let allowed = [
         post(&check, "/check", &body).await,
         post(&check, "/reset", r#"{"identifier":"v"}"#).await,
         post(&check, "/do/RATE_LIMITER/name/any/check", &body).await,
         post(&log, "/log", entry).await,
         post(&log, "/do/AUDIT_LOGGER/name/any/log", entry).await,
         post(&read, "/query", "{}").await,
-        sent(&read, Method::GET, "/export", "").await,
-        sent(&read, Method::GET, "/metrics", "").await,
-        sent(&read, Method::GET, "/admin/cluster", "").await,
-        sent(&admin, Method::GET, "/admin/cluster", "").await,
-        sent(&admin, Method::GET, PATH, "").await,
+        request(&read, Method::GET, "/export", "").await,
+        request(&read, Method::GET, "/metrics", "").await,
+        request(&read, Method::GET, "/admin/cluster", "").await,
+        request(&admin, Method::GET, "/admin/cluster", "").await,
+        request(&admin, Method::GET, PATH, "").await,
         post(&named, "/do/RATE_LIMITER/name/wix%3A1/check", &body).await,
         post(&bound, "/query", "{}").await,
     ];
-    for response in good {
+    for response in allowed {
         assert_eq!(response.status, 200, "{}", response.text());
     }
     let policy = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
     for (response, code) in [
         (post(&check, "/log", entry).await, "scope_missing"),
         (post(&check, "/query", "{}").await, "scope_missing"),
-        (sent(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
+        (request(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
         (post(&log, "/check", &body).await, "scope_missing"),
         (post(&read, "/log", entry).await, "scope_missing"),
         (post(&read, "/do/RATE_LIMITER/name/a/reset", "{}").await, "scope_missing"),
-        (sent(&read, Method::PUT, "/admin/policies/wix", policy).await, "scope_missing"),
-        (sent(&read, Method::GET, "/admin/backup", "").await, "scope_missing"),
-        (sent(&read, Method::GET, PATH, "").await, "scope_missing"),
+        (request(&read, Method::PUT, "/admin/policies/wix", policy).await, "scope_missing"),
+        (request(&read, Method::GET, "/admin/backup", "").await, "scope_missing"),
+        (request(&read, Method::GET, PATH, "").await, "scope_missing"),
         (post(&admin, "/check", &body).await, "scope_missing"),
         (post(&named, "/log", entry).await, "scope_missing"),
-        (sent(&bound, Method::GET, "/metrics", "").await, "binding_not_allowed"),
+        (request(&bound, Method::GET, "/metrics", "").await, "binding_not_allowed"),
         (post(&named, "/check", &body).await, "name_not_allowed"),
         (post(&named, "/do/RATE_LIMITER/name/gamma%3A1/check", &body).await, "name_not_allowed"),
     ] {
@@ -143,7 +144,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     // With a valid token, wrong routes and methods get the usual errors.
     check.get(1, "/chek").await.problem(404, "not_found");
     check.get(1, "/check").await.problem(405, "method_not_allowed");
-    bound.get(1, &format!("{RECORD}/export")).await.problem(403, "protected_object");
+    bound.get(1, &format!("{ADMIN_LOG}/export")).await.problem(403, "protected_object");
     assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
 
     // The rejected requests have changed nothing.
@@ -151,15 +152,20 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     assert_eq!(policies, json!({"policies": []}));
 
     let list = operator.get(1, PATH).await;
-    let shown = list.json();
-    let shown = shown["tokens"].as_array().expect("tokens");
-    assert_eq!(shown.len(), 6);
-    let one = shown.iter().find(|token| token["id"] == named_id.as_str()).expect("the token");
-    assert_eq!(one["namePrefixes"], json!(["wix:"]));
-    assert!(one["expiresTime"].is_null() && !list.text().contains("tk_"), "{}", list.text());
+    let tokens = list.json();
+    let tokens = tokens["tokens"].as_array().expect("tokens");
+    assert_eq!(tokens.len(), 6);
+    let listed_token =
+        tokens.iter().find(|token| token["id"] == named_id.as_str()).expect("the token");
+    assert_eq!(listed_token["namePrefixes"], json!(["wix:"]));
+    assert!(
+        listed_token["expiresTime"].is_null() && !list.text().contains("tk_"),
+        "{}",
+        list.text()
+    );
 }
 
-/// Two teams, each with a limiter and a log of its own.
+/// Configures one node for two teams, each with its own limiter binding and log binding.
 fn with_two_teams(dir: &Path) -> Setup {
     let wrangler = dir.join("wrangler.toml");
     let bindings = r#"durable_objects.bindings = [
@@ -174,19 +180,19 @@ fn with_two_teams(dir: &Path) -> Setup {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_routes_at_the_root_serve_every_binding() {
+async fn root_routes_select_the_binding_from_a_query_parameter() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = TestCluster::start_as(with_two_teams(dir.path())).await;
     let operator = cluster.api();
     let token =
         json!({"name": "b", "scopes": ["check", "log", "read"], "bindings": ["B", "B_LOG"]});
     let team = operator.with_token(Some(&create(operator, 1, token).await.1));
-    let one = check_body("u", 5, 600_000);
-    let batch = format!(r#"{{"checks":[{one},{one}]}}"#);
+    let check = check_body("u", 5, 600_000);
+    let batch = format!(r#"{{"checks":[{check},{check}]}}"#);
     let results = team.post(1, "/check/batch?binding=B", batch.clone()).await.json();
     assert_eq!(results["results"][1]["remaining"], 3);
-    assert_eq!(team.post(1, "/do/B/name/u/check", one.clone()).await.json()["remaining"], 2);
-    assert_eq!(operator.post(1, "/check", one).await.json()["remaining"], 4);
+    assert_eq!(team.post(1, "/do/B/name/u/check", check.clone()).await.json()["remaining"], 2);
+    assert_eq!(operator.post(1, "/check", check).await.json()["remaining"], 4);
     for (query, status, code) in [
         ("", 403, "binding_not_allowed"),
         ("binding=A", 403, "binding_not_allowed"),
@@ -226,7 +232,7 @@ async fn the_routes_at_the_root_serve_every_binding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_for_some_names_touches_no_others() {
+async fn token_with_name_prefixes_cannot_access_other_names() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = &cluster.api().clone();
     let tenant = async |name: &str| {
@@ -239,14 +245,14 @@ async fn a_token_for_some_names_touches_no_others() {
     let (a, b) = (tenant("a").await, tenant("b").await);
     let post =
         async |api: &Api, path: &str, body: Value| send(api, Method::POST, 1, path, &body).await;
-    let [of_a, of_b] = ["a", "b"].map(|type_| json!({"identifier": "u", "type": type_}));
+    let [check_a, check_b] = ["a", "b"].map(|type_| json!({"identifier": "u", "type": type_}));
 
-    // One key and one body, of which each token may send another item.
+    // Both tokens send the same idempotency key and body, but each is authorized for a different item.
     for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
-        let batch = json!({"checks": [of_a, of_b]}).to_string();
+        let batch = json!({"checks": [check_a, check_b]}).to_string();
         let response = api.post_with_key(1, "/check/batch", "k", batch).await.json();
         assert_eq!(
-            [0, 1].map(|at| &response["results"][at]["status"]),
+            [0, 1].map(|index| &response["results"][index]["status"]),
             statuses.map(Value::from).each_ref()
         );
         assert!(!response.to_string().contains("replayed"), "{response}");
@@ -255,22 +261,22 @@ async fn a_token_for_some_names_touches_no_others() {
     }
     let refund = json!({"identifier": "u", "type": "b", "amount": 1});
     for (path, body) in [
-        ("/check", &of_b),
-        ("/charge", &of_b),
-        ("/reset", &of_b),
-        ("/reserve", &of_b),
+        ("/check", &check_b),
+        ("/charge", &check_b),
+        ("/reset", &check_b),
+        ("/reserve", &check_b),
         ("/refund", &refund),
-        ("/reserve", &json!({"checks": [of_a, of_b]})),
-        ("/check/batch", &json!({"checks": [of_a, of_b], "atomic": true})),
-        ("/do/RATE_LIMITER/name/a:x/check", &of_b),
-        ("/do/RATE_LIMITER/name/a:x/reserve", &of_b),
+        ("/reserve", &json!({"checks": [check_a, check_b]})),
+        ("/check/batch", &json!({"checks": [check_a, check_b], "atomic": true})),
+        ("/do/RATE_LIMITER/name/a:x/check", &check_b),
+        ("/do/RATE_LIMITER/name/a:x/reserve", &check_b),
         ("/do/RATE_LIMITER/name/a:x/refund", &refund),
-        ("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", &of_b),
+        ("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", &check_b),
     ] {
         post(&a, path, body.clone()).await.problem(403, "name_not_allowed");
     }
 
-    let reserved = post(&b, "/reserve", of_b.clone()).await.json();
+    let reserved = post(&b, "/reserve", check_b.clone()).await.json();
     assert_eq!(reserved["remaining"], 3);
     let path = format!("/reservations/{}", reserved["reservation"].as_str().unwrap());
     for _ in 0..2 {
@@ -282,16 +288,16 @@ async fn a_token_for_some_names_touches_no_others() {
         );
     }
 
-    // A proxy may add the token to another site's form.
-    let form = b.request(Method::POST, 1, "/check").body(of_b.to_string());
+    // A cross-site form is rejected even with a valid token, because a proxy may have added that token.
+    let form = b.request(Method::POST, 1, "/check").body(check_b.to_string());
     let headers = [("content-type", "text/plain"), ("origin", "https://evil.example")];
     let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
     let form = form.headers(headers.into_iter().collect());
     Response::fetch(form).await.unwrap().problem(403, "cross_origin");
 
-    // Each rejection is counted under its token, even if the token is revoked, and the node stops at once.
-    let (gone, secret) = create(operator, 1, json!({"name": "gone", "scopes": ["log"]})).await;
-    assert_eq!(operator.delete(1, &format!("{PATH}/{gone}")).await.status, 200);
+    // Each rejection is attributed to its token, even if the token is revoked or the node stops immediately afterwards.
+    let (revoked, secret) = create(operator, 1, json!({"name": "gone", "scopes": ["log"]})).await;
+    assert_eq!(operator.delete(1, &format!("{PATH}/{revoked}")).await.status, 200);
     create(operator, 1, json!({"name": "idle", "scopes": ["log"]})).await;
     let today = || tallykeep_machine::day_name(tallykeep_machine::utc_day(now_ms()));
     let first_day = today();
@@ -299,12 +305,17 @@ async fn a_token_for_some_names_touches_no_others() {
     assert!(cluster.terminate(1).await.0.success());
     cluster.start_node(1).await;
     operator.with_token(Some(&secret)).wait_status(1, "/export", 401).await;
-    let expected = [("a", "forbidden", 12), ("b", "forbidden", 2), (&gone, "invalid", 1)];
+    let expected = [("a", "forbidden", 12), ("b", "forbidden", 2), (&revoked, "invalid", 1)];
     wait_until("the rejections are recorded", async || {
         let entries = operator.admin_log(1, &json!({"type": "login"})).await;
         let sum = |token: &str, reason: &str| -> u64 {
-            let is_own = |it: &&Value| it["userId"] == token || it["details"]["tokenName"] == token;
-            entries.iter().filter(is_own).filter_map(|it| it["details"][reason].as_u64()).sum()
+            let is_own =
+                |entry: &&Value| entry["userId"] == token || entry["details"]["tokenName"] == token;
+            entries
+                .iter()
+                .filter(is_own)
+                .filter_map(|entry| entry["details"][reason].as_u64())
+                .sum()
         };
         let is_counted = expected.iter().all(|(token, reason, count)| sum(token, reason) == *count);
         is_counted.then_some(()).ok_or(format!("{entries:?}"))
@@ -320,7 +331,7 @@ async fn a_token_for_some_names_touches_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
+async fn token_must_cover_all_bindings_that_share_a_namespace() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     let bindings = r#"durable_objects.bindings = [
@@ -347,7 +358,7 @@ async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn malformed_tokens_are_reported() {
+async fn invalid_token_definitions_are_rejected() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let api = cluster.api();
     let long = "x".repeat(NAME_BYTES_MAX + 1);
@@ -362,7 +373,7 @@ async fn malformed_tokens_are_reported() {
         (json!({"name": "a", "scopes": ["check"], "scope": 1}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_field"),
-        // One of the scopes of these tokens could never be used.
+        // These tokens have a restriction that would make one of their scopes unusable.
         (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_field"),
@@ -390,35 +401,35 @@ async fn malformed_tokens_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revoked_and_expired_tokens_are_rejected_everywhere_and_tokens_outlive_nodes() {
+async fn revoked_and_expired_tokens_are_rejected_and_valid_ones_survive_restarts() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let unknown = operator.with_token(Some("tk_0011223344556677_00")).get(1, "/openapi.json").await;
     unknown.problem(401, "unauthenticated");
 
-    let (id, gone) = create(&operator, 1, json!({"name": "gone", "scopes": ["check"]})).await;
+    let (id, revoked) = create(&operator, 1, json!({"name": "gone", "scopes": ["check"]})).await;
     let (_, kept) = create(&operator, 2, json!({"name": "kept", "scopes": ["check"]})).await;
     let short = json!({"name": "short", "scopes": ["check"], "ttlMs": 1});
     let (_, short) = create(&operator, 3, short).await;
-    let [gone, kept, short] =
-        [&gone, &kept, &short].map(|token| operator.with_token(Some(token.as_str())));
+    let [revoked, kept, short] =
+        [&revoked, &kept, &short].map(|token| operator.with_token(Some(token.as_str())));
     for node in operator.ids() {
-        gone.wait_status(node, "/openapi.json", 200).await;
+        revoked.wait_status(node, "/openapi.json", 200).await;
         kept.wait_status(node, "/openapi.json", 200).await;
         short.wait_status(node, "/openapi.json", 401).await;
     }
     let response = operator.delete(2, &format!("{PATH}/{id}")).await;
     assert_eq!(response.text(), r#"{"success":true,"existed":true}"#);
     // The node that revoked the token rejects it immediately.
-    assert_eq!(gone.get(2, "/openapi.json").await.status, 401);
+    assert_eq!(revoked.get(2, "/openapi.json").await.status, 401);
     for node in operator.ids() {
-        gone.wait_status(node, "/openapi.json", 401).await;
-        for api in [&gone, &short] {
-            let refused = api.get(node, "/openapi.json").await;
+        revoked.wait_status(node, "/openapi.json", 401).await;
+        for api in [&revoked, &short] {
+            let rejected = api.get(node, "/openapi.json").await;
             assert_eq!(
-                problem_without_id(&refused),
+                problem_without_id(&rejected),
                 problem_without_id(&unknown),
-                "nothing is learnt of tokens"
+                "the response must not reveal that the token existed"
             );
         }
     }
@@ -427,18 +438,18 @@ async fn revoked_and_expired_tokens_are_rejected_everywhere_and_tokens_outlive_n
     cluster.start_all().await;
     for node in cluster.ids() {
         kept.wait_status(node, "/openapi.json", 200).await;
-        gone.wait_status(node, "/openapi.json", 401).await;
+        revoked.wait_status(node, "/openapi.json", 401).await;
     }
     cluster.assert_equal_state().await;
 }
 
 /// Sends requests to a node as fast as it can. Returns how many were accepted, and how many rejected.
-async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
-    let (mut taken, mut refused) = (0, 0);
+async fn send_burst(api: &Api, id: u64, count: usize) -> (usize, usize) {
+    let (mut accepted, mut rejected) = (0, 0);
     for _ in 0..count {
         let response = api.get(id, "/openapi.json").await;
         match response.status {
-            200 => taken += 1,
+            200 => accepted += 1,
             _ => {
                 let detail = response.problem(429, "token_rate_limited");
                 assert_eq!(response.header("retry-after"), "1");
@@ -446,15 +457,15 @@ async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
                     detail.contains("\"few\"") && detail.contains("2 requests a second"),
                     "{detail}"
                 );
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    (taken, refused)
+    (accepted, rejected)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_over_its_rate_is_throttled_and_keeps_its_rate() {
+async fn token_is_throttled_to_its_request_rate() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = cluster.api().clone();
     for rate in [json!(0), json!(-1), json!(1.5), json!("5"), json!(1_000_001)] {
@@ -462,28 +473,31 @@ async fn a_token_over_its_rate_is_throttled_and_keeps_its_rate() {
         send(&operator, Method::POST, 1, PATH, &body).await.problem(400, "invalid_field");
     }
     let body = json!({"name": "few", "scopes": ["check"], "requestsPerSecond": 2});
-    let (id, few) = create(&operator, 1, body).await;
-    let few = operator.with_token(Some(&few));
+    let (id, throttled) = create(&operator, 1, body).await;
+    let throttled = operator.with_token(Some(&throttled));
     let listed = operator.get(1, PATH).await.json();
     assert_eq!(
         (&listed["tokens"][0]["id"], &listed["tokens"][0]["requestsPerSecond"]),
         (&json!(id), &json!(2))
     );
-    few.wait_status(1, "/openapi.json", 200).await;
-    let began = Instant::now();
-    let (taken, refused) = asked(&few, 1, 50).await;
-    // The requests of one second at once, and then the token's rate.
-    let most = 2.0 + 2.0 * began.elapsed().as_secs_f64();
-    assert!(taken as f64 <= most.ceil() && refused > 0, "{taken} {refused} {most}");
+    throttled.wait_status(1, "/openapi.json", 200).await;
+    let started_at = Instant::now();
+    let (accepted, rejected) = send_burst(&throttled, 1, 50).await;
+    // The limit allows a burst of one second's requests, and then refills at the token's rate.
+    let accepted_max = 2.0 + 2.0 * started_at.elapsed().as_secs_f64();
+    assert!(
+        accepted as f64 <= accepted_max.ceil() && rejected > 0,
+        "{accepted} {rejected} {accepted_max}"
+    );
     assert_eq!(operator.get(1, "/openapi.json").await.status, 200, "other tokens are not affected");
-    few.wait_status(1, "/openapi.json", 200).await;
+    throttled.wait_status(1, "/openapi.json", 200).await;
     let counted = operator.metric(1, "tallykeep_http_token_limited_total").await;
-    assert!(counted >= Some(refused as f64), "{counted:?}");
+    assert!(counted >= Some(rejected as f64), "{counted:?}");
 }
 
-/// A node that is left alone still knows the tokens that it knew. A node that starts alone knows only the operator's.
+/// A node that loses its peers still accepts existing tokens. After restarting alone, it accepts only the operator's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
+async fn leaderless_node_authenticates_known_tokens_but_rejects_writes() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let scopes = json!(["check", "read"]);
@@ -501,7 +515,7 @@ async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
     cluster.kill(1);
     cluster.restart(1);
     operator.wait_status(1, "/admin/cluster", 200).await;
-    // It may have been revoked while this node was down.
+    // The node cannot accept the token, because it may have been revoked while the node was down.
     known.get(1, "/admin/cluster").await.problem(503, "no_leader");
     operator.with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
     cluster.restart(2);
@@ -512,7 +526,7 @@ async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn actions_and_rejections_are_recorded_without_secrets() {
+async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let new = json!({"name": "recorded-name", "scopes": ["admin"]});
@@ -521,8 +535,10 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     let policy = json!({"limits": {"requests": 7, "windowMs": 1000}});
     let put = send(&admin, Method::PUT, 1, "/admin/policies/wix", &policy).await;
     assert_eq!(put.status, 200, "{}", put.text());
-    let taken = json!({"add": {"id": 2, "http": "127.0.0.1:1", "peer": "127.0.0.1:2"}});
-    send(&admin, Method::POST, 1, "/admin/members", &taken).await.problem(409, "already_member");
+    let duplicate = json!({"add": {"id": 2, "http": "127.0.0.1:1", "peer": "127.0.0.1:2"}});
+    send(&admin, Method::POST, 1, "/admin/members", &duplicate)
+        .await
+        .problem(409, "already_member");
 
     // `begun` is recorded before the action, `ended` soon after it.
     let entries = async |action: &str, count: usize| {
@@ -550,15 +566,15 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     assert_eq!(found[0]["details"]["what"]["limits"][0]["requests"], 7, "{found:?}");
     let found = entries("members.post", 2).await;
     assert_eq!(found[0]["details"]["status"], 409, "{found:?}");
-    assert_eq!(found[0]["details"]["what"], taken, "{found:?}");
+    assert_eq!(found[0]["details"]["what"], duplicate, "{found:?}");
     assert_eq!(operator.admin_log(1, &json!({"action": "policies.get"})).await.len(), 0);
 
-    // A flood at one node makes one entry at once, and one more each minute.
-    let stranger = operator.with_token(Some("tk_0011223344556677_00"));
+    // A flood of invalid tokens at one node produces one entry immediately, and then one per minute.
+    let unknown = operator.with_token(Some("tk_0011223344556677_00"));
     for _ in 0..200 {
-        assert_eq!(stranger.get(1, "/check").await.status, 401);
+        assert_eq!(unknown.get(1, "/check").await.status, 401);
     }
-    let found = wait_until("refused logins are recorded", async || {
+    let found = wait_until("rejected logins are recorded", async || {
         let found = operator.admin_log(2, &json!({"type": "login", "action": "refused"})).await;
         if found.is_empty() { Err("none".to_owned()) } else { Ok(found) }
     })
@@ -567,11 +583,11 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     assert_eq!(entry["ip"], "127.0.0.1", "{entry}");
     assert!(entry["details"]["invalid"].as_u64() > Some(0), "{entry}");
     let found = operator.admin_log(2, &json!({"type": "login"})).await;
-    assert_eq!(found.len(), 1, "200 refusals at one node, in far less than a minute: {found:?}");
+    assert_eq!(found.len(), 1, "rejections within a minute share one entry: {found:?}");
 
-    // No request can write to the record, on any path.
+    // Clients cannot write to the admin audit log through any route.
     let forged = json!({"type": "admin", "action": "tokens.post"});
-    for path in [format!("{RECORD}/log"), format!("{RECORD}/log/batch")] {
+    for path in [format!("{ADMIN_LOG}/log"), format!("{ADMIN_LOG}/log/batch")] {
         send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
     }
     let namespace = tallykeep_machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
@@ -579,7 +595,7 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
 
-    // A secret in place of an id or a name.
+    // A secret that is mistakenly sent as an id or a name must not be stored either.
     let digits = secret.rsplit_once('_').expect("a secret").1;
     for id in [&secret, &secret.replace('_', "%5F"), digits] {
         operator.delete(1, &format!("{PATH}/{id}")).await.problem(400, "invalid_parameter");
@@ -594,7 +610,7 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
         let (status, _) = cluster.terminate(node).await;
         assert!(status.success());
     }
-    // The search works: it finds a text that is stored.
+    // As a control, the search finds a string that is known to be stored.
     assert!(contains(&cluster.data(1), "recorded-name"));
     for secret in [secret.as_str(), cluster.operator()] {
         let digits = secret.rsplit_once('_').expect("a secret").1;
@@ -602,21 +618,20 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
     }
 }
 
-/// A request without a token is rejected before its body has arrived.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_no_token_sends_no_body() {
+async fn unauthenticated_request_is_rejected_before_its_body_arrives() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let address = cluster.api().url(1).strip_prefix("http://").expect("a URL").to_owned();
     let mut client = TcpStream::connect(&address).await.expect("a connection");
     let head = b"POST /admin/import HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n{";
-    client.write_all(head).await.expect("it is sent");
+    client.write_all(head).await.expect("the request is sent");
     let mut response = String::new();
     client.read_to_string(&mut response).await.expect("a clean end");
     assert!(response.starts_with("HTTP/1.1 401 "), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operators_keep_tokens_by_the_command() {
+async fn tokens_can_be_created_listed_and_revoked_with_the_cli() {
     let secured = Setup { tls: true, ..with_tokens() };
     let cluster = TestCluster::start_as(secured).await;
     let ca = cluster.dir().join("certs/ca.crt");
@@ -640,9 +655,9 @@ async fn operators_keep_tokens_by_the_command() {
     let token = token.trim_end();
     assert!(stderr.contains("app") && !stderr.contains(token), "{stderr}");
     let (code, _, stderr) = run_as(operator, &create).await;
-    assert_eq!(code, Some(1), "the file is there: {stderr}");
-    let taken = ["tokens", "create", "app", "--scope", "check"];
-    let (code, _, stderr) = run_as(operator, &taken).await;
+    assert_eq!(code, Some(1), "the file already exists: {stderr}");
+    let duplicate = ["tokens", "create", "app", "--scope", "check"];
+    let (code, _, stderr) = run_as(operator, &duplicate).await;
     assert_eq!(code, Some(4), "{stderr}");
     assert!(stderr.contains("token_exists"), "{stderr}");
 
@@ -665,8 +680,8 @@ async fn operators_keep_tokens_by_the_command() {
         assert!(code == Some(4) && stderr.contains(message), "{stderr}");
     }
 
-    let few = ["tokens", "create", "few", "--scope", "read", "--requests-per-second", "77"];
-    let (code, _, stderr) = run_as(operator, &few).await;
+    let throttled = ["tokens", "create", "few", "--scope", "read", "--requests-per-second", "77"];
+    let (code, _, stderr) = run_as(operator, &throttled).await;
     assert_eq!(code, Some(0), "{stderr}");
     let (code, stdout, stderr) = run_as(operator, &["tokens", "list"]).await;
     assert_eq!(code, Some(0), "{stderr}");
@@ -703,7 +718,7 @@ async fn operators_keep_tokens_by_the_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
+async fn node_with_tls_but_no_tokens_does_not_listen_publicly() {
     let ports = Ports::reserve(2);
     let [http, peer] = ports.numbers() else { panic!("two ports") };
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -729,11 +744,11 @@ async fn a_stream_ends_when_its_token_is_revoked() {
     let (id, read) = create(operator, 1, json!({"name": "read", "scopes": ["read"]})).await;
     let read = operator.with_token(Some(&read));
     let follow = async |api: &Api, node: u64| {
-        let request = api.request(Method::GET, node, "/admin/tail").timeout(LONG);
+        let request = api.request(Method::GET, node, "/admin/tail").timeout(TIMEOUT);
         let mut response = request.send().await.expect("a response");
         assert_eq!(response.status(), 200);
-        // The first bytes: from now on, every request is reported.
-        response.chunk().await.expect("a piece").expect("not the end");
+        // Once the first chunk has arrived, the stream reports every request.
+        response.chunk().await.expect("a chunk").expect("the stream is still open");
         response
     };
     let (mut revoked, mut kept) = (Vec::new(), Vec::new());
@@ -745,24 +760,25 @@ async fn a_stream_ends_when_its_token_is_revoked() {
     let path = format!("{PATH}/{id}");
     assert_eq!(operator.delete(2, &path).await.status, 200);
     for mut stream in revoked {
-        // It ends with an error, so that it does not look complete.
+        // The stream ends with an error, so that the client cannot mistake it for a complete one.
         while stream
             .chunk()
             .await
-            .is_ok_and(|piece| !piece.expect("an error at the end").is_empty())
+            .is_ok_and(|chunk| !chunk.expect("an error at the end").is_empty())
         {}
     }
     for (node, mut stream) in operator.ids().zip(kept) {
         operator.check(node, "seen", 99, 600_000).await;
-        let mut told = String::new();
-        while !told.contains("\"identifier\":\"seen\"") {
-            let piece = stream.chunk().await.expect("a piece").expect("not the end");
-            told.push_str(std::str::from_utf8(&piece).expect("UTF-8"));
+        let mut events = String::new();
+        while !events.contains("\"identifier\":\"seen\"") {
+            let chunk = stream.chunk().await.expect("a chunk").expect("the stream is still open");
+            events.push_str(std::str::from_utf8(&chunk).expect("UTF-8"));
         }
     }
 }
 
-/// An auditor can verify the log without reading it. Who reads it is recorded, if that is wanted.
+/// The `verify` scope gives access to the ledger but not to entries. With `record_reads`, reads of entries are
+/// recorded.
 #[tokio::test]
 async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
     let mut cluster = TestCluster::prepare(with_tokens());
@@ -788,13 +804,13 @@ async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
     let query = json!({"type": "read", "userId": reader, "order": "asc"});
     let ended = wait_until("the reads are recorded", async || {
         let all = api.admin_log(3, &query).await;
-        let ended = all.into_iter().filter(|one| one["details"]["phase"] == "ended");
+        let ended = all.into_iter().filter(|entry| entry["details"]["phase"] == "ended");
         let ended: Vec<_> = ended.collect();
         if ended.len() >= 2 { Ok(ended) } else { Err(format!("{ended:?}")) }
     })
     .await;
-    assert!(ended.iter().any(|one| one["action"] == "proof.get"), "{ended:?}");
-    let query = ended.iter().find(|one| one["action"] == "query.post").expect("the query");
+    assert!(ended.iter().any(|entry| entry["action"] == "proof.get"), "{ended:?}");
+    let query = ended.iter().find(|entry| entry["action"] == "query.post").expect("the query");
     assert_eq!(query["details"]["what"], json!({"type": "hidden"}));
     assert!(api.admin_log(3, &json!({"type": "read", "userId": auditor})).await.is_empty());
 }

@@ -1,4 +1,4 @@
-//! Requests can be followed by their ids, in responses, log lines, events and the record, and by their spans.
+//! Tests that a request can be traced by its id through responses, log lines, the admin audit log and spans.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use crate::support::{Api, Response, Setup, TestCluster, check_body, wait_until};
 
 const WINDOW_MS: u64 = 3_600_000;
-/// It must not be in any log line or span.
+/// A client identifier that must not appear in any log line or span.
 const IDENTIFIER: &str = "somebody-secret";
 
 async fn fetch_response(request: RequestBuilder) -> Response {
@@ -25,8 +25,8 @@ fn check(api: &Api, node: u64) -> RequestBuilder {
 }
 
 /// Waits until a node's log has a line with all `parts`, and returns it.
-async fn line(cluster: &TestCluster, node: u64, parts: &[&str]) -> String {
-    wait_until(&format!("node {node} tells of {parts:?}"), async || {
+async fn wait_for_log_line(cluster: &TestCluster, node: u64, parts: &[&str]) -> String {
+    wait_until(&format!("node {node} logs {parts:?}"), async || {
         let log = cluster.log(node);
         let mut lines = log.lines();
         let found = lines.find(|line| parts.iter().all(|part| line.contains(part)));
@@ -51,35 +51,38 @@ async fn every_response_has_the_id_of_its_request() {
             get(node, "/admin/objects"),
             get(node, "/openapi.json"),
         ] {
-            let named = request.try_clone().expect("a body that can be sent again");
-            let named = fetch_response(named.header("X-Request-Id", "client/4711=\"a\"")).await;
-            let unnamed = fetch_response(request).await;
-            let again = unnamed.header("x-request-id").to_owned();
-            assert_eq!(named.header("x-request-id"), "client/4711=\"a\"", "{}", named.text());
-            assert!(again.len() == 32 && again.bytes().all(|byte| byte.is_ascii_hexdigit()));
-            assert_eq!(named.status, unnamed.status);
-            if named.status >= 400 {
-                assert_eq!(named.json()["requestId"], "client/4711=\"a\"");
-                assert_eq!(unnamed.json()["requestId"], again.as_str());
+            let with_id = request.try_clone().expect("a body that can be sent again");
+            let with_id = fetch_response(with_id.header("X-Request-Id", "client/4711=\"a\"")).await;
+            let without_id = fetch_response(request).await;
+            let generated_id = without_id.header("x-request-id").to_owned();
+            assert_eq!(with_id.header("x-request-id"), "client/4711=\"a\"", "{}", with_id.text());
+            assert!(
+                generated_id.len() == 32
+                    && generated_id.bytes().all(|byte| byte.is_ascii_hexdigit())
+            );
+            assert_eq!(with_id.status, without_id.status);
+            if with_id.status >= 400 {
+                assert_eq!(with_id.json()["requestId"], "client/4711=\"a\"");
+                assert_eq!(without_id.json()["requestId"], generated_id.as_str());
             }
         }
     }
 
-    // A HEAD has the id, and no body.
+    // The response to a HEAD request has the id but no body.
     let head =
         fetch_response(api.request(Method::HEAD, 1, "/nothing").header("x-request-id", "h")).await;
     assert_eq!((head.status, head.header("x-request-id"), head.body.len()), (404, "h", 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_lines_and_the_record_lead_to_the_request() {
+async fn log_lines_and_admin_audit_entries_contain_the_request_id() {
     let setup = Setup {
         tokens: true,
         settings: "telemetry = { slow_request = \"1ms\" }".to_owned(),
         ..Setup::default()
     };
     let mut cluster = TestCluster::start_as(setup).await;
-    let (leader, node) = (cluster.leader().await, cluster.a_follower().await);
+    let (leader, node) = (cluster.leader().await, cluster.follower().await);
     let api = cluster.api().clone();
     let policy = json!({"limits": {"requests": 7, "windowMs": 1000}}).to_string();
     let path = "/admin/policies/wix";
@@ -88,7 +91,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     let done = fetch_response(put(&api).header("x-request-id", "change-4711")).await;
     assert_eq!(done.status, 200, "{}", done.text());
     let query = json!({"type": "admin", "action": "policies.put"});
-    let entries = wait_until("both entries are there", async || {
+    let entries = wait_until("both entries are recorded", async || {
         let entries = api.admin_log(leader, &query).await;
         if entries.len() == 2 { Ok(entries) } else { Err(format!("{entries:?}")) }
     })
@@ -96,25 +99,26 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     for entry in entries {
         assert_eq!(entry["details"]["request"], "change-4711", "{entry}");
     }
-    line(&cluster, node, &["tallykeep::record", "change-4711", "begun"]).await;
+    wait_for_log_line(&cluster, node, &["tallykeep::record", "change-4711", "begun"]).await;
 
-    // An unknown token.
-    let stranger = api.with_token(Some("tk_0011223344556677_00"));
-    let refused = fetch_response(put(&stranger).header("x-request-id", "refused-4711")).await;
-    refused.problem(401, "unauthenticated");
-    let told = line(&cluster, node, &["an admin request was rejected", "refused-4711"]).await;
+    // A request with an unknown token is logged with its id.
+    let unknown = api.with_token(Some("tk_0011223344556677_00"));
+    let rejected = fetch_response(put(&unknown).header("x-request-id", "refused-4711")).await;
+    rejected.problem(401, "unauthenticated");
+    let line =
+        wait_for_log_line(&cluster, node, &["an admin request was rejected", "refused-4711"]).await;
     for part in ["WARN", "method=\"PUT\"", "endpoint=\"/admin/policies\"", "status=401"] {
-        assert!(told.contains(part), "{part} in {told}");
+        assert!(line.contains(part), "{part} in {line}");
     }
-    assert!(told.contains("code=\"unauthenticated\"") && !told.contains("wix"), "{told}");
+    assert!(line.contains("code=\"unauthenticated\"") && !line.contains("wix"), "{line}");
 
     // The next request waits for an election, which takes some milliseconds at least.
     cluster.kill(leader);
     let late = fetch_response(check(&api, node).header("x-request-id", "slow-4711")).await;
     assert_eq!(late.status, 200, "{}", late.text());
-    let told = line(&cluster, node, &["a request was slow", "slow-4711"]).await;
+    let line = wait_for_log_line(&cluster, node, &["a request was slow", "slow-4711"]).await;
     for part in ["WARN", "endpoint=\"/check\"", "binding=\"RATE_LIMITER\"", "duration_ms="] {
-        assert!(told.contains(part), "{part} in {told}");
+        assert!(line.contains(part), "{part} in {line}");
     }
 
     let last = cluster.ids().into_iter().find(|id| *id != leader && *id != node);
@@ -123,9 +127,10 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
     let failed = fetch_response(request.header("traceparent", parent)).await;
     assert_eq!(failed.status, 503, "{}", failed.text());
-    let told = line(&cluster, node, &["a request could not be served", "failed-4711"]).await;
+    let line =
+        wait_for_log_line(&cluster, node, &["a request could not be served", "failed-4711"]).await;
     for part in ["status=503", "trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"", "code="] {
-        assert!(told.contains(part), "{part} in {told}");
+        assert!(line.contains(part), "{part} in {line}");
     }
     for node in cluster.ids() {
         assert!(!cluster.log(node).contains(IDENTIFIER), "node {node}");
@@ -139,14 +144,14 @@ struct Collector(Arc<Mutex<Vec<Value>>>);
 impl Collector {
     /// Starts a collector. Returns it and its URL.
     async fn start() -> (Self, String) {
-        async fn take(State(collector): State<Collector>, body: Bytes) -> &'static str {
+        async fn receive(State(collector): State<Collector>, body: Bytes) -> &'static str {
             let text = String::from_utf8(body.to_vec()).expect("JSON is UTF-8");
             assert!(!text.contains(IDENTIFIER), "{text}");
             let body: Value = serde_json::from_str(&text).expect("JSON");
             let mut received = Vec::new();
             for resource in body["resourceSpans"].as_array().expect("resources") {
                 let node = attribute(&resource["resource"], "service.instance.id");
-                let node = node.expect("which node it is").to_owned();
+                let node = node.expect("a node id").to_owned();
                 for scope in resource["scopeSpans"].as_array().expect("scopes") {
                     for span in scope["spans"].as_array().expect("spans") {
                         let mut span = span.clone();
@@ -155,43 +160,43 @@ impl Collector {
                     }
                 }
             }
-            // All at once: with a request's span, those of its parts are there too.
-            collector.0.lock().expect("no panic").extend(received);
+            // Store the batch atomically, so that a test that sees a request's span also sees its child spans.
+            collector.0.lock().expect("an unpoisoned lock").extend(received);
             "{}"
         }
         let collector = Self::default();
-        let router = Router::new().route("/v1/traces", post(take)).with_state(collector.clone());
+        let router = Router::new().route("/v1/traces", post(receive)).with_state(collector.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
         tokio::spawn(async move { axum::serve(listener, router).await });
         (collector, url)
     }
 
-    /// The spans whose `member` has this value.
-    fn spans(&self, member: &str, is: &str) -> Vec<Value> {
-        let spans = self.0.lock().expect("no panic");
-        spans.iter().filter(|span| span[member] == is).cloned().collect()
+    /// Returns the spans whose `field` equals `value`.
+    fn spans(&self, field: &str, value: &str) -> Vec<Value> {
+        let spans = self.0.lock().expect("an unpoisoned lock");
+        spans.iter().filter(|span| span[field] == value).cloned().collect()
     }
 
     /// Waits for the one span of a request.
     async fn request(&self, id: &str) -> Value {
         wait_until(&format!("there is a span of {id}"), async || {
-            let spans = self.0.lock().expect("no panic");
-            let mut of = spans.iter().filter(|span| {
+            let spans = self.0.lock().expect("an unpoisoned lock");
+            let mut matching = spans.iter().filter(|span| {
                 attribute(span, "tallykeep.request_id").is_some_and(|found| found == id)
             });
-            let found = of.next().cloned();
-            assert!(of.next().is_none(), "a request has one span");
+            let found = matching.next().cloned();
+            assert!(matching.next().is_none(), "a request has one span");
             found.ok_or_else(|| format!("{} others", spans.len()))
         })
         .await
     }
 }
 
-/// The text of an attribute, or its integer.
-fn attribute<'a>(of: &'a Value, key: &str) -> Option<&'a str> {
-    let attributes = of["attributes"].as_array()?;
-    let value = &attributes.iter().find(|one| one["key"] == key)?["value"];
+/// Returns the value of a string or integer attribute as text.
+fn attribute<'a>(owner: &'a Value, key: &str) -> Option<&'a str> {
+    let attributes = owner["attributes"].as_array()?;
+    let value = &attributes.iter().find(|item| item["key"] == key)?["value"];
     value["stringValue"].as_str().or_else(|| value["intValue"].as_str())
 }
 
@@ -200,15 +205,15 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     let (collector, url) = Collector::start().await;
     let settings = format!("telemetry = {{ endpoint = \"{url}\", sampling_ratio = 1 }}");
     let mut cluster = TestCluster::start_as(Setup::with(&settings)).await;
-    let (leader, follower) = (cluster.leader().await, cluster.a_follower().await);
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let api = cluster.api().clone();
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     let parent = |flags: &str| format!("00-{trace}-00f067aa0ba902b7-{flags}");
 
     for (node, id) in [(leader, "at-leader"), (follower, "at-follower")] {
         let request = check(&api, node).header("x-request-id", id);
-        let answer = fetch_response(request.header("traceparent", parent("01"))).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
+        let response = fetch_response(request.header("traceparent", parent("01"))).await;
+        assert_eq!(response.status, 200, "{}", response.text());
         let span = collector.request(id).await;
         assert_eq!(span["name"], "POST /check");
         assert_eq!(
@@ -216,29 +221,30 @@ async fn spans_of_sampled_requests_reach_a_collector() {
             (Some(trace), Some(&*node.to_string()))
         );
         assert_eq!(span["parentSpanId"], "00f067aa0ba902b7");
-        let own = span["spanId"].as_str().expect("an id");
-        let parts = collector.spans("parentSpanId", own);
+        let own_id = span["spanId"].as_str().expect("an id");
+        let children = collector.spans("parentSpanId", own_id);
         let names: Vec<_> =
-            parts.iter().map(|part| part["name"].as_str().expect("a name")).collect();
+            children.iter().map(|child| child["name"].as_str().expect("a name")).collect();
         assert_eq!(names, ["queue", "commit"]);
         // The span names the leader, whichever node received the request.
-        let led = attribute(&parts[1], "tallykeep.leader_id").expect("a leader").to_owned();
-        assert_eq!(led, leader.to_string());
-        for part in &parts {
-            assert_eq!(part["traceId"], trace);
+        let leader_id =
+            attribute(&children[1], "tallykeep.leader_id").expect("a leader").to_owned();
+        assert_eq!(leader_id, leader.to_string());
+        for child in &children {
+            assert_eq!(child["traceId"], trace);
         }
     }
 
-    // A request that its client does not sample is not sampled here. One without `traceparent` is.
+    // The node respects a client's decision not to sample, but samples a request without `traceparent`.
     let unsampled = check(&api, follower).header("traceparent", parent("00"));
     fetch_response(unsampled.header("x-request-id", "unsampled")).await;
-    let own = fetch_response(check(&api, follower)).await.header("x-request-id").to_owned();
-    let span = collector.request(&own).await;
-    assert_eq!(span["traceId"], own.as_str(), "the trace begins here");
+    let own_id = fetch_response(check(&api, follower)).await.header("x-request-id").to_owned();
+    let span = collector.request(&own_id).await;
+    assert_eq!(span["traceId"], own_id.as_str(), "the trace begins here");
     assert!(span.get("parentSpanId").is_none());
     let ids = |span: &Value| attribute(span, "tallykeep.request_id").map(str::to_owned);
-    let of_checks = collector.spans("name", "POST /check");
-    assert!(of_checks.iter().filter_map(ids).all(|id| id != "unsampled"));
+    let check_spans = collector.spans("name", "POST /check");
+    assert!(check_spans.iter().filter_map(ids).all(|id| id != "unsampled"));
 
     // A node sends the spans of its last responses before it stops.
     fetch_response(check(&api, follower).header("x-request-id", "the-last")).await;

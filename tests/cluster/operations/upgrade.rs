@@ -17,16 +17,16 @@ use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 use super::exchanges::store_samples;
 use crate::support::{Cause, Load, Setup, TestCluster, run, wait_until};
 
-/// Workers of a load.
+/// The number of concurrent clients that generate load.
 const WORKERS: usize = 8;
-/// Requests that must be acknowledged between two events.
-const SOME: u64 = 500;
-/// Makes a node an old one.
+/// The number of requests that must be acknowledged between two steps of a test.
+const REQUESTS_PER_STEP: u64 = 500;
+/// This setting makes a node behave like an older build.
 const OLD: &str = "version_max = 1";
 const NEW: &str = "version_max = 2";
 
-/// Waits until every active node reports that the log may hold commands up to `version`.
-async fn all_are_at(cluster: &TestCluster, version: u64) {
+/// Waits until every active node reports that the cluster's command version is `version`.
+async fn wait_for_version(cluster: &TestCluster, version: u64) {
     for id in cluster.active() {
         wait_until(&format!("node {id} is at version {version}"), async || {
             let report = cluster.report(id).await?;
@@ -44,25 +44,26 @@ async fn restart_as(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_commands_are_used_once_every_node_knows_them_and_no_sooner() {
+async fn cluster_version_rises_only_after_every_node_is_upgraded() {
     let mut cluster = TestCluster::start_as(Setup::with(OLD)).await;
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    load.progress(SOME).await;
-    // Upgrades two of three nodes, with a downgrade in between. The third node would not know new commands.
+    load.progress(REQUESTS_PER_STEP).await;
+    // Upgrade two of the three nodes, with a downgrade in between. The version must stay at 1 because of the third
+    // node.
     for (id, from, to) in [(1, OLD, NEW), (2, OLD, NEW), (1, NEW, OLD), (1, OLD, NEW)] {
         restart_as(&mut cluster, id, from, to).await;
-        load.progress(SOME).await;
-        all_are_at(&cluster, 1).await;
+        load.progress(REQUESTS_PER_STEP).await;
+        wait_for_version(&cluster, 1).await;
     }
-    // A new node that leads respects the old one, even while that is down.
+    // An upgraded leader does not raise the version even while the old node is down.
     cluster.kill(3);
-    load.progress(SOME).await;
-    all_are_at(&cluster, 1).await;
+    load.progress(REQUESTS_PER_STEP).await;
+    wait_for_version(&cluster, 1).await;
     cluster.reconfigure(3, OLD, NEW);
     cluster.restart(3);
     cluster.wait_ready_one(3).await;
-    all_are_at(&cluster, 2).await;
-    load.progress(SOME).await;
+    wait_for_version(&cluster, 2).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
     record.verify(cluster.api(), 1, false).await;
@@ -72,25 +73,25 @@ async fn new_commands_are_used_once_every_node_knows_them_and_no_sooner() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
+async fn node_too_old_for_the_cluster_version_is_rejected() {
     let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::with(NEW) }).await;
-    all_are_at(&cluster, 2).await;
+    wait_for_version(&cluster, 2).await;
 
     // An old node with data does not start.
     cluster.terminate(3).await;
     cluster.reconfigure(3, NEW, OLD);
     let config = cluster.config(3).to_string_lossy().into_owned();
-    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("has version 2") && complaint.contains("up to 1"), "{complaint}");
+    let (code, _, stderr) = run(&["serve", "--config", &config]).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("has version 2") && stderr.contains("up to 1"), "{stderr}");
 
     // An old node without data is rejected, and the others continue.
     cluster.wipe(3);
     cluster.restart(3);
-    wait_until("a leader refuses the old node", async || {
-        let told = cluster.log(1) + &cluster.log(2);
-        let words = "a node is too old for the cluster's version: upgrade it node=3";
-        if told.contains(words) { Ok(()) } else { Err(told) }
+    wait_until("a leader rejects the old node", async || {
+        let logs = cluster.log(1) + &cluster.log(2);
+        let message = "a node is too old for the cluster's version: upgrade it node=3";
+        if logs.contains(message) { Ok(()) } else { Err(logs) }
     })
     .await;
     let api = cluster.api().clone();
@@ -105,15 +106,15 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let new = cluster.new_node(4);
     let mut arguments = vec!["members", "add", "--endpoint", api.url(1)];
     arguments.extend(new.iter().map(String::as_str));
-    let (code, _, complaint) = run(&arguments).output().await;
-    assert_eq!(code, Some(4), "{complaint}");
-    assert!(complaint.contains("node_too_old"), "{complaint}");
+    let (code, _, stderr) = run(&arguments).output().await;
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("node_too_old"), "{stderr}");
 }
 
 /// Upgrades to the build with `tests/e2e/upgrade/next.patch`, rolls back, and upgrades again, all under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the second build that tests/e2e/upgrade/run.sh makes"]
-async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
+async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     let old = env::var_os("TALLYKEEP_OLD_BIN").unwrap_or(env!("CARGO_BIN_EXE_tallykeep").into());
     let new = env::var_os("TALLYKEEP_NEXT_BIN").expect("TALLYKEEP_NEXT_BIN");
     let mut cluster = TestCluster::prepare(Setup { tokens: true, tls: true, ..Setup::default() });
@@ -122,7 +123,7 @@ async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
     }
     cluster.start_all().await;
     let version = cluster.report(1).await.unwrap()["nodes"][0]["versionMax"].as_u64().unwrap();
-    all_are_at(&cluster, version).await;
+    wait_for_version(&cluster, version).await;
     let version_max = version.to_string();
     let pinned = [("TALLYKEEP__VERSION_MAX", version_max.as_ref())];
 
@@ -149,7 +150,7 @@ async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
     {
         for id in cluster.ids() {
             println!("{round}: node {id}");
-            load.progress(SOME).await;
+            load.progress(REQUESTS_PER_STEP).await;
             cluster.terminate(id).await;
             cluster.install(id, program);
             cluster.restart_with(id, environment);
@@ -163,16 +164,16 @@ async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
             }
         }
     }
-    all_are_at(&cluster, u64::from(VERSION_MAX) + 1).await;
+    wait_for_version(&cluster, u64::from(VERSION_MAX) + 1).await;
     for id in cluster.ids() {
         // The command counts its calls, so this also shows that no rejected call was applied.
         assert_eq!(api.post(id, "/admin/next", "").await.json(), id);
     }
-    load.progress(SOME).await;
+    load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     for failure in &record.failures {
         // A client that finds its node stopped uses the next one.
-        assert!(matches!(failure.why, Cause::NotConnected | Cause::Closed), "{failure:?}");
+        assert!(matches!(failure.cause, Cause::NotConnected | Cause::Closed), "{failure:?}");
     }
     record.verify(&api, 1, true).await;
     cluster.assert_equal_state().await;
