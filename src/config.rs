@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_file_gets_the_defaults() {
+    fn a_minimal_config_file_gets_the_default_settings() {
         let settings = parse(FILE).unwrap();
         assert_eq!(settings.data, Path::new("/etc/tallykeep/data"));
         assert_eq!(
@@ -517,11 +517,15 @@ mod tests {
             "test-RateLimiter"
         );
         let stated = settings.cluster_settings(&bindings).unwrap().settings.stated;
-        assert_eq!(stated, ExplicitSettings::default(), "a default is not stated");
+        assert_eq!(
+            stated,
+            ExplicitSettings::default(),
+            "defaults do not count as explicit settings"
+        );
     }
 
     #[test]
-    fn a_full_file_is_read_whole() {
+    fn explicit_settings_are_read_from_the_config_file() {
         let head = r#"
             http_listen = "0.0.0.0:80"
             peer_listen = "0.0.0.0:81"
@@ -566,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_developers_node_is_valid() {
+    fn the_development_settings_are_valid() {
         let dev =
             |listen: &str| Settings::for_development(".tallykeep".into(), listen.parse().unwrap());
         let last = dev("127.0.0.1:65535");
@@ -581,7 +585,7 @@ mod tests {
             (settings.http_address(), settings.peer_address()),
             ("127.0.0.1:7001", "127.0.0.1:7101")
         );
-        // Guide, `RATE_LIMITS`.
+        // A development node has two example policies.
         let bindings = settings.load_bindings().unwrap();
         let policies = settings.cluster_settings(&bindings).unwrap().settings.policies.into_iter();
         let policies: Vec<_> = policies.map(|set| (set.type_, set.limits.unwrap())).collect();
@@ -590,8 +594,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_named() {
-        for (more, named) in [
+    fn an_invalid_setting_is_named_in_the_error() {
+        for (more, expected) in [
             ("retenion = \"30d\"", "retenion"),
             ("retention = \"999ms\"", "retention"),
             ("retention = \"11years\"", "retention"),
@@ -645,7 +649,7 @@ mod tests {
             ("tls = { clients = { certificate = \"a\", key = \"b\", ca = \"c\" } }", "ca"),
         ] {
             let message = rejection(more);
-            assert!(message.contains(named), "{more}: {message}");
+            assert!(message.contains(expected), "{more}: {message}");
         }
         let witnesses = r#"{ url = "u", key = "k" },"#.repeat(9);
         let message = rejection(&format!("ledger.witnesses = [{witnesses}]"));
@@ -654,7 +658,7 @@ mod tests {
 
     #[test]
     fn conflicting_nodes_are_rejected() {
-        for (from, to, named) in [
+        for (from, to, expected) in [
             ("id = 2\n        data", "id = 3\n        data", "id 3 is not listed in [[nodes]]"),
             ("id = 1", "id = 2", "two nodes have the id 2"),
             ("id = 1", "id = 0", "at least 1"),
@@ -665,7 +669,7 @@ mod tests {
             let text = FILE.replace(from, to);
             assert_ne!(text, FILE);
             let message = parse(&text).unwrap_err();
-            assert!(message.contains(named), "{to}: {message}");
+            assert!(message.contains(expected), "{to}: {message}");
         }
         let many = (3..=8)
             .map(|id| format!("[[nodes]]\nid = {id}\nhttp = \"a:{id}\"\npeer = \"b:{id}\"\n"));
@@ -674,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_its_file() {
+    fn a_config_error_names_its_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.toml");
         let missing = Settings::load(&path, Overrides::default()).unwrap_err().to_string();

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_in_exactly_one_group() {
+    fn every_command_is_in_exactly_one_help_group() {
         let parser = build_parser();
         let mut commands: Vec<_> = parser.get_subcommands().map(clap::Command::get_name).collect();
         let mut grouped = help::GROUPS.map(|(_, names)| names).concat();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_is_either_a_drill_or_a_successor() {
+    fn restore_requires_exactly_one_of_the_drill_and_successor_options() {
         let parses = |line: String| build_parser().try_get_matches_from(line.split(' ')).is_ok();
         for command in ["tallykeep restore b --config c", "tallykeep init --restore b"] {
             let options = ["", " --drill", " --successor", " --drill --successor"];

@@ -145,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn items_are_left_as_they_stand() {
+    fn batch_parsing_preserves_the_raw_text_of_each_item() {
         let body = r#" { "ch\u0065cks" : [ {"a": 1.0 ,"a":[]} , 7,null ,"x" ] } "#;
         assert_eq!(texts(body), [r#"{"a": 1.0 ,"a":[]}"#, "7", "null", r#""x""#]);
     }
 
     #[test]
     fn an_invalid_batch_is_rejected_with_a_reason() {
-        let of = |items: usize| format!(r#"{{"checks":[{}0]}}"#, "0,".repeat(items - 1));
-        assert_eq!(texts(&of(BATCH_ITEMS_MAX)).len(), BATCH_ITEMS_MAX);
-        let long = of(BATCH_ITEMS_MAX + 1);
+        let batch_of = |items: usize| format!(r#"{{"checks":[{}0]}}"#, "0,".repeat(items - 1));
+        assert_eq!(texts(&batch_of(BATCH_ITEMS_MAX)).len(), BATCH_ITEMS_MAX);
+        let long = batch_of(BATCH_ITEMS_MAX + 1);
         for (body, code, part) in [
             (r#"{"checks":[{}]"#, "malformed_json", "EOF"),
             (r#"{"checks":[{}]} x"#, "malformed_json", "trailing"),

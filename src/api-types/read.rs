@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_a_check_does_not_have_are_ignored() {
+    fn unknown_fields_of_a_check_are_ignored() {
         let body =
             br#" {"identifier":"\u00e9\/","config":{"requests":100,"windowMs":60000,"x":[1]},
             "type":"wix","more":{"a":[{}]}} "#;
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bounds_themselves_are_allowed() {
+    fn a_check_accepts_values_at_their_minimum_and_maximum() {
         let name = "é".repeat(NAME_BYTES_MAX / 2);
         for (requests, window_ms) in [(0, WINDOW_MS_MIN), (REQUESTS_MAX, WINDOW_MS_MAX)] {
             let config = format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_malformed() {
+    fn a_body_that_is_not_a_json_object_is_malformed() {
         for (body, part) in [
             ("", "empty"),
             ("null", "does not begin"),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_field_and_what_was_expected() {
+    fn a_parse_error_names_the_field_and_the_expected_value() {
         let long = format!(r#"{{"identifier":"{}"}}"#, "x".repeat(513));
         for (body, part) in [
             ("{}", "missing field `identifier`"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_json_integers_within_the_bounds_are_numbers() {
+    fn numeric_fields_accept_only_integers_within_their_bounds() {
         let read = |requests: &str, window_ms: &str| {
             parse_strict::<Limit>(
                 format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#).as_bytes(),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_is_exact_has_no_other_fields() {
+    fn strict_parsing_rejects_unknown_fields() {
         let policy: NewPolicy = parse_strict(br#"{"limits":{"requests":5,"windowMs":1}}"#).unwrap();
         assert_eq!(policy.limits, Limit::new(5, 1).into());
         for body in [

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_name_that_a_node_writes_is_a_backup() {
+    fn only_canonical_backup_file_names_are_parsed() {
         let cluster = sanitize_cluster("eu/prod_1");
         let name = Name { cluster, time_ms: 86_400_007, incarnation: 255, applied: 47, node: 2 };
         let text = format!("eu-prod-1_19700102T000000.007Z_{}ff_47_node2.tar", "0".repeat(30));

@@ -109,7 +109,7 @@ mod tests {
     const OWN: (u128, u64) = (7, 1);
 
     /// A backup directory. Backups and copies are identified by their times.
-    struct Folder {
+    struct BackupDirectory {
         dir: TempDir,
         backups: Backups,
     }
@@ -122,7 +122,7 @@ mod tests {
         name(time_ms).copy_name(&"0".repeat(64))
     }
 
-    impl Folder {
+    impl BackupDirectory {
         fn new() -> Self {
             let dir = TempDir::new().unwrap();
             fs::create_dir(dir.path().join("files")).unwrap();
@@ -139,7 +139,7 @@ mod tests {
             self.dir.path().join("files").join(copy_name(time_ms))
         }
 
-        /// Writes a backup that needs its own copy and the one of the time `shared_ms`.
+        /// Writes a backup that refers to two shared files: its own, and that of the backup made at `shared_ms`.
         fn write(&self, time_ms: u64, shared_ms: u64, format: u32) {
             let files = [time_ms, shared_ms].map(|time_ms| {
                 json!({"name": "a.sst", "bytes": 4, "shared": {"name": copy_name(time_ms), "sha256": ""}})
@@ -165,51 +165,51 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn broken_backups_are_reported_and_displace_no_intact_one() {
-        let folder = Folder::new();
+    async fn pruning_reports_broken_backups_and_does_not_count_them_as_kept() {
+        let directory = BackupDirectory::new();
         for (time_ms, shared_ms) in [(1, 1), (2, 2), (3, 3), (4, 4), (5, 4), (6, 6)] {
-            folder.write(time_ms, shared_ms, FORMAT);
+            directory.write(time_ms, shared_ms, FORMAT);
         }
-        fs::remove_file(folder.copy(4)).unwrap();
-        fs::write(folder.copy(6), "cut").unwrap();
-        assert_eq!(folder.prune().await, [vec![2, 3, 4, 5, 6], vec![2, 3, 5, 6], vec![4, 5, 6]]);
-        folder.write(7, 3, FORMAT);
-        assert_eq!(folder.prune().await, [vec![3, 4, 5, 6, 7], vec![3, 5, 6, 7], vec![4, 5, 6]]);
-        folder.write(8, 8, FORMAT);
-        assert_eq!(folder.prune().await, [vec![7, 8], vec![3, 7, 8], vec![]]);
+        fs::remove_file(directory.copy(4)).unwrap();
+        fs::write(directory.copy(6), "cut").unwrap();
+        assert_eq!(directory.prune().await, [vec![2, 3, 4, 5, 6], vec![2, 3, 5, 6], vec![4, 5, 6]]);
+        directory.write(7, 3, FORMAT);
+        assert_eq!(directory.prune().await, [vec![3, 4, 5, 6, 7], vec![3, 5, 6, 7], vec![4, 5, 6]]);
+        directory.write(8, 8, FORMAT);
+        assert_eq!(directory.prune().await, [vec![7, 8], vec![3, 7, 8], vec![]]);
     }
 
     #[tokio::test]
     async fn a_single_backup_is_removed_only_if_a_newer_one_is_intact() {
-        let folder = Folder::new();
-        (1..=5).for_each(|time_ms| folder.write(time_ms, time_ms, FORMAT));
-        [1, 2, 5].into_iter().for_each(|time_ms| fs::remove_file(folder.copy(time_ms)).unwrap());
+        let directory = BackupDirectory::new();
+        (1..=5).for_each(|time_ms| directory.write(time_ms, time_ms, FORMAT));
+        [1, 2, 5].into_iter().for_each(|time_ms| fs::remove_file(directory.copy(time_ms)).unwrap());
         for (oldest, first_kept) in [(1, 2), (2, 3), (3, 4), (4, 4)] {
-            folder.backups.prune(OWN, 1, Some(&name(oldest)), &[]).await.unwrap();
-            let kept = Vec::from_iter((1..=5).filter(|ms| folder.tar(*ms).exists()));
+            directory.backups.prune(OWN, 1, Some(&name(oldest)), &[]).await.unwrap();
+            let kept = Vec::from_iter((1..=5).filter(|ms| directory.tar(*ms).exists()));
             assert_eq!(kept, Vec::from_iter(first_kept..=5));
         }
     }
 
     #[tokio::test]
-    async fn a_backup_that_is_not_understood_stays_with_the_copies_that_it_may_need() {
-        let faults: [fn(&Folder); 2] = [
-            |folder| folder.write(2, 1, FORMAT + 1),
-            |folder| fs::write(folder.tar(2), "not a tar file").unwrap(),
+    async fn pruning_keeps_an_unreadable_backup_and_the_files_it_may_need() {
+        let faults: [fn(&BackupDirectory); 2] = [
+            |directory| directory.write(2, 1, FORMAT + 1),
+            |directory| fs::write(directory.tar(2), "not a tar file").unwrap(),
         ];
         for fault in faults {
-            let folder = Folder::new();
-            (1..=5).for_each(|time_ms| folder.write(time_ms, time_ms, FORMAT));
-            fault(&folder);
-            assert_eq!(folder.prune().await, [vec![2, 4, 5], vec![1, 2, 4, 5], vec![2]]);
-            fs::remove_file(folder.tar(2)).unwrap();
-            assert_eq!(folder.prune().await, [vec![4, 5], vec![4, 5], vec![]]);
+            let directory = BackupDirectory::new();
+            (1..=5).for_each(|time_ms| directory.write(time_ms, time_ms, FORMAT));
+            fault(&directory);
+            assert_eq!(directory.prune().await, [vec![2, 4, 5], vec![1, 2, 4, 5], vec![2]]);
+            fs::remove_file(directory.tar(2)).unwrap();
+            assert_eq!(directory.prune().await, [vec![4, 5], vec![4, 5], vec![]]);
         }
     }
 
     #[tokio::test]
-    async fn only_the_unused_copies_of_the_own_incarnation_are_removed() {
-        let folder = Folder::new();
+    async fn pruning_removes_only_unused_files_of_its_own_incarnation() {
+        let directory = BackupDirectory::new();
         let other = Name { incarnation: 8, ..name(1) };
         let writer = Name { node: 2, ..name(1) };
         let foreign = [
@@ -220,11 +220,11 @@ mod tests {
             format!("files/{}.zst", copy_name(1)),
             format!("files/{}index", name(1).copy_prefix()),
         ];
-        let foreign = foreign.map(|file| folder.dir.path().join(file));
-        let unfinished = folder.copy(1).with_extension("partial");
+        let foreign = foreign.map(|file| directory.dir.path().join(file));
+        let unfinished = directory.copy(1).with_extension("partial");
         foreign.iter().chain([&unfinished]).for_each(|path| fs::write(path, "").unwrap());
-        (2..=4).for_each(|time_ms| folder.write(time_ms, time_ms, FORMAT));
-        assert_eq!(folder.prune().await, [vec![3, 4], vec![3, 4], vec![]]);
+        (2..=4).for_each(|time_ms| directory.write(time_ms, time_ms, FORMAT));
+        assert_eq!(directory.prune().await, [vec![3, 4], vec![3, 4], vec![]]);
         assert_eq!(foreign.iter().find(|path| !path.exists()), None);
         assert!(!unfinished.exists());
     }

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn each_period_needs_a_backup_whatever_the_clock_said_before() {
+    fn each_interval_needs_a_backup_even_after_the_clock_is_set_back() {
         let is_met = |made, now| {
             let own = Listing { verified: vec![name(made, 1)], partial: vec![name(now, 1)] };
             SCHEDULE.has_current_backup(&own, now * HOUR_MS)
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_backup_is_left_to_its_writer_for_a_while() {
+    fn a_partial_backup_of_a_peer_is_abandoned_only_after_a_timeout() {
         let own = Listing {
             verified: vec![name(0, 1), name(6, 2), name(12, 3)],
             partial: vec![name(18, 2)],

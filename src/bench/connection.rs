@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn heads() {
+    fn response_headers_are_parsed_once_they_are_complete() {
         let text = "HTTP/1.1 429 Too Many Requests\r\nContent-Length: 5\r\nretry-after: 1\r\n\r\n";
         let len = text.len();
         let expected = Head { status: 429, is_last: false, head_len: len, total_len: len + 5 };
@@ -195,9 +195,9 @@ mod tests {
         }
     }
 
-    /// Connects to a fake node that sends one of `answers` per request, in the given chunks, and then closes the
+    /// Connects to a fake node that sends one of `responses` per request, in the given chunks, and then closes the
     /// connection.
-    async fn node(responses: &'static [&'static [&'static str]]) -> Connection {
+    async fn connect_to_fake_node(responses: &'static [&'static [&'static str]]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -218,7 +218,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunked_responses_are_read_in_order() {
-        let mut connection = node(&[
+        let mut connection = connect_to_fake_node(&[
             &["HTTP/1.1 200 OK\r\ncon", "tent-length: 6\r\n\r", "\nfo", "obar"],
             &["HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"],
         ])
@@ -231,14 +231,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_truncated_response_is_lost() {
-        let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nfoo"]]).await;
+    async fn a_truncated_response_counts_as_a_lost_connection() {
+        let mut connection =
+            connect_to_fake_node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nfoo"]]).await;
         assert!(matches!(connection.send_request(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 
     #[tokio::test]
     async fn a_response_longer_than_its_content_length_is_malformed() {
-        let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nfoo"]]).await;
+        let mut connection =
+            connect_to_fake_node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nfoo"]]).await;
         assert!(matches!(
             connection.send_request(b"ping").await,
             Err(ConnectionError::Malformed(_))

@@ -73,12 +73,12 @@ mod tests {
     }
 
     #[test]
-    fn sequential_goes_around() {
+    fn sequential_keys_wrap_around() {
         assert_eq!(sample(Distribution::Sequential, 3, 7), [0, 1, 2, 0, 1, 2, 0]);
     }
 
     #[test]
-    fn one_key_is_always_the_same() {
+    fn every_distribution_over_a_single_key_returns_that_key() {
         for distribution in [Distribution::Uniform, Distribution::Zipf, Distribution::Sequential] {
             assert_eq!(sample(distribution, 1, 100), [0; 100]);
         }

@@ -22,6 +22,9 @@ mod pace;
 mod plan;
 mod request;
 mod response;
+#[cfg(test)]
+#[path = "../../tests/support/seeded.rs"]
+mod seeded;
 mod summary;
 
 use std::num::NonZeroU64;
@@ -218,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_a_run() {
+    fn a_benchmark_ends_after_its_duration_or_request_count() {
         let plan = |text| args(text).unwrap().to_plan();
         let usual = plan("");
         assert_eq!((usual.warm_up, usual.end), (WARM_UP, End::After(DURATION)));
@@ -232,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_bounded() {
+    fn invalid_benchmark_arguments_are_rejected() {
         for wrong in [
             "--requests-total 5 --duration 1s",
             "--requests-total 5 --warm-up 1s",

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mix_is_weights_by_name() {
+    fn an_operation_mix_is_parsed_from_named_weights() {
         let mix: Mix = "query=5,check=80".parse().unwrap();
         assert_eq!(mix, Mix { weights: [80, 0, 5] });
         for wrong in
@@ -91,7 +91,7 @@ mod tests {
             counts[mix.choose(&mut rng) as usize] += 1;
         }
         for (count, expected) in counts.into_iter().zip([80_000, 15_000, 5_000]) {
-            // Five standard deviations are at most 632.
+            // The tolerance is just over five standard deviations, which are at most 632.
             assert!((count - expected).abs() < 650, "{counts:?}");
         }
     }

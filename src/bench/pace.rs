@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_open_loop_hands_out_each_request_once_and_ends() {
+    async fn the_open_loop_pacer_schedules_each_request_exactly_once() {
         let plan = Plan {
             rate: NonZeroU64::new(100_000),
             warm_up: Duration::ZERO,

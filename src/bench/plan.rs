@@ -96,25 +96,25 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_due_evenly() {
+    fn requests_are_scheduled_at_even_intervals() {
         let plan = open(4, Duration::ZERO, End::Requests(10));
         let due: Vec<_> = (0..4).map(|index| plan.due_time(index).unwrap().as_millis()).collect();
         assert_eq!(due, [0, 250, 500, 750]);
         let by = |ms| plan.due_count(Duration::from_millis(ms));
         assert_eq!([by(0), by(249), by(250), by(251)], [Some(1), Some(1), Some(2), Some(2)]);
-        assert_eq!(by(60_000), Some(10), "and no more than there are");
+        assert_eq!(by(60_000), Some(10), "the count is capped at the total");
     }
 
     #[test]
-    fn a_schedule_ends_with_its_time() {
+    fn a_timed_benchmark_ends_after_its_warm_up_and_duration() {
         let (warm_up, duration) = (Duration::from_millis(500), Duration::from_secs(2));
         let plan = open(10, warm_up, End::After(duration));
-        // At 0, 100, … 2,400 ms.
+        // Requests are due at 0, 100, … 2,400 ms.
         assert_eq!(plan.total_requests(), 25);
         assert!(!plan.is_over(24, Duration::from_millis(2_500)));
         assert!(plan.is_over(25, Duration::from_millis(2_400)));
         assert!(plan.is_over(3, Duration::from_millis(2_500) + BENCH_GRACE));
-        // Five of them are due in the warm-up.
+        // The five requests of the warm-up do not count as unsent.
         assert_eq!(
             [plan.unsent_count(25), plan.unsent_count(20), plan.unsent_count(2)],
             [0, 5, 20]
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_has_no_schedule() {
+    fn a_closed_loop_benchmark_has_no_due_times() {
         let plan = Plan { rate: None, warm_up: Duration::ZERO, end: End::Requests(3) };
         assert_eq!((plan.due_time(1), plan.due_count(Duration::from_secs(1))), (None, None));
         assert!(!plan.is_over(2, Duration::from_secs(9)) && plan.is_over(3, Duration::ZERO));
@@ -134,9 +134,11 @@ mod tests {
     }
 
     proptest! {
-        /// Up to where the time saturates: 2^34 s are 544 years.
+        #![proptest_config(crate::seeded::config())]
+
+        /// The index stays below 2^34 (544 years at one request per second), so the due time does not saturate.
         #[test]
-        fn a_request_is_due_when_its_time_has_come(rate in 1..2_000_000u64, index in 0..1u64 << 34) {
+        fn the_count_of_due_requests_agrees_with_their_due_times(rate in 1..2_000_000u64, index in 0..1u64 << 34) {
             let plan = open(rate, Duration::ZERO, End::Requests(u64::MAX));
             let due = plan.due_time(index).unwrap();
             prop_assert!(plan.due_count(due).unwrap() > index);

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unexpected_status_or_shape_is_invalid() {
+    fn a_response_with_an_unexpected_status_or_body_is_invalid() {
         for (operation, status, body) in [
             (Check, 429, ALLOWED),
             (Check, 200, DENIED),

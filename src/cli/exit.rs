@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_and_the_operators_page_list_every_code() {
+    fn the_help_and_the_manual_list_every_exit_code() {
         let page = include_str!("../../docs/reference/exit-codes.md");
         for code in [DONE, FAILED, USAGE, UNREACHABLE, REJECTED] {
             assert!(HELP.lines().any(|line| line.starts_with(&format!("  {code}  "))), "{code}");

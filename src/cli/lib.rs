@@ -11,6 +11,9 @@ pub mod exit;
 mod limits;
 mod nodes;
 mod pages;
+#[cfg(test)]
+#[path = "../../tests/support/seeded.rs"]
+mod seeded;
 mod target;
 mod terminal;
 mod time;

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_bounded() {
+    fn an_invalid_timeout_option_is_rejected() {
         assert_eq!(parse_timeout("1500ms"), Ok(Duration::from_millis(1500)));
         for wrong in ["0s", "2days", "soon"] {
             assert!(parse_timeout(wrong).is_err(), "{wrong}");

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_where_its_columns_end() {
+    fn text_is_truncated_by_display_width() {
         assert_eq!(truncate("abcdef", 6), "abcdef");
         assert_eq!(truncate("abcdefg", 6), "abcde…");
         assert_eq!(truncate("日本語日本", 6), "日本…");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_under_each_other_in_every_script() {
+    fn table_columns_stay_aligned_with_wide_characters() {
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
         let mut table = Table::default();
         assert_eq!(

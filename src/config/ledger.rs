@@ -98,27 +98,28 @@ mod tests {
 
     #[test]
     fn an_invalid_witness_is_rejected() {
-        let one = |url: &str, key: String| WitnessSettings { url: url.to_owned(), key };
-        let good = |name: &str, seed| one("http://w/prefix/", key(name, seed, KeyKind::Cosigner));
-        let at = |url| vec![WitnessSettings { url: String::from(url), ..good("w", 1) }];
+        let witness = |url: &str, key: String| WitnessSettings { url: url.to_owned(), key };
+        let good =
+            |name: &str, seed| witness("http://w/prefix/", key(name, seed, KeyKind::Cosigner));
+        let with_url = |url| vec![WitnessSettings { url: String::from(url), ..good("w", 1) }];
         let count = |witnesses| {
             LedgerSettings { witnesses, ..crate::config::defaults() }
                 .build_witnesses("prod")
                 .map(|all| all.len())
         };
         assert_eq!(count(vec![good("a", 1), good("b", 2)]), Ok(2));
-        for (witnesses, named) in [
+        for (witnesses, expected) in [
             (vec![good("a", 1), good("a", 2)], "twice"),
             (vec![good("a", 1), good("b", 1)], "twice"),
             (vec![good("prod/node1", 1)], "name of a node"),
             (vec![good("a b", 1)], "key"),
-            (vec![one("http://w", key("w", 1, KeyKind::Log))], "key"),
-            (at("w.example"), "url"),
-            (at("file:///w"), "url"),
-            (at("http://user:secret@w"), "url"),
+            (vec![witness("http://w", key("w", 1, KeyKind::Log))], "key"),
+            (with_url("w.example"), "url"),
+            (with_url("file:///w"), "url"),
+            (with_url("http://user:secret@w"), "url"),
         ] {
-            let said = count(witnesses).unwrap_err();
-            assert!(said.contains(named), "{said}");
+            let error = count(witnesses).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_fit_the_documented_memory_and_do_not_grow() {
+    fn default_memory_sizes_fit_the_documented_limit_and_do_not_grow() {
         let defaults = MemoryPlan::fit_to_limit(&settings(), None);
         assert_eq!(defaults.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
         assert_eq!(defaults.budgets, Budgets::default());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_limit_is_used_but_not_exceeded() {
+    fn the_memory_plan_fills_a_lower_limit_without_exceeding_it() {
         for mib in 176..1024 {
             let used_mib = within_mib(&settings(), mib).total_bytes().div_ceil(MIB as u64) as usize;
             assert!((mib - 16..=mib).contains(&used_mib), "{used_mib} of {mib} MiB");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_size_is_kept_and_the_others_shrink() {
+    fn an_explicit_cache_size_is_kept_and_the_other_caches_shrink() {
         let mut stated = settings();
         stated.storage.limiter_cache_bytes = Some(700 * MIB);
         let memory = within_mib(&stated, 1024);

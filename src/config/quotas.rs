@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn each_binding_has_a_quota_and_the_record_is_exempt() {
+    fn each_binding_has_a_quota_and_the_admin_log_is_exempt() {
         let bindings = Bindings::default_for("test");
         let [limiter, audit] = [
             bindings.default_binding(Class::RateLimiter),

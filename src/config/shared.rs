@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_node_gets_what_is_neither_a_default_nor_about_this_machine() {
+    fn settings_shared_with_a_new_node_omit_defaults_and_local_values() {
         let own = r#"
             cluster = "prod"
             id = 1

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_can_reach_without_tls_or_tokens_is_exposed() {
+    fn public_listeners_without_tls_or_tokens_are_reported_as_exposed() {
         let exposed = |text: &str| {
             let settings = settings(text);
             let show =
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_with_certificates_need_a_name_that_can_stand_in_them() {
+    fn peer_tls_requires_a_cluster_name_that_is_a_valid_dns_name() {
         let peers = "[tls.peers]\nca = \"c\"\ncertificate = \"a\"\nkey = \"b\"";
         let tls = settings(peers).tls;
         for good in ["local", "eu-1.production", "black_box", "Wix"] {

@@ -229,8 +229,8 @@ fn check_class(
 mod tests {
     use super::*;
 
-    /// Guide, "wrangler.toml Configuration", both of its parts.
-    const GUIDE: &str = r#"
+    /// A typical wrangler.toml, with top-level bindings and a production environment.
+    const EXAMPLE: &str = r#"
         # Durable Objects bindings
         [[durable_objects.bindings]]
         name = "RATE_LIMITER"
@@ -299,18 +299,18 @@ mod tests {
     }
 
     #[test]
-    fn the_guides_file_is_read_as_it_stands() {
+    fn wrangler_bindings_are_read_for_the_top_level_and_an_environment() {
         let top = pairs([
             ("RATE_LIMITER", "wix-gamma-integration-RateLimiter"),
             ("AUDIT_LOGGER", "wix-gamma-integration-AuditLogger"),
         ]);
-        assert_eq!(keys(GUIDE, None), top);
+        assert_eq!(keys(EXAMPLE, None), top);
         let production = pairs([
             ("RATE_LIMITER", "wix-gamma-integration-prod-RateLimiter"),
             ("AUDIT_LOGGER", "wix-gamma-integration-prod-AuditLogger"),
         ]);
-        assert_eq!(keys(GUIDE, Some("production")), production);
-        let bindings = parse(GUIDE, None).unwrap();
+        assert_eq!(keys(EXAMPLE, Some("production")), production);
+        let bindings = parse(EXAMPLE, None).unwrap();
         let default = Bindings::default_for("wix-gamma-integration");
         for (one, other) in bindings.iter().zip(default.iter()) {
             assert_eq!(one.namespace.id(), other.namespace.id());
@@ -319,14 +319,14 @@ mod tests {
     }
 
     #[test]
-    fn a_class_without_a_script_name_is_the_files_own() {
+    fn a_binding_without_a_script_name_uses_the_name_of_the_worker() {
         let text = own(MIGRATIONS);
         let top = pairs([("LIMITS", "gate-RateLimiter"), ("LOG", "gate-AuditLogger")]);
         assert_eq!(keys(&text, None), top);
     }
 
     #[test]
-    fn an_environment_is_a_script_of_its_own() {
+    fn each_wrangler_environment_has_its_own_script_name() {
         let staging = r#"
             [env.staging]
             durable_objects.bindings = [{ name = "LIMITS", class_name = "RateLimiter" }]
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_roots_bindings_are_the_guides_if_they_are_there() {
+    fn the_default_binding_prefers_the_conventional_name() {
         let text = r#"
             name = "gate"
             [durable_objects]
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_must_be_there_after_all_migrations() {
+    fn a_bound_class_must_exist_after_all_migrations() {
         assert!(rejection(&own(""), None).contains("neither migrations nor exports"));
         let deleted = own(&format!(
             "{MIGRATIONS}[[migrations]]\ntag = \"v2\"\ndeleted_classes = [\"AuditLogger\"]"
@@ -388,12 +388,12 @@ mod tests {
             renamed_classes = [{ from = "Limiter", to = "RateLimiter" }]
             "#);
         assert_eq!(keys(&back, None).len(), 2);
-        let guide = format!("{GUIDE}\n[[migrations]]\ndeleted_classes = [\"AuditLogger\"]");
-        assert!(rejection(&guide, None).contains("migration 2 deletes"));
+        let example = format!("{EXAMPLE}\n[[migrations]]\ndeleted_classes = [\"AuditLogger\"]");
+        assert!(rejection(&example, None).contains("migration 2 deletes"));
     }
 
     #[test]
-    fn json_with_comments_and_exports_is_read_and_other_classes_are_left_out() {
+    fn wrangler_jsonc_is_parsed_and_unsupported_classes_are_skipped() {
         let text = r#"// wrangler.jsonc
             {
               "name": "gate", /* deployed */
@@ -432,7 +432,7 @@ mod tests {
         let text = format!("name = \"gate\"{RATELIMITS}{staging}[env.empty]");
         assert_eq!(keys(&text, None), defaults("gate"));
         assert_eq!(keys(&text, Some("staging")), defaults("gate-staging"));
-        // As in wrangler, they are not inherited.
+        // As in wrangler, an environment does not inherit `ratelimits`.
         assert!(rejection(&text, Some("empty")).contains("does not inherit"));
         let jsonc = r#"// wrangler.jsonc
             { "name": "gate", "ratelimits": [
@@ -445,9 +445,9 @@ mod tests {
     }
 
     #[test]
-    fn ratelimits_add_only_the_classes_that_are_missing() {
-        // The guide's file has no name, and needs none.
-        for text in [own(MIGRATIONS), GUIDE.to_owned()] {
+    fn wrangler_ratelimits_add_default_bindings_only_for_missing_classes() {
+        // `EXAMPLE` has no script name. It needs none, because it already binds both classes.
+        for text in [own(MIGRATIONS), EXAMPLE.to_owned()] {
             assert_eq!(keys(&format!("{text}{RATELIMITS}"), None), keys(&text, None));
         }
         let text = own(&format!("{MIGRATIONS}{RATELIMITS}")).replace("RateLimiter", "Counter");
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_files_are_rejected() {
+    fn invalid_wrangler_files_are_rejected() {
         assert!(rejection("name = ", None).contains("TOML"));
         assert!(rejection("name = \"gate\"", None).contains("no durable_objects.bindings"));
         let one = r#"[[durable_objects.bindings]]

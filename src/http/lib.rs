@@ -19,6 +19,9 @@ mod middleware;
 mod openapi;
 mod routes;
 mod routing;
+#[cfg(test)]
+#[path = "../../tests/support/seeded.rs"]
+mod seeded;
 mod serve;
 #[cfg(test)]
 mod tests;

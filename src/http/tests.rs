@@ -108,7 +108,7 @@ async fn send_to(api: Arc<Api>, method: Method, path: &str, body: Body) -> Respo
     dispatcher(api)(target, request).await
 }
 
-/// Asserts that a response is a complete problem with this status and code.
+/// Asserts that a response is a complete problem details document with this status and code.
 async fn assert_problem(response: Response, status: u16, code: &str) {
     assert_eq!(header(&response, "content-type"), "application/problem+json");
     assert_eq!(response.status(), status);
@@ -145,7 +145,7 @@ async fn a_path_without_a_route_is_404() {
     }
     let export = send_request(Method::GET, "/do/RATE_LIMITER/name/a/export", "").await;
     assert_problem(export, 404, "not_found").await;
-    // This is the same for other methods.
+    // These paths return 404 for other methods too.
     for (method, path) in [
         (Method::GET, "/do/RATE_LIMITER/name/a/log"),
         (Method::GET, "/do/RATE_LIMITER/name/a/log/batch"),
@@ -160,11 +160,11 @@ async fn a_path_without_a_route_is_404() {
 }
 
 #[tokio::test]
-async fn a_name_or_an_id_that_cannot_be_is_400() {
+async fn an_invalid_object_name_or_id_returns_400() {
     let other = Namespace::new("other-RateLimiter");
     let foreign = other.format_id(other.object("a").id);
     let long = "x".repeat(OBJECT_NAME_BYTES_MAX + 1);
-    for (which, code) in [
+    for (object_path, code) in [
         ("name/%zz", "invalid_parameter"),
         ("name/%FF", "invalid_parameter"),
         (&format!("name/{long}"), "invalid_parameter"),
@@ -172,7 +172,7 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
         (&format!("id/{}", "g".repeat(64)), "invalid_parameter"),
         (&format!("id/{foreign}"), "foreign_id"),
     ] {
-        let path = format!("/do/RATE_LIMITER/{which}/check");
+        let path = format!("/do/RATE_LIMITER/{object_path}/check");
         assert_problem(send_request(Method::POST, &path, "{}").await, 400, code).await;
     }
 }
@@ -242,7 +242,7 @@ async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecoda
 }
 
 #[tokio::test]
-async fn only_the_routes_of_the_guide_and_the_probes_ignore_an_unknown_parameter() {
+async fn only_check_reset_and_health_probes_ignore_unknown_parameters() {
     with_api(async |api| {
         for (route, _) in documented_routes() {
             if ["/check", "/reset", "/healthz", "/readyz"].contains(&route.path) {
@@ -262,7 +262,7 @@ async fn only_the_routes_of_the_guide_and_the_probes_ignore_an_unknown_parameter
 }
 
 #[tokio::test]
-async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
+async fn a_node_stops_when_its_proposal_tasks_end() {
     let dir = tempfile::tempdir().unwrap();
     let node = isolated_node(dir.path()).await;
     let mut proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());
@@ -273,7 +273,7 @@ async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
 }
 
 #[tokio::test]
-async fn a_process_that_lives_says_so_though_it_is_not_ready() {
+async fn healthz_succeeds_while_readyz_reports_no_leader() {
     let alive = send_request(Method::GET, "/healthz", "").await;
     assert_eq!(header(&alive, "content-type"), "application/json");
     assert_eq!(text(alive).await, r#"{"status":"ok"}"#);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_the_reserve_leaves() {
+    fn the_connection_limit_leaves_a_reserve_of_file_descriptors() {
         assert_eq!(max_connections(None), CLIENT_CONNECTIONS_MAX);
         assert_eq!(max_connections(Some(1 << 20)), CLIENT_CONNECTIONS_MAX);
         assert_eq!(max_connections(Some(4096)), 4096 - DESCRIPTORS_RESERVED);

@@ -44,10 +44,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_burst_of_clients_is_connected_before_any_is_accepted() {
+    async fn the_listen_backlog_queues_a_burst_of_connections() {
         // The system may have a lower limit than our backlog.
-        let most = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-        let burst = most.trim().parse::<usize>().unwrap().min(512);
+        let somaxconn = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let burst = somaxconn.trim().parse::<usize>().unwrap().min(512);
         let listener = listen("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let clients: Vec<_> = (0..burst)

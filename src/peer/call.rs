@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "two calls have the kind 7")]
-    fn two_calls_cannot_share_a_kind() {
+    fn registering_two_calls_with_the_same_kind_panics() {
         let mut router = Router::default();
         for name in ["ONE", "OTHER"] {
             router.register(Call::<(), ()>::new(name, 7), &(), async |(), _, ()| Ok(()));

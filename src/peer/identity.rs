@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_gets_its_incarnation_lets_go_of_others() {
+    async fn learning_the_incarnation_invalidates_connections_to_other_incarnations() {
         let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
         let node = Identity::new("c", 1, None);
         let (stranger, own) = (Identity::new("c", 2, old).build_hello(1), node.build_hello(2));
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_two_processes_of_one_node_only_the_later_is_accepted() {
+    async fn only_the_later_of_two_processes_with_the_same_node_id_is_accepted() {
         let node = started(1, 1);
         let (earlier, later) = (started(2, 7), started(2, 8));
         let (greeting, own) = (earlier.build_hello(1), node.build_hello(2));
@@ -517,34 +517,34 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_removed_node_is_rejected_in_both_directions_and_learns_why() {
-        let (node, gone) = (started(1, 1), started(2, 1));
-        let (hello, own) = (gone.build_hello(1), node.build_hello(2));
+        let (node, removed) = (started(1, 1), started(2, 1));
+        let (hello, own) = (removed.build_hello(1), node.build_hello(2));
         let stale = || timeout(CALL_INTERVAL_MAX, node.wait_until_link_stale(&own, None));
         stale().await.unwrap_err();
         node.set_removed([2].into());
         stale().await.unwrap();
 
-        let why = gone.accept_welcome(&hello, node.accept_hello(&hello)).unwrap_err();
+        let why = removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap_err();
         assert_eq!(
-            (why.as_str(), gone.is_removed(2)),
+            (why.as_str(), removed.is_removed(2)),
             ("node 2 was removed from cluster \"c\"", true)
         );
         assert!(node.accept_hello(&Identity::new("c", 2, None).build_hello(1)).is_err(), "wiped");
         assert!(node.accept_hello(&started(9, 1).build_hello(1)).is_ok(), "an unknown id");
 
         assert!(node.accept_welcome(&own, Ok(None)).is_err());
-        let lie = HelloRejection { is_removed: true, ..String::new().into() };
-        node.accept_welcome(&own, Err(lie)).unwrap_err();
+        let false_rejection = HelloRejection { is_removed: true, ..String::new().into() };
+        node.accept_welcome(&own, Err(false_rejection)).unwrap_err();
         assert!(!node.is_removed(1));
 
         // After `recover`, the id is free again.
         node.set_removed([].into());
-        gone.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
-        assert!(!gone.is_removed(2));
+        removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
+        assert!(!removed.is_removed(2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn contact_from_outsiders_is_reported_for_a_while_and_is_bounded() {
+    async fn reports_of_rejected_peers_expire_and_are_bounded() {
         let node = Identity::new("c", 1, Some(1.into()));
         node.set_removed([2].into());
         let call = |cluster, id, incarnation: u128| {
@@ -566,8 +566,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_0_1_0_is_rejected_in_the_handshake() {
-        // The first frame of its node 2 to node 1.
+    fn a_peer_with_an_old_protocol_version_is_rejected_in_the_handshake() {
+        // This is the first frame that node 2 sends to node 1 in release 0.1.0.
         let hello = tallykeep_primitives::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
         let rejection =
             Identity::new("black-box", 1, None).accept_hello(&hello.unwrap()).unwrap_err();
@@ -576,12 +576,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_process_that_does_not_call_again_was_gone_already() {
+    async fn a_replaced_process_is_presumed_dead_unless_it_reconnects() {
         let node = started(1, 1);
         let (earlier, later) = (started(2, 7), started(2, 8));
         node.accept_hello(&earlier.build_hello(1)).unwrap();
         node.accept_hello(&later.build_hello(1)).unwrap();
-        // The process may have ended, and only its connection be left.
+        // The earlier process may have exited, leaving only its connection open.
         node.record_replaced_process(&earlier.build_hello(1), false);
         assert!(node.may_have_old_process(2) && node.replaced_start_count(2).is_none());
         tokio::time::sleep(CALL_INTERVAL_MAX).await;
@@ -591,6 +591,6 @@ mod tests {
         assert_eq!(rejection.later, Some(LaterProcess { start: 8, is_running: false }));
         assert!(!node.may_have_old_process(2) && node.replaced_start_count(2) == Some(7));
         node.record_replaced_process(&earlier.build_hello(1), false);
-        assert_eq!(node.replaced_start_count(2), Some(7), "what is known is not forgotten");
+        assert_eq!(node.replaced_start_count(2), Some(7), "the start count is retained");
     }
 }

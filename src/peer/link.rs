@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_connection_is_closed_although_each_caller_gives_up_sooner() {
+    async fn an_unresponsive_connection_is_closed_even_if_callers_time_out_first() {
         let reply_timeout = Duration::from_secs(2);
         let (here, _there) = tokio::io::duplex(1 << 16);
         let (calls, mut waiting) = mpsc::channel(1);

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_removed_node_gets_its_last_replies_and_nothing_else() {
+    async fn a_removed_node_gets_replies_only_to_requests_already_in_flight() {
         let (identity, connect) = start();
         let mut client = connect("10.0.0.2");
         greet(&mut client, 2).await.unwrap();
@@ -325,8 +325,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_connections_do_not_keep_a_peer_out() {
-        // The peer's address, the time that its handshake takes, and whether the idle connections send a hello.
+    async fn a_flood_of_idle_connections_does_not_block_a_peer() {
+        // Each case has the peer's address, its handshake time, and whether the idle connections send a hello.
         for (address, handshake_ms, do_greet) in
             [("10.0.0.2", 500, false), ("10.0.0.2", 500, true), ("2001:db8::1", 20, false)]
         {

@@ -221,49 +221,51 @@ mod tests {
     #[derive(Default)]
     struct Server {
         port: AtomicU16,
-        asked: AtomicUsize,
+        lookups: AtomicUsize,
     }
 
     impl Lookup for Arc<Server> {
         fn lookup(&self, _: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-            self.asked.fetch_add(1, Ordering::Relaxed);
+            self.lookups.fetch_add(1, Ordering::Relaxed);
             let port = self.port.load(Ordering::Relaxed);
             Box::pin(async move {
                 sleep(DELAY).await;
-                if port == 0 { Err(io::ErrorKind::TimedOut.into()) } else { Ok(at(port)) }
+                if port == 0 { Err(io::ErrorKind::TimedOut.into()) } else { Ok(addresses(port)) }
             })
         }
     }
 
-    fn at(port: u16) -> Vec<SocketAddr> {
+    fn addresses(port: u16) -> Vec<SocketAddr> {
         vec![([10, 0, 0, 1], port).into()]
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_keeps_its_last_addresses_until_it_has_others() {
+    async fn the_dns_cache_keeps_old_addresses_until_a_lookup_succeeds() {
         let server = Arc::new(Server::default());
         let names = DnsCache::new(server.clone(), ResolvedNames::new());
         let last = || names.resolve_cached("a:1").now_or_never().map(Result::unwrap);
-        assert_eq!(names.resolve_cached("10.0.0.1:7").await.unwrap(), at(7));
+        assert_eq!(names.resolve_cached("10.0.0.1:7").await.unwrap(), addresses(7));
         assert!(names.resolve_cached("a:1").await.is_err());
-        for (port, before, after) in [(1, None, 1), (0, Some(at(1)), 1), (2, Some(at(1)), 2)] {
+        for (port, before, after) in
+            [(1, None, 1), (0, Some(addresses(1)), 1), (2, Some(addresses(1)), 2)]
+        {
             server.port.store(port, Ordering::Relaxed);
-            // The lookup before is over, and has the port before.
+            // Let the previous lookup finish. It still returns the previous port.
             sleep(2 * DELAY).await;
             (0..100).for_each(|_| assert_eq!(last(), before));
             sleep(2 * DELAY).await;
-            assert_eq!(names.watch_addresses().borrow()["a:1"], at(after));
+            assert_eq!(names.watch_addresses().borrow()["a:1"], addresses(after));
         }
-        assert_eq!(server.asked.load(Ordering::Relaxed), 4, "callers share a lookup");
+        assert_eq!(server.lookups.load(Ordering::Relaxed), 4, "callers share a lookup");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lookups_and_names_are_bounded() {
+    async fn the_dns_cache_bounds_its_lookups_and_entries() {
         let server = Arc::new(Server { port: 1.into(), ..Server::default() });
         let names = DnsCache::new(server.clone(), ResolvedNames::new());
         for round in 1..=3 {
             join_all((0..1000).map(|name| names.resolve(&format!("{round}-{name}:1")))).await;
-            assert_eq!(server.asked.load(Ordering::Relaxed), round * HOST_NAMES_MAX);
+            assert_eq!(server.lookups.load(Ordering::Relaxed), round * HOST_NAMES_MAX);
             assert_eq!(names.watch_addresses().borrow().len(), HOST_NAMES_MAX);
         }
     }

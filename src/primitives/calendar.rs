@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_zone_has_a_rule() {
+    fn every_time_zone_has_a_posix_rule() {
         let zone = |name: &str| name.parse::<TimeZone>();
         assert_eq!(zone("europe/berlin").unwrap().to_string(), "Europe/Berlin");
         assert_eq!(zone("Europe/Berlin").unwrap().rule(), "CET-1CEST,M3.5.0,M10.5.0/3");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_send_the_name_and_the_log_has_the_rule() {
+    fn a_time_zone_is_serialized_by_name_in_json_and_with_its_rule_in_storage() {
         let zone: TimeZone = serde_json::from_str("\"Asia/Kolkata\"").unwrap();
         assert_eq!(serde_json::to_string(&zone).unwrap(), "\"Asia/Kolkata\"");
         let stored = crate::codec::encode_versioned(1, &zone);

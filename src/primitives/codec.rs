@@ -239,7 +239,7 @@ mod tests {
     const SAMPLE: Format<(u64, Option<String>)> = Format::new("a sample");
 
     #[test]
-    fn a_value_follows_its_version_byte() {
+    fn an_encoded_value_starts_with_its_version_byte() {
         let (value, bytes) = ((7, Some("a".to_owned())), [1, 7, 1, 1, b'a']);
         assert_eq!(SAMPLE.encode(&value), bytes);
         assert_eq!(encoded_len(&value), bytes.len());
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_versions_and_missing_or_trailing_bytes_are_errors() {
+    fn decoding_rejects_unknown_versions_and_missing_or_trailing_bytes() {
         for bytes in [&[][..], &[0, 7, 0], &[2, 7, 0], &[1], &[1, 7], &[1, 7, 0, 0]] {
             let error = SAMPLE.decode(bytes).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{bytes:?}");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_length_does_not_allocate() {
+    fn decoding_rejects_a_huge_length_prefix_without_allocating() {
         // The length claims a string of 2^62 bytes.
         let mut bytes = vec![1, 253];
         bytes.extend_from_slice(&(1u64 << 62).to_le_bytes());

@@ -156,11 +156,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cost_is_a_number_or_one_for_each_name() {
+    fn a_cost_is_parsed_from_a_number_or_a_map_by_limit_name() {
         let read =
             |text: &str| serde_json::from_str::<Cost>(text).map_err(|error| error.to_string());
         let tokens = Limit { name: Some("tokens".to_owned()), ..Limit::new(1, 1) };
-        let of = |text: &str| {
+        let costs = |text: &str| {
             [&tokens, &Limit::new(1, 1)].map(|limit| read(text).unwrap().for_limit(limit))
         };
         for text in ["3", r#"{"tokens":1800}"#] {
@@ -174,7 +174,7 @@ mod tests {
                 && "-1".parse::<Cost>().is_err()
                 && "a=1,2".parse::<Cost>().is_err()
         );
-        assert_eq!((of("3"), of(r#"{"tokens":1800}"#)), ([3, 3], [1800, 1]));
+        assert_eq!((costs("3"), costs(r#"{"tokens":1800}"#)), ([3, 3], [1800, 1]));
         let jobs = "jobs=5,concurrency".parse().unwrap();
         assert_eq!(
             ["0", "3", r#"{"jobs":2}"#].map(|text| read(text).unwrap().for_limit(&jobs)),

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_is_parsed_as_it_is_formatted() {
+    fn a_duration_round_trips_through_text() {
         for ms in [1, 1_500, 60_000, 5_400_005, 34_560_000_000, 31_557_600_000, 220_903_200_000] {
             assert_eq!(parse_ms(&format_ms(ms)), Ok(ms));
         }

@@ -728,7 +728,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_parsed_as_it_is_formatted() {
+    fn a_limit_round_trips_through_text_and_invalid_limits_are_rejected() {
         let bucket = Limit {
             algorithm: Algorithm::TokenBucket,
             burst: Some(20),
@@ -789,7 +789,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_for_billing_survives_each_encoding() {
+    fn a_billing_limit_round_trips_through_text_binary_and_json() {
         for text in [
             "1/year,anchor=2027-01-15T10:30:07Z",
             "a=9/month,anchor=31,metered,alert=80%,alert=100%",
@@ -806,18 +806,23 @@ mod tests {
     }
 
     #[test]
-    fn several_limits_have_different_names() {
+    fn limits_are_parsed_from_json_and_invalid_or_duplicate_ones_are_rejected() {
         let read =
             |text: &str| serde_json::from_str::<Limits>(text).map_err(|error| error.to_string());
         let one = Limit::new(1, 5);
         let named = |name: &str| Limit { name: Some(name.to_owned()), ..one.clone() };
         assert_eq!(read(r#"{"requests":1,"windowMs":5}"#), Ok(one.clone().into()));
-        let further = r#"{"requests":1,"windowMs":5,"window":"1m","message":"slow down"}"#;
-        assert_eq!(read(further), Ok(one.clone().into()), "the guide ignores them");
-        for guides in
+        let with_extra_fields =
+            r#"{"requests":1,"windowMs":5,"window":"1m","message":"slow down"}"#;
+        assert_eq!(
+            read(with_extra_fields),
+            Ok(one.clone().into()),
+            "these extra fields are ignored"
+        );
+        for with_window_alias in
             [r#"{"requests":1,"window":5}"#, r#"[{"window":5,"windowMs":null,"requests":1}]"#]
         {
-            assert_eq!(read(guides), Ok(one.clone().into()));
+            assert_eq!(read(with_window_alias), Ok(one.clone().into()));
         }
         assert!(read(r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":6}]"#).is_ok());
         let both = r#"[{"requests":1,"windowMs":5},{"requests":1,"windowMs":5,"name":"day"}]"#;

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_apostrophe_is_added_and_taken_away() {
+    fn spreadsheet_formulas_are_escaped_reversibly_with_an_apostrophe() {
         for (text, cell) in
             [("=1+1", "'=1+1"), ("'@x", "''@x"), ("'fine", "'fine"), ("", ""), ("＝1", "'＝1")]
         {

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_is_shown_steers_a_terminal() {
+    fn sanitize_escapes_terminal_control_characters() {
         assert_eq!(sanitize("\u{1b}[2J\u{7f}\u{9b}31m"), r"\u{1b}[2J\u{7f}\u{9b}31m");
         assert_eq!(sanitize("a\nb\r\tc\0"), r"a\nb\r\tc\u{0}");
         assert_eq!(
@@ -54,9 +54,9 @@ mod tests {
         }
         for number in 0..=0x1_ffff {
             let Some(character) = char::from_u32(number) else { continue };
-            let shown = sanitize(&character.to_string()).into_owned();
-            assert!(!shown.contains(char::is_control), "{number:x}");
-            assert!(shown.len() > 4 || !shown.contains(is_unprintable), "{number:x}");
+            let sanitized = sanitize(&character.to_string()).into_owned();
+            assert!(!sanitized.contains(char::is_control), "{number:x}");
+            assert!(sanitized.len() > 4 || !sanitized.contains(is_unprintable), "{number:x}");
         }
     }
 }

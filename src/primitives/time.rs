@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_may_be_written_in_several_ways() {
+    fn times_are_parsed_from_timestamps_dates_and_relative_durations() {
         const NOON_MS: u64 = 1_634_558_400_000;
         for (text, ms) in [
             ("now", NOON_MS),
@@ -74,9 +74,9 @@ mod tests {
         assert_eq!(parse("2021-10-18", 0, true), Ok(NOON_MS - 12 * 3_600_000));
         assert_eq!(parse("2021-10-18", 0, false), Ok(NOON_MS + 12 * 3_600_000 - 1));
         assert_eq!(parse("9999-12-31", 0, false), Ok(TIME_MS_MAX));
-        let fine = "2021-10-18T12:00:00.0071Z";
-        assert_eq!(parse(fine, NOON_MS, true), Ok(NOON_MS + 8));
-        assert_eq!(parse(fine, NOON_MS, false), Ok(NOON_MS + 7));
+        let sub_millisecond = "2021-10-18T12:00:00.0071Z";
+        assert_eq!(parse(sub_millisecond, NOON_MS, true), Ok(NOON_MS + 8));
+        assert_eq!(parse(sub_millisecond, NOON_MS, false), Ok(NOON_MS + 7));
         for wrong in
             ["", "-1", "soon", "1.5", "2021-13-01", "1969-12-31", "253402300800000", "12:00"]
         {

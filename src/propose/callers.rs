@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_ends_with_the_last_caller() {
+    async fn a_proposal_group_stops_waiting_at_the_last_deadline() {
         let (mut callers, receivers) = group(&[1, 2, 3]);
         let began = Instant::now();
         let never =
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn abandoned_commands_leave_the_group() {
+    async fn abandoned_commands_are_removed_from_the_proposal_group() {
         let (mut callers, mut receivers) = group(&[2, 1, 2, 2]);
         // This client has disconnected.
         drop(receivers.remove(3));

@@ -228,14 +228,14 @@ mod tests {
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
         assert_eq!(size(&sender.backlog), (1, 10));
-        assert!(receivers[0].try_recv().is_err(), "it has time left");
+        assert!(receivers[0].try_recv().is_err(), "the first request has not timed out");
         let group = queue.next_group(|| Ok(())).await.unwrap();
         assert_eq!((group.len(), size(&sender.backlog)), (1, (0, 0)));
         assert!(queue.next_group(|| Ok(())).now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_a_quorum_no_request_is_sent_or_blamed_on_overload() {
+    async fn queued_requests_fail_as_unavailable_without_a_quorum() {
         let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let error = Error::unavailable("no majority");
         for timeout in [Duration::from_secs(3), Duration::ZERO] {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backlog_is_bounded_in_number_and_in_bytes() {
+    fn the_proposal_backlog_is_bounded_in_requests_and_bytes() {
         let backlog = Backlog::default();
         assert!(!backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX + 1));
         assert!(backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX));

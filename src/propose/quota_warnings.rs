@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_last_for_a_while_and_are_bounded() {
+    fn quota_warnings_expire_and_are_bounded_in_number() {
         let warnings = QuotaWarnings::default();
         let has_rejected =
             |now_ms| warnings.namespaces_near_quota(now_ms).get(&NamespaceId([1; 8])).copied();
@@ -121,22 +121,22 @@ mod tests {
             warnings.namespaces_near_quota(now_ms);
             warnings.warnings.lock().len() as u64
         };
-        let note = |now_ms, near: Vec<NearQuota>| {
+        let record = |now_ms, near: Vec<NearQuota>| {
             let events: Vec<_> = near.into_iter().map(Event::NearQuota).collect();
             warnings.record_events(now_ms, &events);
         };
         assert_eq!(has_rejected(0), None);
-        note(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
-        note(9, vec![NearQuota { is_rejected: true, ..near(2) }]);
+        record(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
+        record(9, vec![NearQuota { is_rejected: true, ..near(2) }]);
         assert_eq!((count(9), has_rejected(9)), (3, Some(true)));
         assert_eq!(has_rejected(9 + QUOTA_REACHED_MS), Some(false));
         assert_eq!(count(5 + QUOTA_WARNING_MS), 1);
         assert_eq!(count(9 + QUOTA_WARNING_MS), 0);
-        note(10, (0..QUOTA_WARNINGS_MAX as u64 + 9).map(near).collect());
+        record(10, (0..QUOTA_WARNINGS_MAX as u64 + 9).map(near).collect());
         assert_eq!(count(10), QUOTA_WARNINGS_MAX as u64);
-        // Old warnings make space for new ones.
+        // Expired warnings make space for new ones.
         let later_ms = 10 + QUOTA_WARNING_MS;
-        note(later_ms, vec![near(u64::MAX)]);
+        record(later_ms, vec![near(u64::MAX)]);
         assert_eq!(count(later_ms), 1);
         warnings.record_events(later_ms, &[Event::Configured]);
         assert_eq!(count(later_ms), 0);

@@ -200,7 +200,7 @@ mod tests {
     /// There are more limiters than slots, and a few of them have many denials. These come first, and their true counts
     /// are between the two bounds.
     #[test]
-    fn limiters_with_many_denials_are_found_among_many() {
+    fn top_k_finds_the_most_denied_limiters() {
         let top = TopK::default();
         let heavy = 10;
         for round in 0..500_u64 {
@@ -224,15 +224,15 @@ mod tests {
         assert_eq!(found.len(), heavy as usize);
         for number in 0..heavy {
             let name = Some(format!("heavy {number}"));
-            let one = found.iter().find(|one| one.object.name == name).expect("among the first");
-            let truth = 500_u64.div_ceil(number + 1);
-            assert!((one.denied_min..=one.denied).contains(&truth), "{number}: {one:?}");
+            let one = found.iter().find(|one| one.object.name == name).expect("a top limiter");
+            let true_count = 500_u64.div_ceil(number + 1);
+            assert!((one.denied_min..=one.denied).contains(&true_count), "{number}: {one:?}");
         }
         assert!(found.is_sorted_by(|one, other| one.denied >= other.denied));
     }
 
     #[test]
-    fn counts_are_of_this_period_and_the_one_before() {
+    fn denial_counts_cover_the_current_and_previous_period() {
         let top = TopK::default();
         let period = TOP_PERIOD_MS;
         let counts = |now_ms| {

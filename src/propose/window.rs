@@ -99,42 +99,42 @@ mod tests {
 
     use super::*;
 
-    /// When each of `count` was sent, in ms, if each has one byte and takes `takes_ms`.
-    async fn sent_ms(round_trip: Duration, takes_ms: u64, count: usize) -> Vec<u128> {
-        sent_within(100, round_trip, takes_ms, count).await
+    /// Returns the send times, in ms, of `count` one-byte proposals that each take `latency_ms` to complete.
+    async fn sent_ms(round_trip: Duration, latency_ms: u64, count: usize) -> Vec<u128> {
+        sent_within(100, round_trip, latency_ms, count).await
     }
 
     async fn sent_within(
         bytes_max: usize,
         round_trip: Duration,
-        takes_ms: u64,
+        latency_ms: u64,
         count: usize,
     ) -> Vec<u128> {
         let (mut window, began, mut sent) = (Window::new(bytes_max), Instant::now(), Vec::new());
         for _ in 0..count {
             window.wait_for_capacity(round_trip).await;
             sent.push(began.elapsed().as_millis());
-            window.push(1, sleep(Duration::from_millis(takes_ms)).map(|()| 1));
+            window.push(1, sleep(Duration::from_millis(latency_ms)).map(|()| 1));
         }
         sent
     }
 
     #[tokio::test(start_paused = true)]
-    async fn close_nodes_get_one_at_a_time_however_long_it_takes() {
+    async fn a_short_round_trip_allows_one_proposal_in_flight() {
         assert_eq!(sent_ms(Duration::from_micros(1900), 50, 3).await, [0, 50, 100]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn distant_nodes_get_a_bounded_number_at_even_intervals() {
+    async fn a_long_round_trip_allows_a_bounded_number_of_evenly_paced_proposals() {
         assert_eq!(sent_ms(Duration::from_millis(2), 50, 6).await, [0, 1, 2, 3, 50, 51]);
-        let most = usize::from(IN_FLIGHT_MAX);
-        let sent = sent_ms(Duration::from_millis(60), 1000, most + 1).await;
-        assert_eq!((sent[1], sent[most - 1], sent[most]), (5, 115, 1000));
+        let in_flight_max = usize::from(IN_FLIGHT_MAX);
+        let sent = sent_ms(Duration::from_millis(60), 1000, in_flight_max + 1).await;
+        assert_eq!((sent[1], sent[in_flight_max - 1], sent[in_flight_max]), (5, 115, 1000));
         assert_eq!(sent_within(2, Duration::from_millis(60), 1000, 3).await, [0, 5, 1000]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_waits_for_the_interval_once_all_are_complete() {
+    async fn a_proposal_is_sent_immediately_when_none_is_in_flight() {
         assert_eq!(sent_ms(Duration::from_millis(60), 1, 3).await, [0, 1, 2]);
     }
 }

@@ -20,6 +20,9 @@ pub mod objects;
 pub mod opaque;
 
 #[cfg(test)]
+#[path = "../../tests/support/seeded.rs"]
+mod seeded;
+#[cfg(test)]
 mod tests;
 
 use std::io;

@@ -15,11 +15,11 @@ use super::audit::page::{Budget, page_with_budget};
 use super::*;
 use crate::bounds::{BYTES_PER_ROW, STEP_ROWS};
 
-/// The most that one step returns, if no entry is larger than half of this.
+/// The maximum number of bytes that one step returns, if no entry is larger than half of this.
 const READ_BYTES_MAX: usize = 2 * STEP_ROWS * BYTES_PER_ROW;
 
 /// A budget that no test exceeds.
-const ALL: Budget = Budget { bytes: usize::MAX, rows: usize::MAX };
+const UNLIMITED: Budget = Budget { bytes: usize::MAX, rows: usize::MAX };
 
 fn namespace() -> Scope {
     Scope::Namespace(NAMESPACE)
@@ -67,11 +67,11 @@ fn walk_all(log: &Log, scope: &Scope, filter: &Filter) -> Vec<Vec<u8>> {
     all
 }
 
-/// Three shards by date; few distinct times and texts, so that all of them repeat.
+/// Generates logs of three daily shards. Times and field values come from small sets, so that they repeat.
 fn logs() -> impl Strategy<Value = Log> {
     let texts = |values: &'static [Option<&'static str>]| prop::sample::select(values);
     let entry = (
-        // Now and then the clock is set back.
+        // Occasionally, the clock is set back.
         prop_oneof![80 => Just(0i64), 20 => 1i64..3, 1 => -20i64..0],
         texts(&[Some("a"), Some("b")]),
         texts(&[Some("a"), Some("é\"\\"), Some("rare")]),
@@ -128,14 +128,16 @@ fn filter() -> impl Strategy<Value = Filter> {
 
 fn budget() -> impl Strategy<Value = Budget> {
     prop_oneof![
-        Just(ALL),
+        Just(UNLIMITED),
         (1usize..2000, 1usize..200).prop_map(|(bytes, rows)| Budget { bytes, rows })
     ]
 }
 
 proptest! {
+    #![proptest_config(crate::seeded::config())]
+
     #[test]
-    fn pages_and_walks_give_what_the_model_gives(
+    fn paged_and_streamed_queries_match_the_model(
         mut log in logs(),
         filter in filter(),
         day in prop::option::of(0u32..3),
@@ -149,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn counts_add_up_to_what_the_model_gives(
+    fn grouped_counts_match_the_model(
         log in logs(),
         filter in filter(),
         interval_ms in 0u64..30,
@@ -183,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn a_log_that_grows_between_pages_loses_and_repeats_nothing(
+    fn paging_neither_skips_nor_repeats_entries_while_the_log_grows(
         mut log in logs(),
         filter in filter(),
         limit in 1usize..60,
@@ -233,7 +235,7 @@ fn next_page(log: &Log, filter: &Filter, limit: usize, cursor: &Option<String>) 
 }
 
 #[test]
-fn a_full_last_page_has_no_cursor_and_an_empty_one_neither() {
+fn the_last_page_has_no_cursor_whether_full_or_empty() {
     let log = days(2, 5);
     let filter = Filter::default();
     let whole = first_page(&log, &filter, 10);
@@ -244,14 +246,14 @@ fn a_full_last_page_has_no_cursor_and_an_empty_one_neither() {
 }
 
 #[test]
-fn a_page_ends_where_there_is_no_more_room() {
+fn a_page_ends_when_its_memory_budget_is_exhausted() {
     let log = days(1, 10);
     for order in [Order::Asc, Order::Desc] {
         let filter = Filter { order, ..Filter::default() };
         let all = model(&log, None, &filter);
         for entries in 0..4 {
-            let most = all[..entries].iter().map(Vec::len).sum::<usize>();
-            let mut has_room = |bytes| bytes <= most;
+            let bytes_max = all[..entries].iter().map(Vec::len).sum::<usize>();
+            let mut has_room = |bytes| bytes <= bytes_max;
             let first = page(&log.rows, &namespace(), &filter, 10, None, &mut has_room).unwrap();
             assert_eq!(first.entries, all[..entries]);
             let rest = next_page(&log, &filter, 10, &first.cursor);
@@ -260,9 +262,9 @@ fn a_page_ends_where_there_is_no_more_room() {
     }
 }
 
-/// Small entries, mixed with some of half the size of a chunk.
+/// The log mixes small entries with entries of half the maximum chunk size.
 #[test]
-fn entries_of_any_size_are_read_a_few_at_a_time() {
+fn queries_read_entries_of_any_size_in_bounded_chunks() {
     let mut log = Log::default();
     let large = "x".repeat(READ_BYTES_MAX / 2);
     let large: &'static str = Box::leak(large.into_boxed_str());
@@ -321,7 +323,7 @@ fn a_cursor_resumes_after_expired_entries() {
 
 /// A shard that was removed and created again starts again with the first sequence number.
 #[test]
-fn a_cursor_does_not_take_a_new_shard_for_the_removed_one() {
+fn a_cursor_distinguishes_a_recreated_shard_from_the_removed_one() {
     for (order, expected) in [(Order::Asc, 4 + 5), (Order::Desc, 5)] {
         let mut log = days(3, 5);
         let filter = Filter { order, ..Filter::default() };
@@ -348,7 +350,7 @@ fn a_time_range_finds_entries_outside_their_shards_day() {
 fn the_index_skips_blocks_without_losing_a_match() {
     let mut log = Log::default();
     for number in 0..3 * SEGMENT_ENTRIES + 300 {
-        // The second segment has none, and the others have one at each end.
+        // The second segment has no rare entry. The other full segments have one at each end, and two in between.
         let is_rare =
             number / SEGMENT_ENTRIES != 1 && (number % SEGMENT_ENTRIES).is_multiple_of(5461);
         let action = if is_rare { "rare" } else { "common" };
@@ -362,9 +364,9 @@ fn the_index_skips_blocks_without_losing_a_match() {
         let filter = filter.with(Field::Action, "rare").with(Field::Action, "absent");
         let expected = model(&log, None, &filter);
         assert_eq!(expected.len(), count);
-        assert_eq!(pages(&mut log, &namespace(), &filter, 1, ALL, |_| {}), expected);
+        assert_eq!(pages(&mut log, &namespace(), &filter, 1, UNLIMITED, |_| {}), expected);
         // The budget does not suffice to read every summary.
-        let budget = Budget { rows: 2_000, ..ALL };
+        let budget = Budget { rows: 2_000, ..UNLIMITED };
         assert_eq!(
             pages(&mut log, &namespace(), &filter, 100, budget, |_| panic!("a second page")),
             expected
@@ -377,7 +379,7 @@ fn search(path: &str, json: &str) -> Filter {
     Filter { details: [(DetailsPath::parse(path).unwrap(), values)].into(), ..Filter::default() }
 }
 
-/// Spellings of names, with the text of each. Several are equal, or join to the same path.
+/// Field names as written in JSON, each with its decoded text. Several are equal, or join to the same path.
 const NAMES: &[(&str, &str)] = &[
     ("a", "a"),
     (r"\u0061", "a"),
@@ -392,7 +394,7 @@ const NAMES: &[(&str, &str)] = &[
     (r#"\"}:"#, "\"}:"),
 ];
 
-/// Each list has spellings of one value.
+/// Each list contains equivalent JSON representations of one value.
 const VALUES: &[&[&str]] = &[
     &["1000", "1e3", "1E+3", "1000.0", "10000e-1"],
     &["0", "-0", "0.0", "-0e7"],
@@ -445,11 +447,11 @@ fn values() -> impl Strategy<Value = Generated> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..crate::seeded::config() })]
 
     /// The expected entries are known from the generator, so the test shares no parser with the search.
     #[test]
-    fn a_value_filter_never_hides_an_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
+    fn a_search_by_value_finds_every_matching_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
         // The entries are far apart, so that one rarely makes the search read the block of another.
         let (mut log, mut found_by) = (Log::default(), BTreeMap::<_, Vec<Vec<u8>>>::new());
         for (json, scalars) in &entries {
@@ -473,7 +475,7 @@ proptest! {
     }
 }
 
-/// Returns a log of two segments. Each entry has an order of its own, and every hundredth is too large for a block.
+/// Returns a log of two segments. Each entry has a unique order id, and every hundredth is too large for a block.
 fn orders() -> Log {
     let mut log = Log::default();
     for order in 0..SEGMENT_ENTRIES + 1_000 {
@@ -488,9 +490,9 @@ fn orders() -> Log {
 }
 
 #[test]
-fn a_search_for_a_rare_value_reads_only_the_texts_that_contain_it() {
+fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let mut log = orders();
-    // Two are in unpacked blocks, two in packed blocks, and one has an overflow row.
+    // Two of these orders are in unpacked blocks, two in packed blocks, and one has an overflow row.
     let wanted = [11, 300, 5_001, SEGMENT_ENTRIES + 1, SEGMENT_ENTRIES + 999];
     let values = wanted.iter().filter_map(|order| Scalar::parse(&order.to_string())).collect();
     let details = [(DetailsPath::parse("order.id").unwrap(), values)].into();
@@ -509,13 +511,14 @@ fn a_search_for_a_rare_value_reads_only_the_texts_that_contain_it() {
     // Every entry has this value at another path.
     assert!(rows_read(&log, &search("order.id", "300"), 1) < scan / 10);
     for order in [Order::Asc, Order::Desc] {
-        let (filter, budget) = (Filter { order, ..filter.clone() }, Budget { rows: 1, ..ALL });
+        let (filter, budget) =
+            (Filter { order, ..filter.clone() }, Budget { rows: 1, ..UNLIMITED });
         assert_eq!(pages(&mut log, &namespace(), &filter, 1, budget, |_| {}).len(), wanted.len());
     }
 }
 
 #[test]
-fn a_changed_or_missing_value_filter_is_an_error_and_never_a_gap() {
+fn a_changed_or_missing_value_filter_is_reported_as_corruption() {
     let log = orders();
     for (table, sequence) in
         [(Table::Filter, 256), (Table::Filter, SEGMENT_ENTRIES), (Table::OverflowFilter, 300)]
@@ -554,7 +557,7 @@ fn a_histogram_reads_few_entries_and_a_search_for_a_substring_is_bounded() {
 }
 
 #[test]
-fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
+fn the_rows_read_by_a_tenant_query_do_not_depend_on_values_of_other_tenants() {
     let mut log = Log::default();
     (0..SEGMENT_ENTRIES + 300)
         .for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
@@ -568,9 +571,9 @@ fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
     assert_eq!(rows_read("u", "1"), rows_read("nobody", "7"));
 }
 
-/// Each step of a selection starts anew.
+/// Each step of a selection restarts the search, and must still make progress if the filter has many values.
 #[test]
-fn a_selection_with_many_texts_advances() {
+fn a_selection_with_many_filter_values_makes_progress() {
     let users = Vec::from_iter((0..100).map(|user| &*user.to_string().leak()));
     let mut log = Log::default();
     for user in users.iter().cycle().take(3_000) {
@@ -584,7 +587,7 @@ fn a_selection_with_many_texts_advances() {
 }
 
 #[test]
-fn a_lost_entry_is_an_error_and_never_a_gap() {
+fn a_missing_entry_is_reported_as_corruption() {
     let mut log = days(1, 50);
     log.delete_entry_row(0, 20);
     for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {

@@ -351,17 +351,17 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
     const HOUR_MS: u64 = 3_600_000;
 
-    fn known() -> Timekeeper {
+    fn synchronized_keeper() -> Timekeeper {
         let steady = Duration::from_millis(NOW_MS);
         Timekeeper { steady, is_known: true, ..Timekeeper::default() }
     }
 
-    /// Returns the drift from true time after `seconds`, if the wall clocks are off by `off_ms(second)`.
-    fn drift_ms(seconds: u64, off_ms: impl Fn(i64) -> i64) -> i64 {
-        let mut keeper = known();
+    /// Returns the drift from true time after `seconds`, if the wall clocks are off by `offset_ms(second)`.
+    fn drift_ms(seconds: u64, offset_ms: impl Fn(i64) -> i64) -> i64 {
+        let mut keeper = synchronized_keeper();
         for second in 0..seconds {
             let true_ms = NOW_MS + second * 1000;
-            let wall_ms = true_ms.saturating_add_signed(off_ms(second.cast_signed()));
+            let wall_ms = true_ms.saturating_add_signed(offset_ms(second.cast_signed()));
             keeper.slew_towards(keeper.steady_ms(), Some(wall_ms));
             keeper.advance(Duration::from_secs(second + 1), &Progress::default());
         }
@@ -369,9 +369,9 @@ mod tests {
     }
 
     #[test]
-    fn a_small_difference_is_slewed_away_and_a_jump_is_not_followed() {
+    fn cluster_time_slews_to_small_clock_offsets_and_ignores_jumps() {
         for sign in [1, -1] {
-            assert_eq!(drift_ms(10, |_| sign * 60_000), sign * 500, "no step");
+            assert_eq!(drift_ms(10, |_| sign * 60_000), sign * 500, "the correction is gradual");
             assert_eq!(drift_ms(2000, |_| sign * 60_000), sign * 60_000);
             assert_eq!(drift_ms(100_000, |_| sign * 8 * HOUR_MS.cast_signed()), 0);
             let many_small = drift_ms(100_000, |second| sign * second * 900);
@@ -380,20 +380,20 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_is_not_measured() {
-        let mut keeper = known();
+    fn a_long_process_pause_makes_the_cluster_time_unknown() {
+        let mut keeper = synchronized_keeper();
         keeper.advance(Duration::from_mins(10), &Progress::default());
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS + 600_000));
         keeper.advance(Duration::from_hours(1), &Progress::default());
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS + 600_000));
     }
 
-    /// A node that ran alone while the others were off has counted the time that they have skipped.
+    /// A node that kept running while the others were down has counted the downtime, which the cluster time skips.
     #[test]
-    fn a_time_from_before_a_move_is_void() {
+    fn peer_times_from_before_a_clock_adjustment_are_ignored() {
         let mut progress = Progress { steady_ms: NOW_MS - HOUR_MS, ..Progress::default() };
         progress.clock.moves = 1;
-        let mut keeper = known();
+        let mut keeper = synchronized_keeper();
         keeper.advance(Duration::ZERO, &progress);
         let peer = |ms, moves| PeerClock {
             id: 2,
@@ -423,10 +423,10 @@ mod tests {
     }
 
     #[test]
-    fn wall_clocks_count_only_if_a_majority_agrees() {
+    fn wall_clocks_are_used_only_if_a_majority_agrees() {
         let members =
             Members::all_voters(&(1..=3).map(|id| (id, NodeAddress::default())).collect());
-        let of = |own_ms, peers_ms: &[u64]| {
+        let majority_time = |own_ms, peers_ms: &[u64]| {
             let peer = |(id, wall_ms): (u64, &u64)| PeerClock {
                 id,
                 wall_ms: *wall_ms,
@@ -438,11 +438,11 @@ mod tests {
                 &members,
             )
         };
-        assert_eq!(of(NOW_MS, &[]), None);
-        assert_eq!(of(NOW_MS, &[NOW_MS + HOUR_MS]), None);
-        assert_eq!(of(NOW_MS, &[NOW_MS - HOUR_MS, NOW_MS + HOUR_MS]), None);
-        assert_eq!(of(NOW_MS + 3000, &[NOW_MS]), Some(NOW_MS));
-        assert_eq!(of(NOW_MS + HOUR_MS, &[NOW_MS, NOW_MS + 1]), Some(NOW_MS + 1));
-        assert_eq!(of(0, &[NOW_MS, NOW_MS + 1]), Some(NOW_MS));
+        assert_eq!(majority_time(NOW_MS, &[]), None);
+        assert_eq!(majority_time(NOW_MS, &[NOW_MS + HOUR_MS]), None);
+        assert_eq!(majority_time(NOW_MS, &[NOW_MS - HOUR_MS, NOW_MS + HOUR_MS]), None);
+        assert_eq!(majority_time(NOW_MS + 3000, &[NOW_MS]), Some(NOW_MS));
+        assert_eq!(majority_time(NOW_MS + HOUR_MS, &[NOW_MS, NOW_MS + 1]), Some(NOW_MS + 1));
+        assert_eq!(majority_time(0, &[NOW_MS, NOW_MS + 1]), Some(NOW_MS));
     }
 }

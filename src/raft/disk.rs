@@ -143,30 +143,34 @@ mod tests {
 
     #[test]
     fn a_disk_is_low_below_the_reserve_and_full_below_a_quarter_of_it() {
-        let of = |free, was| disk_level(DiskSpace { free, size: 100_000 }, 800, was);
-        assert_eq!(of(800, Disk::Filling), Disk::Filling);
-        assert_eq!(of(799, Disk::Filling), Disk::Low);
-        assert_eq!(of(400, Disk::Ample), Disk::Low);
-        assert_eq!(of(399, Disk::Ample), Disk::Critical);
-        assert_eq!(of(200, Disk::Ample), Disk::Critical);
-        assert_eq!(of(199, Disk::Ample), Disk::Full);
-        assert_eq!(of(224, Disk::Full), Disk::Full, "not before there is 1/32 more");
-        assert_eq!(of(225, Disk::Full), Disk::Critical);
-        assert_eq!(of(824, Disk::Low), Disk::Low, "the same");
-        assert_eq!(of(825, Disk::Low), Disk::Filling);
-        assert_eq!(of(825, Disk::Full), Disk::Filling);
+        let level = |free, previous| disk_level(DiskSpace { free, size: 100_000 }, 800, previous);
+        assert_eq!(level(800, Disk::Filling), Disk::Filling);
+        assert_eq!(level(799, Disk::Filling), Disk::Low);
+        assert_eq!(level(400, Disk::Ample), Disk::Low);
+        assert_eq!(level(399, Disk::Ample), Disk::Critical);
+        assert_eq!(level(200, Disk::Ample), Disk::Critical);
+        assert_eq!(level(199, Disk::Ample), Disk::Full);
+        assert_eq!(level(224, Disk::Full), Disk::Full, "recovery needs a margin of 1/32");
+        assert_eq!(level(225, Disk::Full), Disk::Critical);
+        assert_eq!(level(824, Disk::Low), Disk::Low, "recovery needs a margin of 1/32");
+        assert_eq!(level(825, Disk::Low), Disk::Filling);
+        assert_eq!(level(825, Disk::Full), Disk::Filling);
         let none = DiskSpace { free: 0, size: 0 };
-        assert_eq!(disk_level(none, 0, Disk::Ample), Disk::Ample, "no reserve, no refusal");
+        assert_eq!(
+            disk_level(none, 0, Disk::Ample),
+            Disk::Ample,
+            "a reserve of 0 disables the check"
+        );
     }
 
     #[test]
-    fn a_disk_is_filling_long_before_it_is_low() {
-        let of = |free, size, was| disk_level(DiskSpace { free, size }, 800, was);
-        assert_eq!(of(20_000, 100_000, Disk::Ample), Disk::Ample);
-        assert_eq!(of(19_999, 100_000, Disk::Ample), Disk::Filling);
-        assert_eq!(of(20_024, 100_000, Disk::Filling), Disk::Filling);
-        assert_eq!(of(20_025, 100_000, Disk::Filling), Disk::Ample);
-        assert_eq!(of(3_199, 5_000, Disk::Ample), Disk::Filling, "a small disk by its reserve");
+    fn a_disk_is_reported_as_filling_before_it_reaches_the_reserve() {
+        let level = |free, size, previous| disk_level(DiskSpace { free, size }, 800, previous);
+        assert_eq!(level(20_000, 100_000, Disk::Ample), Disk::Ample);
+        assert_eq!(level(19_999, 100_000, Disk::Ample), Disk::Filling);
+        assert_eq!(level(20_024, 100_000, Disk::Filling), Disk::Filling);
+        assert_eq!(level(20_025, 100_000, Disk::Filling), Disk::Ample);
+        assert_eq!(level(3_199, 5_000, Disk::Ample), Disk::Filling, "below four times the reserve");
         assert!(Disk::Filling.has_enough_space() && !Disk::Low.has_enough_space());
     }
 }

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_request_keeps_its_entries_and_a_joint_membership() {
+    fn an_append_request_with_a_joint_membership_round_trips_through_the_wire_format() {
         let address = |id| NodeAddress { http: format!("a:{id}"), peer: format!("b:{id}") };
         let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, address(id))).collect();
         let voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_and_elections_keep_every_field() {
+    fn append_replies_and_election_messages_round_trip_through_the_wire_format() {
         let (vote, leader) = (types::Vote::new(4, 2), types::Vote::new_committed(3, 1));
         let hint = Some(raft::ConflictHint::new(vec![id(1, 2), id(2, 4)]));
         for result in [

@@ -106,12 +106,12 @@ mod tests {
 
     /// A node that catches up applies large batches on a thread without a runtime.
     #[test]
-    fn work_runs_in_place_on_a_background_thread() {
+    fn run_in_place_works_on_a_thread_without_a_runtime() {
         assert_eq!(run_and_join("test", || run_in_place(|| 7)), 7);
     }
 
     #[test]
-    fn awaited_work_has_a_lower_priority_than_its_caller() {
+    fn awaited_background_work_has_a_lower_priority_than_its_caller() {
         let before = nice(0).unwrap();
         let mut during = before;
         let done = run_and_join("test", || {

@@ -49,15 +49,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_corruption_is_reported() {
+    fn only_invalid_stored_data_is_reported_as_corruption() {
         let (monitor, format) = (CorruptionMonitor::default(), Format::<u64>::new("a number"));
         let truncated = &format.encode(&u64::MAX)[..3];
         for unrelated in [
             io::Error::new(io::ErrorKind::InvalidData, "invalid certificate"),
             io::read_to_string(&[0xff_u8][..]).unwrap_err(),
-            // A peer's message.
+            // A truncated message from a peer does not indicate local corruption.
             format.decode(truncated).unwrap_err(),
-            // A message of a newer build.
+            // A message from a newer build has an unknown version, but is not corrupt.
             format.decode(&encode_versioned(2, &7u64)).unwrap_err(),
         ] {
             assert_eq!(monitor.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);

@@ -66,7 +66,7 @@ mod tests {
             sleep(SECOND).await;
             assert_eq!(current(), deadline);
             pause_during(sleep(SECOND)).await;
-            assert_eq!(current(), deadline + SECOND, "the client took that second");
+            assert_eq!(current(), deadline + SECOND, "paused time extends the deadline");
         };
         scope(request).await;
         let outside = current();

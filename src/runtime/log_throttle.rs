@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn further_lines_of_an_interval_are_left_out_and_counted() {
+    async fn excess_log_lines_in_an_interval_are_suppressed_and_counted() {
         let interval = Duration::from_secs(10);
         let throttle = LogThrottle::new(2, interval);
         assert_eq!([throttle.try_acquire(), throttle.try_acquire()], [Some(0), Some(0)]);

@@ -100,12 +100,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_task_that_ends_is_named_with_how_it_ended() {
+    async fn the_monitor_reports_the_first_task_to_exit_and_the_cause() {
         let essential = TaskMonitor::default();
         let mut tasks = essential.new_task_set();
         tasks.spawn("endless", std::future::pending());
         assert!(essential.wait_for_exit().now_or_never().is_none());
-        tasks.spawn("broken", async { panic!("a panic that is expected") });
+        tasks.spawn("broken", async { panic!("expected panic") });
         assert_eq!(essential.wait_for_exit().await, "its task \"broken\" has panicked");
         tasks.shutdown().await;
         assert_eq!(essential.wait_for_exit().await, "its task \"broken\" has panicked");
@@ -116,12 +116,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_is_not_needed_any_more_may_end_but_not_panic() {
+    async fn an_optional_task_is_reported_only_if_it_panics() {
         let essential = TaskMonitor::default();
         essential.watch_for_panic("link", async {}).await;
         assert!(essential.wait_for_exit().now_or_never().is_none());
-        let broken =
-            essential.watch_for_panic("link", async { panic!("a panic that is expected") });
+        let broken = essential.watch_for_panic("link", async { panic!("expected panic") });
         assert!(tokio::spawn(broken).await.is_err());
         assert_eq!(essential.wait_for_exit().await, "its task \"link\" has panicked");
     }

@@ -68,9 +68,9 @@ mod tests {
 
     use super::*;
 
-    struct Silent;
+    struct UnresponsiveDns;
 
-    impl Lookup for Silent {
+    impl Lookup for UnresponsiveDns {
         fn lookup(
             &self,
             _: &str,
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_listens_at_its_stored_address_while_name_servers_are_silent() {
+    async fn a_node_listens_at_its_cached_address_while_dns_is_unresponsive() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), "damaged").unwrap();
         let names = load_cache(dir.path()).await;
@@ -99,7 +99,8 @@ mod tests {
             stored = timeout(Duration::from_secs(60), stored) => stored.unwrap(),
             () = persist_changes(names, dir.path().to_owned()) => unreachable!("it runs until dropped"),
         };
-        let listener = listen(&DnsCache::new(Silent, stored), "localhost:0").await.unwrap();
+        let listener =
+            listen(&DnsCache::new(UnresponsiveDns, stored), "localhost:0").await.unwrap();
         let ip = listener.local_addr().unwrap().ip();
         assert!(found.iter().any(|address| address.ip() == ip));
     }

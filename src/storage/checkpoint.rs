@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_describes_its_directory() {
+    fn a_checkpoint_manifest_lists_the_files_in_its_directory() {
         let dir = checkpoint_dir();
         assert_eq!(read_manifest(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
         let written = create_manifest(dir.path(), b"meta".to_vec()).unwrap();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn every_alteration_is_found() {
+    fn checkpoint_verification_detects_changed_missing_and_extra_files() {
         let dir = checkpoint_dir();
         let manifest = create_manifest(dir.path(), Vec::new()).unwrap();
         let table = dir.path().join("000012.dat");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_file_names_are_rejected() {
+    fn a_manifest_with_unsafe_file_names_is_rejected() {
         for name in ["", "..", ".hidden", "a/b", "a\\b", "/etc/passwd", "a\0", MANIFEST] {
             let file = FileEntry { name: name.to_owned(), bytes: 0, crc32c: 0 };
             let manifest = Manifest { meta: Vec::new(), files: vec![file] };

@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    fn fill(data: &Path, fault: &IntegrityFault) -> Quarantine {
+    fn create_untrusted_data(data: &Path, fault: &IntegrityFault) -> Quarantine {
         for part in PARTS {
             fs::create_dir(data.join(part)).unwrap();
             fs::write(data.join(part).join("file"), fault.detail()).unwrap();
@@ -209,11 +209,11 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_was_interrupted_anywhere_ends_in_one_whole_copy() {
+    fn an_interrupted_quarantine_move_resumes_into_one_complete_copy() {
         for moved in 0..=PARTS.len() {
             let (data, fault) =
                 (TempDir::new().unwrap(), IntegrityFault::Diverged("why".to_owned()));
-            let quarantine = fill(data.path(), &fault);
+            let quarantine = create_untrusted_data(data.path(), &fault);
             fs::create_dir_all(quarantine.path_of_copy(1)).unwrap();
             for part in &PARTS[..moved] {
                 fs::rename(data.path().join(part), quarantine.path_of_copy(1).join(part)).unwrap();
@@ -229,16 +229,18 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_bounded_by_number_and_by_space_and_never_replaced() {
+    fn quarantined_copies_are_limited_by_count_and_space_and_never_replaced() {
         let data = TempDir::new().unwrap();
         for number in 1..=QUARANTINE_COPIES_MAX {
-            let quarantine = fill(data.path(), &IntegrityFault::Corrupt(number.to_string()));
+            let quarantine =
+                create_untrusted_data(data.path(), &IntegrityFault::Corrupt(number.to_string()));
             let full = quarantine.check_capacity(u64::MAX).unwrap_err();
             assert!(full.to_string().contains("not enough disk space"), "{full}");
             quarantine.check_capacity(0).unwrap();
             quarantine.move_data().unwrap();
         }
-        let quarantine = fill(data.path(), &IntegrityFault::Corrupt("again".to_owned()));
+        let quarantine =
+            create_untrusted_data(data.path(), &IntegrityFault::Corrupt("again".to_owned()));
         let many = quarantine.check_capacity(0).unwrap_err();
         assert!(many.to_string().contains("remove one"), "{many}");
         assert_eq!(fs::read(quarantine.path_of_copy(1).join("log/file")).unwrap(), b"1");
@@ -247,9 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn data_that_a_process_uses_stays() {
+    fn a_locked_data_directory_is_not_quarantined() {
         let data = TempDir::new().unwrap();
-        let quarantine = fill(data.path(), &IntegrityFault::Corrupt("why".to_owned()));
+        let quarantine =
+            create_untrusted_data(data.path(), &IntegrityFault::Corrupt("why".to_owned()));
         let _lock = files::lock_dir(&data.path().join("state")).unwrap();
         assert_eq!(quarantine.move_data().unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_data_is_rejected_but_an_interrupted_restore_is_not() {
+    fn restore_rejects_existing_data_but_replaces_an_interrupted_restore() {
         let dir = TempDir::new().unwrap();
         fs::create_dir_all(dir.path().join("state/1")).unwrap();
         fs::write(dir.path().join("REJOINING"), b"").unwrap();

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unreadable_sector_counts_as_corruption() {
+    fn only_io_errors_from_unreadable_sectors_count_as_corruption() {
         for (message, is_corrupt) in [
             ("IO error: While pread offset 0 len 9: 7.sst: Input/output error", true),
             ("IO error: While reading file sequentially: 4.log: Input/output error", true),

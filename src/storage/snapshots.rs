@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stays_and_older_ones_go_with_their_last_handle() {
+    fn an_old_snapshot_is_deleted_when_its_last_handle_is_dropped() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         assert!(snapshots.newest().is_none());
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_checkpoint_leaves_the_newest_snapshot_and_nothing_of_itself() {
+    fn a_temporary_checkpoint_is_cleaned_up_and_keeps_the_newest_snapshot() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         let newest = build(&snapshots, "first");
@@ -422,7 +422,7 @@ mod tests {
             Ok(path.to_owned())
         };
         let (checkpoint, path) = snapshots.build_temporary(write).unwrap();
-        // The well-known check value of CRC-32C.
+        // This is the standard CRC-32C check value for "123456789".
         let text = FileEntry { name: "text".to_owned(), bytes: 9, crc32c: 0xe306_9283 };
         assert_eq!(checkpoint.files().unwrap(), [text]);
         drop(checkpoint);
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_the_state_has_too_is_not_copied() {
+    fn hard_linked_snapshot_files_do_not_count_as_copied_bytes() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         let snapshot = build(&snapshots, "first");
@@ -453,7 +453,7 @@ mod tests {
         let held = build(&snapshots, "first");
         build(&snapshots, "second");
         let corrupt = build(&snapshots, "third");
-        // As after a kill while one snapshot was being received and others were still in use.
+        // Simulate a crash while one snapshot was being received and others were still in use.
         let incoming = snapshots.receive(corrupt.manifest().clone()).unwrap();
         fs::write(corrupt.path().join("CHECKPOINT"), b"nonsense").unwrap();
         std::mem::forget((held, snapshots, incoming));
@@ -470,10 +470,10 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_received_in_pieces_is_the_one_that_was_sent() {
-        let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let sent = build(&Snapshots::open(there.path()).unwrap(), "some words to send");
-        let snapshots = Snapshots::open(here.path()).unwrap();
+    fn a_snapshot_received_in_chunks_equals_the_original() {
+        let (sender_dir, receiver_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let sent = build(&Snapshots::open(sender_dir.path()).unwrap(), "some words to send");
+        let snapshots = Snapshots::open(receiver_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for file in &sent.manifest().files {
             let (mut offset, mut from) = (0, open(&sent, &file.name));
@@ -493,10 +493,10 @@ mod tests {
     }
 
     #[test]
-    fn chunks_outside_the_manifest_and_wrong_bytes_are_rejected() {
-        let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let sent = build(&Snapshots::open(there.path()).unwrap(), "words");
-        let snapshots = Snapshots::open(here.path()).unwrap();
+    fn snapshot_chunks_outside_the_manifest_or_with_wrong_bytes_are_rejected() {
+        let (sender_dir, receiver_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let sent = build(&Snapshots::open(sender_dir.path()).unwrap(), "words");
+        let snapshots = Snapshots::open(receiver_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for (name, offset) in [("../text", 0), ("other", 0), ("text", 1), ("text", u64::MAX)] {
             let error = incoming.write(name, offset, b"words").unwrap_err();
@@ -508,6 +508,6 @@ mod tests {
         assert!(error.to_string().contains("text: checksum mismatch"), "{error}");
         assert_eq!(Corruption::from_io(&error), None);
         assert!(snapshots.newest().is_none());
-        assert_eq!(files::list_names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
+        assert_eq!(files::list_names(&receiver_dir.path().join(INCOMING)).unwrap(), [""; 0]);
     }
 }

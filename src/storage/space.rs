@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_on_a_disk_and_a_missing_path_is_an_error() {
+    fn disk_space_is_reported_for_a_directory_and_fails_for_a_missing_path() {
         let dir = tempfile::TempDir::new().unwrap();
         let DiskSpace { free, size } = disk_space(dir.path()).unwrap();
         assert!(0 < free && free < size);

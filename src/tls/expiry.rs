@@ -80,24 +80,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earlier_expiry_counts_and_gets_more_urgent() {
-        let at = 1_000 * DAY_MS;
-        let ends = |certificate_days: u64, ca_days: Option<u64>| {
+    fn expiry_urgency_follows_the_earlier_of_certificate_and_ca() {
+        let now_ms = 1_000 * DAY_MS;
+        let urgency = |certificate_days: u64, ca_days: Option<u64>| {
             let expiry = Expiry {
-                certificate_ms: at + certificate_days * DAY_MS,
-                ca_ms: ca_days.map(|days| at + days * DAY_MS),
+                certificate_ms: now_ms + certificate_days * DAY_MS,
+                ca_ms: ca_days.map(|days| now_ms + days * DAY_MS),
                 serial: String::new(),
                 renew_ms: None,
             };
-            expiry.urgency_at(at)
+            expiry.urgency_at(now_ms)
         };
-        assert_eq!(ends(30, None).0, Urgency::None);
-        assert_eq!(ends(29, None), (Urgency::Warn, "the certificate expires in 29 days".into()));
-        assert_eq!(ends(7, Some(365)).0, Urgency::Warn);
-        assert_eq!(ends(6, Some(365)).0, Urgency::Error);
-        assert_eq!(ends(365, Some(6)), (Urgency::Error, "the CA expires in 6 days".into()));
-        let over =
-            Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new(), renew_ms: None };
-        assert_eq!(over.urgency_at(at), (Urgency::Error, "the certificate has expired".into()));
+        assert_eq!(urgency(30, None).0, Urgency::None);
+        assert_eq!(urgency(29, None), (Urgency::Warn, "the certificate expires in 29 days".into()));
+        assert_eq!(urgency(7, Some(365)).0, Urgency::Warn);
+        assert_eq!(urgency(6, Some(365)).0, Urgency::Error);
+        assert_eq!(urgency(365, Some(6)), (Urgency::Error, "the CA expires in 6 days".into()));
+        let expired = Expiry {
+            certificate_ms: now_ms - 1,
+            ca_ms: None,
+            serial: String::new(),
+            renew_ms: None,
+        };
+        assert_eq!(
+            expired.urgency_at(now_ms),
+            (Urgency::Error, "the certificate has expired".into())
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! TLS handshakes over a pipe in memory.
+//! Tests TLS handshakes over an in-memory pipe.
 
 use std::fs;
 use std::io;
@@ -24,7 +24,7 @@ fn ca(name: &str) -> Issuer {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// A certificate for `names`, for both sides of a connection.
+/// Returns the parameters of a certificate for `names` that is valid for both clients and servers.
 fn params(names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
@@ -50,7 +50,7 @@ fn write(dir: &Path, params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]
     files
 }
 
-/// Node `id` of cluster `test`, with a certificate of `ca`, which it trusts.
+/// Returns the TLS configuration of node `id` in cluster `test`, which trusts `ca` and has a certificate from it.
 fn node(id: u64, ca: &Issuer) -> PeerTls {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_dns_name("test", id)]), ca, &[ca]);
@@ -62,57 +62,57 @@ async fn handshake(
     caller: &PeerTls,
     called: &PeerTls,
 ) -> (io::Result<PeerCertificate>, io::Result<()>) {
-    let (there, here) = duplex(64 * 1024);
+    let (client_side, server_side) = duplex(64 * 1024);
     let accept = async {
-        let (mut stream, certified) = called.accept(here).await?;
+        let (mut stream, certified) = called.accept(server_side).await?;
         stream.write_all(b"welcome").await?;
         stream.shutdown().await?;
         Ok(certified)
     };
     let connect = async {
-        let mut stream = caller.connect(2, there).await?;
-        let mut heard = Vec::new();
-        stream.read_to_end(&mut heard).await?;
-        assert_eq!(heard, b"welcome");
+        let mut stream = caller.connect(2, client_side).await?;
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).await?;
+        assert_eq!(received, b"welcome");
         Ok(())
     };
     tokio::join!(accept, connect)
 }
 
 #[tokio::test]
-async fn nodes_of_one_ca_know_each_other_by_name() {
+async fn peers_with_the_same_ca_authenticate_each_other_by_name() {
     let ca = ca("one");
-    let (certified, heard) = handshake(&node(1, &ca), &node(2, &ca)).await;
-    heard.unwrap();
+    let (certified, connected) = handshake(&node(1, &ca), &node(2, &ca)).await;
+    connected.unwrap();
     let certified = certified.unwrap();
     certified.verify_node(1).unwrap();
-    let why = certified.verify_node(3).unwrap_err();
-    assert!(why.contains("node-3.test.tallykeep.internal"), "{why}");
+    let error = certified.verify_node(3).unwrap_err();
+    assert!(error.contains("node-3.test.tallykeep.internal"), "{error}");
 }
 
 #[tokio::test]
 async fn another_node_at_the_expected_address_is_rejected() {
     let ca = ca("one");
-    let (_, heard) = handshake(&node(1, &ca), &node(3, &ca)).await;
-    let why = heard.unwrap_err();
-    assert!(why.to_string().contains("node-2.test.tallykeep.internal"), "{why}");
-    assert_eq!(why.kind(), io::ErrorKind::InvalidData);
+    let (_, connected) = handshake(&node(1, &ca), &node(3, &ca)).await;
+    let error = connected.unwrap_err();
+    assert!(error.to_string().contains("node-2.test.tallykeep.internal"), "{error}");
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 }
 
 #[tokio::test]
 async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
     let (one, other) = (ca("one"), ca("other"));
-    let (certified, heard) = handshake(&node(1, &one), &node(2, &other)).await;
+    let (certified, connected) = handshake(&node(1, &one), &node(2, &other)).await;
     assert!(certified.is_err());
-    assert!(heard.unwrap_err().to_string().contains("UnknownIssuer"));
+    assert!(connected.unwrap_err().to_string().contains("UnknownIssuer"));
 
     // The caller trusts both CAs, so the other node must reject the connection.
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &other, &[&one, &other]);
     let (caller, _) = PeerTls::load(files, "test", 1).unwrap();
-    let (certified, heard) = handshake(&caller, &node(2, &one)).await;
+    let (certified, connected) = handshake(&caller, &node(2, &one)).await;
     assert!(certified.err().unwrap().to_string().contains("UnknownIssuer"));
-    assert!(heard.is_err());
+    assert!(connected.is_err());
 }
 
 /// Returns the error with which node 1 of cluster `test` rejects this certificate at startup.
@@ -126,8 +126,8 @@ fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> St
 fn a_certificate_that_peers_would_reject_is_not_used() {
     let (one, other) = (ca("one"), ca("other"));
     let own = node_dns_name("test", 1);
-    let why = load_error(params(&[&node_dns_name("test", 2)]), &one, &[&one]);
-    assert!(why.contains(&own) && why.contains("node.crt"), "{why}");
+    let error = load_error(params(&[&node_dns_name("test", 2)]), &one, &[&one]);
+    assert!(error.contains(&own) && error.contains("node.crt"), "{error}");
     assert!(load_error(params(&[&node_dns_name("prod", 1)]), &one, &[&one]).contains(&own));
     assert!(load_error(params(&[&own]), &other, &[&one]).contains("UnknownIssuer"));
 
@@ -137,15 +137,15 @@ fn a_certificate_that_peers_would_reject_is_not_used() {
     for usage in [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth] {
         let mut one_sided = params(&[&own]);
         one_sided.extended_key_usages = vec![usage];
-        let why = load_error(one_sided, &one, &[&one]);
-        assert!(why.contains("peers would reject this node"), "{why}");
+        let error = load_error(one_sided, &one, &[&one]);
+        assert!(error.contains("peers would reject this node"), "{error}");
     }
 }
 
 #[test]
-fn an_invalid_file_is_named() {
+fn a_tls_load_error_names_the_invalid_file() {
     let one = ca("one");
-    for (name, text, said) in [
+    for (name, text, expected) in [
         ("node.crt", "", "node.crt: contains no certificate"),
         ("node.key", "", "node.key: contains no private key"),
         ("ca.crt", "", "ca.crt: contains no certificate"),
@@ -156,12 +156,12 @@ fn an_invalid_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &one, &[&one]);
         fs::write(dir.path().join(name), text).unwrap();
-        let why = PeerTls::load(files, "test", 1).err().expect("it is rejected").to_string();
-        assert!(why.contains(said), "{name}: {why}");
+        let error = PeerTls::load(files, "test", 1).err().expect("it is rejected").to_string();
+        assert!(error.contains(expected), "{name}: {error}");
     }
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &one, &[&one]);
-    // The key of another certificate.
+    // A key that does not match the certificate is rejected.
     fs::write(&files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
     assert!(PeerTls::load(files.clone(), "test", 1).is_err());
     assert!(ClientTls::load(Files { ca: None, ..files.clone() }).is_err());
@@ -183,13 +183,13 @@ async fn a_ca_is_replaced_without_an_interruption() {
         nodes[usize::try_from(id - 1).unwrap()].reload(&files.read().unwrap())
     };
     let both = [&old, &new];
-    // In the order of docs/operations/tls.md, a node at a time.
+    // Follow the rotation steps in docs/operations/tls.md, one node at a time.
     for (ca, trusted) in [(&old, &both[..]), (&new, &both[..]), (&new, &[&new][..])] {
         for id in [1, 2] {
             reload(id, ca, trusted).unwrap();
-            let (certified, heard) = handshake(&nodes[0], &nodes[1]).await;
+            let (certified, connected) = handshake(&nodes[0], &nodes[1]).await;
             certified.unwrap().verify_node(1).unwrap();
-            heard.unwrap();
+            connected.unwrap();
         }
     }
     // A node rejects files that skip a step, and keeps its old certificates.
@@ -199,7 +199,7 @@ async fn a_ca_is_replaced_without_an_interruption() {
 }
 
 #[tokio::test]
-async fn clients_know_a_node_by_its_host_and_trust_it_by_its_ca() {
+async fn clients_verify_the_host_name_and_ca_of_a_node() {
     let one = ca("one");
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&["127.0.0.1", "one.example"]), &one, &[&one]);
@@ -208,16 +208,16 @@ async fn clients_know_a_node_by_its_host_and_trust_it_by_its_ca() {
     let greet = |trust: Trust, host: &'static str| {
         let clients = clients.clone();
         async move {
-            let (there, here) = duplex(64 * 1024);
+            let (client_side, server_side) = duplex(64 * 1024);
             let accept = async {
-                let mut stream = clients.accept(here).await?;
+                let mut stream = clients.accept(server_side).await?;
                 stream.write_all(b"hello").await?;
                 stream.shutdown().await
             };
             let connect = async {
-                let mut heard = String::new();
-                trust.connect(host, there).await?.read_to_string(&mut heard).await?;
-                io::Result::Ok(heard)
+                let mut received = String::new();
+                trust.connect(host, client_side).await?.read_to_string(&mut received).await?;
+                io::Result::Ok(received)
             };
             tokio::join!(accept, connect).1
         }

@@ -148,10 +148,10 @@ mod tests {
 
     use super::*;
 
-    /// Accepts any certificate but `bad`, and counts them.
+    /// Accepts any certificate but `bad`, and counts the successful reloads.
     struct Fake {
         files: Files,
-        taken: Mutex<u32>,
+        reloads: Mutex<u32>,
     }
 
     impl Reloadable for Fake {
@@ -167,7 +167,7 @@ mod tests {
             if fs::read(&self.files.certificate).unwrap() == b"bad" {
                 return Err(Error::new(&self.files.certificate, "bad"));
             }
-            *self.taken.lock().unwrap() += 1;
+            *self.reloads.lock().unwrap() += 1;
             Ok(())
         }
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_contents_are_loaded_once_and_bad_ones_are_not() {
+    fn a_changed_certificate_is_reloaded_once_it_is_stable_and_valid() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files {
             ca: None,
@@ -188,32 +188,32 @@ mod tests {
         let put = |text: &str| fs::write(&files.certificate, text).unwrap();
         put("one");
         fs::write(&files.key, "key").unwrap();
-        let fake = Arc::new(Fake { files: files.clone(), taken: Mutex::new(0) });
+        let fake = Arc::new(Fake { files: files.clone(), reloads: Mutex::new(0) });
         let mut watch = FileWatch::new(fake.clone(), files.read().unwrap());
-        let mut seen = |immediately| {
+        let mut poll = |immediately| {
             watch.reload_if_changed(files.read(), immediately);
-            (*fake.taken.lock().unwrap(), watch.rejected)
+            (*fake.reloads.lock().unwrap(), watch.rejected)
         };
-        assert_eq!(seen(true), (0, false));
+        assert_eq!(poll(true), (0, false));
         put("two");
-        assert_eq!(seen(false), (0, false));
-        assert_eq!(seen(false), (1, false));
-        assert_eq!(seen(false), (1, false));
+        assert_eq!(poll(false), (0, false));
+        assert_eq!(poll(false), (1, false));
+        assert_eq!(poll(false), (1, false));
         put("three");
-        assert_eq!(seen(true), (2, false));
+        assert_eq!(poll(true), (2, false));
         put("bad");
-        assert_eq!(seen(false), (2, false));
-        assert_eq!(seen(false), (2, true));
-        assert_eq!(seen(false), (2, true));
+        assert_eq!(poll(false), (2, false));
+        assert_eq!(poll(false), (2, true));
+        assert_eq!(poll(false), (2, true));
         // The file is missing for a moment, as when its directory is replaced.
         fs::remove_file(&files.certificate).unwrap();
-        assert_eq!(seen(false), (2, false));
+        assert_eq!(poll(false), (2, false));
         put("four");
-        assert_eq!(seen(false), (2, false));
-        assert_eq!(seen(false), (3, false));
+        assert_eq!(poll(false), (2, false));
+        assert_eq!(poll(false), (3, false));
         put("five");
-        assert_eq!(seen(false), (3, false));
+        assert_eq!(poll(false), (3, false));
         put("four");
-        assert_eq!(seen(false), (3, false));
+        assert_eq!(poll(false), (3, false));
     }
 }

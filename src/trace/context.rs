@@ -128,12 +128,12 @@ mod tests {
     const SPAN: &str = "00f067aa0ba902b7";
 
     #[test]
-    fn a_context_is_read_as_the_standard_has_it() {
+    fn a_valid_traceparent_header_is_parsed() {
         for (value, sampled) in [
             (format!("00-{TRACE}-{SPAN}-01"), true),
             (format!("00-{TRACE}-{SPAN}-00"), false),
             (format!("00-{TRACE}-{SPAN}-03"), true),
-            // A later version: the known fields count.
+            // For a later version of the format, only the known fields are parsed.
             (format!("cc-{TRACE}-{SPAN}-01"), true),
             (format!("01-{TRACE}-{SPAN}-01-what-comes"), true),
             (format!("01-{TRACE}-{SPAN}-01-"), true),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_context_is_ignored() {
+    fn a_malformed_traceparent_header_is_ignored() {
         let zeros = "0".repeat(32);
         for value in [
             String::new(),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_unique_and_spread() {
+    fn trace_ids_are_unique_and_evenly_distributed() {
         let mut seen = HashSet::new();
         let mut low_halves = 0;
         for _ in 0..10_000 {
@@ -186,7 +186,7 @@ mod tests {
             let digits = String::from_utf8(id.to_hex().to_vec()).unwrap();
             assert_eq!(digits, id.to_string());
         }
-        // As with 10,000 tosses of a coin. Six standard deviations are 300.
+        // The count is binomial, and the tolerance of 300 is six standard deviations.
         assert!((4_700..5_300).contains(&low_halves), "{low_halves}");
     }
 }

@@ -47,28 +47,28 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_outage_is_logged_once_in_an_interval_and_so_is_its_end() {
+    async fn a_collector_outage_and_its_recovery_are_logged_once_per_interval() {
         let mut outage = Outage::default();
-        assert!(!outage.on_success(), "there is none");
+        assert!(!outage.on_success(), "there was no outage");
         assert!(outage.on_failure());
-        assert!(!outage.on_failure(), "it goes on");
+        assert!(!outage.on_failure(), "an ongoing outage is not logged again");
         assert!(outage.on_success());
         for _ in 0..100 {
             assert!(
                 !outage.on_failure() && !outage.on_success(),
-                "neither, since it comes and goes"
+                "flapping is not logged within the interval"
             );
         }
         tokio::time::advance(SPANS_LINE_INTERVAL).await;
         assert!(outage.on_failure());
         tokio::time::advance(SPANS_LINE_INTERVAL).await;
-        assert!(!outage.on_failure(), "it goes on");
+        assert!(!outage.on_failure(), "an ongoing outage is not logged again");
         assert!(outage.on_success() && !outage.on_success());
-        assert!(outage.on_failure(), "the last line of one is old enough");
+        assert!(outage.on_failure(), "the interval since the last logged outage has passed");
     }
 
     #[test]
-    fn a_reason_is_cut_between_characters() {
+    fn a_failure_reason_is_truncated_at_a_character_boundary() {
         let whole = "é".repeat(SPANS_REASON_CHARS_MAX);
         assert_eq!(truncate_reason(&whole), whole);
         assert_eq!(truncate_reason(&format!("{whole}é")), whole);

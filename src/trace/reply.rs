@@ -89,10 +89,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_is_seconds_or_a_date() {
-        // Sun, 06 Nov 1994 08:49:37 GMT
+    fn retry_after_is_parsed_from_seconds_or_a_date() {
+        // The current time is Sun, 06 Nov 1994 08:49:37 GMT.
         let now = Duration::from_secs(784_111_777);
-        for (value, said_s) in [
+        for (value, expected_s) in [
             ("0", Some(0)),
             (" 120 ", Some(120)),
             ("18446744073709551615", Some(u64::MAX)),
@@ -106,7 +106,11 @@ mod tests {
             ("Sun, 31 Feb 1994 08:49:37 GMT", None),
             ("Wed, 01 Jan 1969 00:00:00 GMT", None),
         ] {
-            assert_eq!(parse_retry_after(value, now), said_s.map(Duration::from_secs), "{value:?}");
+            assert_eq!(
+                parse_retry_after(value, now),
+                expected_s.map(Duration::from_secs),
+                "{value:?}"
+            );
         }
     }
 }

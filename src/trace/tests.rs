@@ -23,8 +23,8 @@ type CannedResponse = (StatusCode, &'static str, &'static str);
 #[derive(Default)]
 struct Collector {
     received: Mutex<Vec<Value>>,
-    /// When it received each request.
-    at: Mutex<Vec<Instant>>,
+    /// The time at which each request arrived.
+    received_at: Mutex<Vec<Instant>>,
     /// The responses to send, in reverse order. Once they are used up, the collector responds with 200.
     responses: Mutex<Vec<CannedResponse>>,
 }
@@ -35,11 +35,10 @@ async fn handle_export(
     body: Bytes,
 ) -> (StatusCode, HeaderMap, &'static str) {
     assert_eq!(headers["content-type"], "application/json");
-    collector.at.lock().unwrap().push(Instant::now());
+    collector.received_at.lock().unwrap().push(Instant::now());
     collector.received.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
-    let all_taken = (StatusCode::OK, "", r#"{"partialSuccess":{}}"#);
-    let (status, retry_after, body) =
-        collector.responses.lock().unwrap().pop().unwrap_or(all_taken);
+    let success = (StatusCode::OK, "", r#"{"partialSuccess":{}}"#);
+    let (status, retry_after, body) = collector.responses.lock().unwrap().pop().unwrap_or(success);
     let mut headers = HeaderMap::new();
     if !retry_after.is_empty() {
         headers.insert("retry-after", HeaderValue::from_static(retry_after));
@@ -74,32 +73,32 @@ fn request(status: u16) -> RequestInfo {
 }
 
 /// Waits until a condition holds.
-async fn until(what: &str, is_so: impl Fn() -> bool) {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
+    while !condition() {
+        assert!(began.elapsed() < Duration::from_secs(60), "{description}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// The number of spans with this outcome so far.
+/// Returns the number of spans with this outcome so far.
 fn spans(outcome: &str) -> u64 {
     metrics().spans.with_label_values(&[outcome]).get()
 }
 
-/// The text of an attribute, or its integer.
-fn attribute<'a>(of: &'a Value, key: &str) -> Option<&'a str> {
-    let attributes = of["attributes"].as_array()?;
+/// Returns the string or integer value of an attribute, as text.
+fn attribute<'a>(owner: &'a Value, key: &str) -> Option<&'a str> {
+    let attributes = owner["attributes"].as_array()?;
     let value = &attributes.iter().find(|one| one["key"] == key)?["value"];
     value["stringValue"].as_str().or_else(|| value["intValue"].as_str())
 }
 
-fn time(span: &Value, member: &str) -> u128 {
-    span[member].as_str().unwrap().parse().unwrap()
+fn time(span: &Value, field: &str) -> u128 {
+    span[field].as_str().unwrap().parse().unwrap()
 }
 
 #[tokio::test]
-async fn a_request_and_its_parts_arrive() {
+async fn a_request_span_and_its_children_reach_the_collector() {
     let (collector, url) = collector(&[]).await;
     let (tracer, exporter) = start(export(url, 0.0)).unwrap();
     let value = b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -130,7 +129,8 @@ async fn a_request_and_its_parts_arrive() {
         assert_eq!(span["traceId"], "4bf92f3577b34da6a3ce929d0e0e4736", "{span}");
         let id = span["spanId"].as_str().unwrap();
         assert!(id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{span}");
-        let [began, ended] = ["startTimeUnixNano", "endTimeUnixNano"].map(|of| time(span, of));
+        let [began, ended] =
+            ["startTimeUnixNano", "endTimeUnixNano"].map(|field| time(span, field));
         assert!(began <= ended && began >= time(request, "startTimeUnixNano"), "{span}");
         assert!(ended <= time(request, "endTimeUnixNano"), "{span}");
     }
@@ -156,19 +156,20 @@ async fn a_request_and_its_parts_arrive() {
         assert_eq!(child["parentSpanId"], request["spanId"], "{child}");
         assert_eq!(attribute(child, "tallykeep.leader_id"), leader, "{child}");
     }
-    // Within a minute of this machine's clock.
+    // The span's end time is within a minute of this machine's clock.
     let now = tallykeep_runtime::clock::to_unix_time(Instant::now()).as_nanos();
     assert!(now.abs_diff(time(request, "endTimeUnixNano")) < 60_000_000_000);
 }
 
 #[tokio::test]
-async fn the_client_decides_about_sampling_and_otherwise_the_ratio() {
-    let of = |ratio| start(export("http://127.0.0.1:1".into(), ratio)).unwrap();
+async fn sampling_follows_the_parent_span_or_else_the_configured_ratio() {
+    let with_ratio = |ratio| start(export("http://127.0.0.1:1".into(), ratio)).unwrap();
     let parent = |flags: &str| {
         let value = format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}");
         Context::from_traceparent(value.as_bytes())
     };
-    let ((all, _all), (none, _none), (some, _some)) = (of(1.0), of(0.0), of(0.25));
+    let ((all, _all), (none, _none), (some, _some)) =
+        (with_ratio(1.0), with_ratio(0.0), with_ratio(0.25));
     assert!(all.start_span(parent("00"), None).is_none());
     let sampled = none.start_span(parent("01"), Some(TraceId::generate())).unwrap();
     assert_eq!(sampled.trace_id(), parent("01").unwrap().trace);
@@ -180,7 +181,7 @@ async fn the_client_decides_about_sampling_and_otherwise_the_ratio() {
         begun.count()
     };
     assert_eq!((share(&all), share(&none)), (10_000, 0));
-    // Seven standard deviations are 300.
+    // The tolerance of 300 is about seven standard deviations.
     assert!((2_200..2_800).contains(&share(&some)));
 }
 
@@ -213,7 +214,7 @@ async fn spans_are_dropped_and_counted_when_the_queue_is_full() {
 }
 
 #[tokio::test]
-async fn only_retryable_failures_are_retried() {
+async fn only_retryable_span_export_failures_are_retried() {
     let (unavailable, bad) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_REQUEST);
     let partly = r#"{"partialSuccess":{"rejectedSpans":"1","errorMessage":"too old"}}"#;
     let (collector, url) =
@@ -226,19 +227,19 @@ async fn only_retryable_failures_are_retried() {
     for (received, lost) in [(2, 1), (3, 2)] {
         tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
         let is_done = || is_received(received) && spans("failed") >= failed + lost;
-        until(&format!("{received} requests"), is_done).await;
+        wait_until(&format!("{received} requests"), is_done).await;
     }
     tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
     drop(tracer);
     running.await.unwrap();
     let received = collector.received.lock().unwrap();
     assert_eq!(received.len(), 4);
-    assert_eq!(received[0], received[1], "the same is sent again");
+    assert_eq!(received[0], received[1], "the retry has the same body");
     assert!(spans("exported") > exported);
 }
 
 #[tokio::test]
-async fn retry_after_is_honoured() {
+async fn the_span_exporter_honours_retry_after() {
     let busy = |retry_after| (StatusCode::SERVICE_UNAVAILABLE, retry_after, "");
     let (collector, url) = collector(&[busy("1"), busy("300"), busy("300")]).await;
     let (tracer, exporter) = start(export(url, 1.0)).unwrap();
@@ -250,18 +251,18 @@ async fn retry_after_is_honoured() {
     // The first `Retry-After` is longer than the backoff, the second one longer than a batch is
     // retried.
     end();
-    until("the first is given up", || received() == 2 && spans("failed") > failed).await;
+    wait_until("the first batch fails", || received() == 2 && spans("failed") > failed).await;
     {
-        let at = collector.at.lock().unwrap();
-        assert!(at[1] - at[0] >= Duration::from_secs(1), "{at:?}");
+        let received_at = collector.received_at.lock().unwrap();
+        assert!(received_at[1] - received_at[0] >= Duration::from_secs(1), "{received_at:?}");
     }
-    // The next batch is sent after that time.
+    // The next batch is sent once the `Retry-After` delay has passed.
     end();
     tokio::time::pause();
     tokio::time::advance(SPANS_RETRY_AFTER_MAX).await;
     tokio::time::resume();
-    until("the second is sent", || received() == 3).await;
-    // A stopping node does not wait for that time, and does not send before it.
+    wait_until("the second batch is sent", || received() == 3).await;
+    // A stopping node drops its spans instead of waiting for the delay or sending early.
     end();
     drop(tracer);
     running.await.unwrap();
@@ -270,7 +271,7 @@ async fn retry_after_is_honoured() {
 }
 
 #[test]
-fn an_endpoint_is_a_base_url() {
+fn a_collector_endpoint_must_be_an_http_base_url() {
     for (good, is_https) in [
         ("http://127.0.0.1:4318", false),
         ("http://[::1]:4318", false),

@@ -469,24 +469,24 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_can_be_read_and_has_the_announced_length() {
+    fn a_backup_round_trips_and_has_the_announced_length() {
         let bytes = tar_file(&contents());
         assert_eq!(bytes.len() as u64, contents().tar_size());
         assert_eq!(Reader::open(&bytes[..]).unwrap().manifest(), &contents());
         let (bodies, id) = read(&bytes).unwrap();
         assert_eq!(bodies, BODIES);
-        assert_eq!(id, read(&tar_file(&contents())).unwrap().1, "the same is the same");
+        assert_eq!(id, read(&tar_file(&contents())).unwrap().1, "the id is deterministic");
         let later = BackupManifest { applied: 4712, ..contents() };
         assert_ne!(id, read(&tar_file(&later)).unwrap().1);
     }
 
     #[test]
-    fn a_flipped_bit_in_any_byte_is_found_with_its_position() {
+    fn a_flipped_bit_in_a_backup_is_detected_with_its_position() {
         let good = tar_file(&contents());
         for position in 0..good.len() {
             let mut bytes = good.clone();
             bytes[position] ^= 1 << (position % 8);
-            assert!(read(&bytes).is_err(), "byte {position} may be anything");
+            assert!(read(&bytes).is_err(), "corruption at byte {position} was not detected");
         }
         let mut bytes = good.clone();
         let body = good.windows(1025).position(|window| window == [9; 1025]).unwrap();
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_has_become_shorter_ends_the_archive() {
+    fn writing_a_backup_fails_if_a_source_file_has_shrunk() {
         let error = write(&contents(), |_| Ok(&b"CURR"[..]), io::sink()).unwrap_err();
         assert!(error.to_string().contains("state/000000.sst, of 7 bytes"), "{error}");
     }

@@ -92,7 +92,7 @@ mod tests {
     use crate::bounds::TOKEN_BYTES_MAX;
 
     #[test]
-    fn a_secret_is_its_id_and_256_random_bits() {
+    fn a_generated_secret_contains_its_token_id_and_256_random_bits() {
         let one = Secret::generate("00ff00ff00ff00ff").unwrap();
         let other = Secret::generate("00ff00ff00ff00ff").unwrap();
         assert_ne!(one.text(), other.text());
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_hidden_wherever_they_stand() {
+    fn secrets_are_masked_anywhere_in_a_text() {
         let [stored, operator] =
             ["00ff00ff00ff00ff", OPERATOR].map(|id| Secret::generate(id).unwrap());
         let (stored, operator) = (stored.text(), operator.text());
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_has_no_id() {
+    fn a_malformed_token_has_no_id() {
         for text in ["", "tk_", "tk_a", "xx_a_b", "TK_a_b"] {
             assert_eq!(parse_token_id(text), None, "{text}");
         }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_http_needs_the_variable_that_the_error_names() {
+    fn a_plain_http_endpoint_requires_aws_allow_http() {
         let check = |environment: &[(&str, &str)]| {
             check_endpoint(|name| Some(environment.iter().find(|it| it.0 == name)?.1.to_owned()))
         };

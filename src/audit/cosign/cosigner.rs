@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    /// The leaves of one tree, and the larger subtrees of another.
+    /// Reads leaf hashes from the first tree, and the hashes of larger subtrees from the second.
     struct Mixed<'a>(&'a MemoryTree, &'a MemoryTree);
 
     impl HashReader for Mixed<'_> {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_entry_cannot_hide_in_the_hash_of_a_subtree() {
+    fn consistency_check_detects_a_forged_subtree_hash() {
         let (mut real, mut forged) = (MemoryTree::default(), MemoryTree::default());
         for index in 0..512u64 {
             real.push(leaf_hash(&index.to_be_bytes()));
@@ -229,7 +229,7 @@ mod tests {
         let stored = |size| Tree::new(Mixed(&real, &forged), size);
         let signed = SignedTree { size: 300, root: real.root_at(300).unwrap() };
         let requested = SignedTree { size: 512, root: stored(512).root().unwrap() };
-        // Each root alone looks right.
+        // Each root is valid when it is checked separately.
         assert_eq!(stored(300).root().unwrap(), signed.root);
         assert_eq!(Some(requested.root), forged.root_at(512));
         assert!(signed.check_consistent(&requested, stored).is_err());

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_text_of_a_redacted_entry_has_its_payload() {
+    fn a_redacted_entry_keeps_its_payload_hash_only_if_unmodified() {
         let payload_before =
             payload_hash(&[5; SALT_BYTES], br#"{"id":"a","timestamp":7,"type":"payment"}"#);
         let text = redacted_text("a", 7, 17, &payload_before);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_is_read_as_it_was_written() {
+    fn a_leaf_round_trips_through_text() {
         for imported_ms in [None, Some(9)] {
             let leaf = Leaf { id: "a".to_owned(), at_ms: 7, payload: [1; 32], imported_ms };
             assert_eq!(Leaf::parse(&leaf.to_text()).as_ref(), Some(&leaf));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_one_id_and_one_time_for_every_reader() {
+    fn an_entry_with_an_ambiguous_id_or_timestamp_is_rejected() {
         let leaf = |rest: &str| {
             let text = format!(r#"{{"id":"a","timestamp":7,{rest}}}"#).into();
             Entry { salt: [5; SALT_BYTES], text, imported_ms: None }.leaf().map(|leaf| leaf.at_ms)

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_text_of_an_event_is_read() {
+    fn a_ledger_event_is_parsed_only_in_its_canonical_form() {
         let event = Event::Retention { retention_ms: 5, usage_retention_ms: None, locked: true };
         let text = format!(r#"{{"id":"a","timestamp":7,{}}}"#, event.json_fields());
         assert_eq!(

@@ -38,6 +38,9 @@ mod note;
 mod origin;
 mod proof;
 mod receipt;
+#[cfg(test)]
+#[path = "../../../tests/support/seeded.rs"]
+mod seeded;
 mod tiles;
 mod tree;
 mod trust_policy;

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_valid_for_its_key_and_text_alone() {
+    fn a_signature_verifies_only_with_its_own_key_and_text() {
         let (key, other) = (SecretKey::new(&[1; 32]), SecretKey::new(&[2; 32]));
         let name = || "example.org/log".to_owned();
         for (kind, signature) in [
@@ -178,9 +178,9 @@ mod tests {
         }
     }
 
-    /// Go's own example: golang.org/x/mod/sumdb/note.
+    /// The key and the signature come from the example in golang.org/x/mod/sumdb/note.
     #[test]
-    fn a_key_of_another_program_is_read() {
+    fn a_note_signed_by_the_go_implementation_verifies() {
         let text = "PeterNeumann+c74f20a3+ARpc2QcUPDhMQegwxbzhKqiBfsVkmqq/LDE4izWy10TW";
         let key = VerifierKey::parse(text).unwrap();
         assert_eq!((key.name.as_str(), key.kind), ("PeterNeumann", KeyKind::Log));

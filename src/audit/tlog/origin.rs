@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_ledger_has_its_name() {
+    fn origin_parsing_reserves_the_ledger_name_and_rejects_malformed_origins() {
         let day = Origin::parse("prod/5f1c/2026-12-21/7").unwrap();
         assert_eq!(day.ledger_origin().to_string(), "prod/5f1c/ledger/0");
         assert!(day.is_node(&Origin::node_name("prod", 3)) && !day.is_node("prod/nodes.example"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_title_has_one_spelling() {
+    fn a_log_title_has_one_canonical_encoding() {
         for (name, title) in [
             ("a:é~", "a%3A%C3%A9%7E"),
             ("ledger", "%6Cedger"),

@@ -58,7 +58,7 @@ mod tests {
     use crate::{Checkpoint, SecretKey};
 
     #[test]
-    fn a_proof_is_read_as_it_was_written() {
+    fn a_proof_round_trips_through_text() {
         let key = SecretKey::new(&[1; 32]);
         let checkpoint = Checkpoint { origin: "o".to_owned(), size: 1, root: leaf_hash(b"leaf") };
         let signatures = vec![

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tile_has_one_path() {
+    fn only_canonical_tile_paths_are_parsed() {
         for (path, level, index, width) in [
             ("0/000", Some(0), 0, 256),
             ("1/000.p/17", Some(1), 0, 17),
@@ -80,6 +80,6 @@ mod tests {
             assert_eq!(Tile::parse(path), None, "{path}");
         }
         let huge = format!("0/{}000", "x999/".repeat(9));
-        assert_eq!(Tile::parse(&huge), None, "more than a number can be");
+        assert_eq!(Tile::parse(&huge), None, "the index overflows");
     }
 }

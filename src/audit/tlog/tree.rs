@@ -342,10 +342,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(40))]
+        #![proptest_config(ProptestConfig { cases: 40, ..crate::seeded::config() })]
 
         #[test]
-        fn roots_and_proofs_are_those_of_another_implementation(
+        fn merkle_roots_and_proofs_match_a_reference_implementation(
             (size, index, old) in (1u64..1500).prop_flat_map(|size| (Just(size), 0..size, 0..=size)),
         ) {
             let (stored, expected) = (tree_of(size), reference_tree(size));
@@ -355,8 +355,8 @@ mod tests {
             prop_assert_eq!(tree.root().unwrap(), root);
 
             let proof = tree.inclusion_proof(index).unwrap();
-            let theirs = expected.prove_inclusion(usize::try_from(index).unwrap());
-            prop_assert_eq!(proof.concat(), theirs.as_bytes());
+            let reference_proof = expected.prove_inclusion(usize::try_from(index).unwrap());
+            prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
             let leaf = stored.leaf(index).unwrap();
             prop_assert!(verify_inclusion((size, &root), index, &leaf, &proof));
             for wrong in [index + 1, index.wrapping_sub(1), index ^ 4] {
@@ -368,8 +368,8 @@ mod tests {
             prop_assert!(verify_consistency((old, &old_root), (size, &root), &proof));
             if 0 < old && old < size {
                 let added = usize::try_from(size - old).unwrap();
-                let theirs = expected.prove_consistency(added);
-                prop_assert_eq!(proof.concat(), theirs.as_bytes());
+                let reference_proof = expected.prove_consistency(added);
+                prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
                 prop_assert!(!verify_consistency((old, &leaf), (size, &root), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));
@@ -378,12 +378,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_of_several_levels_is_the_same_by_both_ways() {
+    fn a_multi_level_tree_has_the_same_root_as_its_frontier() {
         let stored = tree_of(70_000);
         assert_eq!(
             [1, 2].map(|level| stored.level(level).len()),
             [273, 1],
-            "as the specification of tiles counts them"
+            "the level sizes must match the C2SP tlog-tiles specification"
         );
         let mut tree = Tree::new(&stored, 70_000);
         let root = tree.root().unwrap();
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_without_leaves_has_the_hash_of_nothing() {
+    fn the_root_of_an_empty_tree_is_the_hash_of_the_empty_string() {
         let root = Frontier::default().root();
         assert_eq!(root[..4], [0xe3, 0xb0, 0xc4, 0x42]);
         assert_eq!(Tree::new(&tree_of(0), 0).root().unwrap(), root);

@@ -361,13 +361,13 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_must_have_signed_and_the_log() {
+    fn a_checkpoint_needs_signatures_of_the_log_and_a_majority_of_nodes() {
         let policy = policy();
         assert_eq!(TrustPolicy::parse(&policy.to_text()).as_ref(), Ok(&policy));
         let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 3, root: [7; 32] };
         let (log, nodes) = keys();
         let by_log = log.sign("c/1".to_owned(), &checkpoint.text());
-        let by =
+        let by_node =
             |node: usize| nodes[node - 1].cosign(format!("c/node{node}"), &checkpoint.text(), 1);
         let check = |signatures| {
             policy.check(&SignedCheckpoint { checkpoint: checkpoint.clone(), signatures })
@@ -377,21 +377,26 @@ mod tests {
             public: nodes[id - 1].public(),
             at_s: 1,
         });
-        assert_eq!(check(vec![by_log.clone(), by(1), by(3)]).unwrap(), cosigned);
-        assert!(check(vec![by_log.clone(), by(2)]).unwrap_err().contains("too few"));
-        assert!(check(vec![by_log.clone(), by(2), by(2)]).is_err(), "one witness counts once");
-        assert!(check(vec![by(1), by(2), by(3)]).unwrap_err().contains("no log"));
+        assert_eq!(check(vec![by_log.clone(), by_node(1), by_node(3)]).unwrap(), cosigned);
+        assert!(check(vec![by_log.clone(), by_node(2)]).unwrap_err().contains("too few"));
+        assert!(
+            check(vec![by_log.clone(), by_node(2), by_node(2)]).is_err(),
+            "one witness counts once"
+        );
+        assert!(check(vec![by_node(1), by_node(2), by_node(3)]).unwrap_err().contains("no log"));
         let forged = nodes[0].cosign("c/node2".to_owned(), &checkpoint.text(), 1);
-        assert!(check(vec![by_log.clone(), by(1), forged]).is_err());
-        let mut invalid = by(2);
+        assert!(check(vec![by_log.clone(), by_node(1), forged]).is_err());
+        let mut invalid = by_node(2);
         invalid.bytes[20] ^= 1;
-        assert!(check(vec![by_log, by(1), invalid, by(3)]).unwrap_err().contains("invalid"));
+        assert!(
+            check(vec![by_log, by_node(1), invalid, by_node(3)]).unwrap_err().contains("invalid")
+        );
     }
 
     #[test]
-    fn an_invalid_policy_is_rejected_with_its_line() {
+    fn an_invalid_trust_policy_is_rejected_with_its_line_number() {
         let text = policy().to_text();
-        for (wrong, why) in [
+        for (wrong, expected) in [
             (text.replace("quorum majority\n", ""), "no line `quorum`"),
             (text.replace("quorum majority", "quorum other"), "line 6"),
             (text.replace("majority 2", "majority 4"), "line 5"),
@@ -406,7 +411,7 @@ mod tests {
             (format!("{text}quorum none\n"), "line 7"),
         ] {
             let error = TrustPolicy::parse(&wrong).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         let nested =
             text.replace("quorum majority", "# all of them\ngroup all all majority\n\nquorum all");

@@ -179,11 +179,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_format_is_inferred_from_the_extension() {
-        let of = |name| Format::from_extension(Path::new(name));
-        assert_eq!(of("a.csv"), Some(Format::Csv));
-        assert_eq!(of("b/a.b.jsonl"), Some(Format::Ndjson));
-        assert_eq!(of("a.json"), Some(Format::Json));
-        assert_eq!((of("a"), of("-"), of(".csv"), of("a.gz")), (None, None, None, None));
+    fn the_export_format_is_inferred_from_the_file_extension() {
+        let infer = |name| Format::from_extension(Path::new(name));
+        assert_eq!(infer("a.csv"), Some(Format::Csv));
+        assert_eq!(infer("b/a.b.jsonl"), Some(Format::Ndjson));
+        assert_eq!(infer("a.json"), Some(Format::Json));
+        assert_eq!(
+            (infer("a"), infer("-"), infer(".csv"), infer("a.gz")),
+            (None, None, None, None)
+        );
     }
 }

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_detail_is_a_number_only_if_nothing_is_lost() {
+    fn a_detail_filter_is_parsed_as_a_number_only_if_that_is_lossless() {
         for text in ["17", "-1.5", "18446744073709551615", "true"] {
             assert_eq!(parse_scalar(text).unwrap().to_string(), text);
         }

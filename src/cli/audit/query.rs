@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_become_rows() {
+    fn query_results_are_printed_as_escaped_table_rows() {
         let page = entries(&[
             r#"{"id":"01a208b0-f3da-7000-8000-d7a1c3587c45","timestamp":1634558400007,"type":"t","action":"a","userId":"u","ip":"::1","details":{"n":1.0}}"#,
             r#"{"id":"x","timestamp":null,"type":7,"action":"\u001b[2J\nroot","details":{"s":"\u001b"}}"#,
@@ -188,14 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_the_bytes_of_the_entries() {
+    fn line_output_preserves_the_bytes_of_each_entry() {
         let texts = [r#"{"a" : 1.0e+2,"b":"\u0041"}"#, r#"{"n":9007199254740993}"#];
         let lines = Printer::Lines.format_page(&entries(&texts));
         assert_eq!(lines, format!("{}\n{}\n", texts[0], texts[1]));
     }
 
     #[test]
-    fn long_cells_are_cut_unless_they_are_wanted() {
+    fn long_table_cells_are_truncated_unless_full_output_is_requested() {
         let long = format!(r#"{{"details":{{"t":"{}"}}}}"#, "x".repeat(100));
         let page = entries(&[&long]);
         assert!(Printer::new_table(false).format_page(&page).ends_with("xxx…\n"));

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counts_of_all_nodes_are_added_up() {
+    fn top_limiters_sum_the_denials_of_all_nodes() {
         let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
         let tops = vec![
             top(vec![denied("a", "u", 5, 4), denied("b", "u", 6, 6)]),
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_denials_of_soft_limits_are_kept_apart() {
+    fn top_limiters_list_soft_limit_denials_separately() {
         let soft = TopLimiter { would_deny: true, ..denied("a", "u", 2, 2) };
         let limiters = vec![soft, denied("a", "u", 1, 1)];
         let top = TopLimiters { node: Some(1), since_time: 0, limiters };

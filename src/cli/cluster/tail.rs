@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_read_however_they_are_cut() {
+    fn server_sent_events_are_parsed_across_any_chunk_boundary() {
         let stream = ":\n\nevent: request\ndata: {\"a\":\"é: x\"}\n\n:\n\n\
                       event: dropped\ndata: {\"count\":3}\n\n";
         let pair = |event: &str, data: &str| (event.to_owned(), data.to_owned());
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_a_line() {
+    fn a_tailed_request_is_printed_as_one_escaped_line() {
         let json = r#"{"time":0,"node":2,"method":"POST","endpoint":"/check","binding":"B",
             "class":"RateLimiter","name":"w\u001b","id":null,"identifier":"u","status":429,
             "durationMs":1.5,"requestId":"r"}"#;

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operators_token_goes_into_a_file_of_its_owner() {
+    fn the_operator_token_is_written_to_a_new_owner_only_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("operator.token");
         create_operator_token(&path).unwrap();
@@ -299,13 +299,13 @@ mod tests {
         assert_eq!(mode, SECRET_MODE);
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(secret::parse_token_id(text.trim_end()), Some(OPERATOR));
-        // Nothing is overwritten.
+        // An existing token file is not overwritten.
         assert!(matches!(create_operator_token(&path), Err(Error::Write { .. })));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 
     #[test]
-    fn a_lifetime_is_bounded() {
+    fn an_invalid_token_lifetime_is_rejected() {
         let parse_ttl = |text: &str| text.parse::<DurationMs<TtlMs>>().map(|duration| duration.0);
         assert_eq!(parse_ttl("90days").map(TtlMs::get), Ok(7_776_000_000));
         assert_eq!(parse_ttl("1ms").map(TtlMs::get), Ok(1));

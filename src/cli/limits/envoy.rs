@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_and_each_leaf_becomes_a_policy() {
+    fn envoy_import_creates_a_policy_for_each_limit_and_leaf_descriptor() {
         let text = "
 domain: edge
 descriptors:
@@ -268,7 +268,7 @@ descriptors:
     }
 
     #[test]
-    fn generated_files_and_manifests_are_read() {
+    fn envoy_import_reads_generated_files_and_kubernetes_manifests() {
         let text = r#"
 name: a
 domain: a
@@ -306,9 +306,9 @@ data:
     }
 
     #[test]
-    fn unsupported_features_are_reported() {
+    fn envoy_import_reports_unsupported_features() {
         let (name, value) = ("n".repeat(65), "v".repeat(512));
-        for (node, why) in [
+        for (node, expected) in [
             ("key: b, rate_limit: {unlimited: true, replaces: [{name: c}]}", "replaces"),
             ("key: b, quota_mode: true", "quota_mode"),
             ("key: b, metadata: {c: {d: 1}}", "metadata"),
@@ -317,14 +317,14 @@ data:
             (&format!("key: b, value: {value}"), "too long"),
         ] {
             let lines = read(&format!("domain: a\ndescriptors: [{{{node}}}]")).unwrap();
-            assert!(lines.last().unwrap().contains(why), "{node}: {lines:?}");
+            assert!(lines.last().unwrap().contains(expected), "{node}: {lines:?}");
         }
     }
 
     #[test]
-    fn invalid_files_are_rejected() {
+    fn envoy_import_rejects_invalid_files() {
         let nodes = |nodes: &str| format!("domain: a\ndescriptors: [{nodes}]");
-        for (text, why) in [
+        for (text, expected) in [
             ("", "expected a domain"),
             ("kind: Service", "expected a domain"),
             ("domain: ''", "domain"),
@@ -345,7 +345,7 @@ data:
             (&format!("{0}\n---\n{0}", nodes("{key: b}")), "twice"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

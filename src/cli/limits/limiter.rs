@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decision_is_shown_line_by_line() {
+    fn a_rate_limit_decision_is_printed_with_one_field_per_line() {
         let decision = |text| serde_json::from_str(text).unwrap();
         let admitted = decision(r#"{"allowed":true,"remaining":95,"resetTime":1634567890000}"#);
         assert_eq!(

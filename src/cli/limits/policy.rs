@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_shown_as_they_are_given() {
+    fn policy_limits_are_printed_in_command_line_syntax() {
         let policy = |binding: Option<&str>, type_: &str, limits: &[&str]| Policy {
             binding: binding.map(str::to_owned),
             r#type: type_.to_owned(),

@@ -9,7 +9,7 @@ use crate::config::Settings;
 use crate::config::sources::{env_var_name, read_env_overrides};
 use crate::config::tests::parse;
 
-/// A file with every setting.
+/// A configuration file that contains every setting.
 const FULL: &str = r#"
     cluster = "full"
     id = 1
@@ -58,7 +58,7 @@ fn value<'a>(file: &'a mut Value, name: &str) -> &'a mut Value {
 }
 
 #[test]
-fn bounds_are_where_the_page_has_them() {
+fn settings_are_validated_against_their_documented_bounds() {
     let mut checked = 0;
     for (name, setting) in Schema::root().descendants("", true) {
         let of_size: fn(u64) -> Value = match setting.kind() {
@@ -102,31 +102,31 @@ fn every_setting_can_be_given_by_the_environment() {
 }
 
 #[test]
-fn what_is_in_force_is_a_file_that_means_the_same() {
+fn effective_settings_round_trip_through_toml() {
     let dev = Settings::for_development("/data".into(), "127.0.0.1:7001".parse().unwrap());
     for settings in [dev, parse(FULL).unwrap()] {
         let file = settings.to_toml().unwrap();
-        let again = parse(&file).unwrap_or_else(|said| panic!("{said}\n{file}"));
+        let again = parse(&file).unwrap_or_else(|error| panic!("{error}\n{file}"));
         assert_eq!(again.to_toml().unwrap(), file);
         // The file has the listen addresses even if they came from `nodes`.
-        let as_told = Settings {
+        let expected = Settings {
             http_listen: again.http_listen.clone(),
             peer_listen: again.peer_listen.clone(),
             ..settings
         };
-        assert_eq!(again, as_told);
+        assert_eq!(again, expected);
     }
 }
 
 #[test]
-fn the_page_of_settings_is_made_of_them() {
+fn the_settings_reference_matches_the_schema() {
     const BEGIN: &str = "<!-- from here it is what `tallykeep config settings` prints -->\n\n";
     const END: &str = "\n<!-- to here -->";
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (documented, after) = rest.split_once(END).unwrap();
-    // The golden files are updated in the same way.
+    // This variable also updates the golden scripts.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
         fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", render_reference())).unwrap();
         return;

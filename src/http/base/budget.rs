@@ -272,40 +272,40 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_customer_are_one_client() {
-        let at = |text: &str| Client::from_address(text.parse().unwrap());
-        assert_eq!(at("10.0.0.1"), at("::ffff:10.0.0.1"));
-        assert_ne!(at("10.0.0.1"), at("10.0.0.2"));
-        assert_eq!(at("2001:db8:1:2:3:4:5:6"), at("2001:db8:1:2:ffff::"));
-        assert_ne!(at("2001:db8:1:2::"), at("2001:db8:1:3::"));
+    fn clients_are_identified_by_ipv4_address_ipv6_prefix_or_token() {
+        let client_at = |text: &str| Client::from_address(text.parse().unwrap());
+        assert_eq!(client_at("10.0.0.1"), client_at("::ffff:10.0.0.1"));
+        assert_ne!(client_at("10.0.0.1"), client_at("10.0.0.2"));
+        assert_eq!(client_at("2001:db8:1:2:3:4:5:6"), client_at("2001:db8:1:2:ffff::"));
+        assert_ne!(client_at("2001:db8:1:2::"), client_at("2001:db8:1:3::"));
         assert_ne!(Client::from_token([0; 8]), Client::from_token([1; 8]));
     }
 
     /// Claims one unit at a time for `client` until a claim is rejected, and returns the claims.
-    fn greedy(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Permit>> {
+    fn acquire_all(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Permit>> {
         std::iter::from_fn(|| budget.try_acquire(client, 1).ok()).collect()
     }
 
     #[test]
-    fn each_client_gets_half_of_the_free_units() {
+    fn each_client_may_acquire_half_of_the_free_budget() {
         let budget = Budget::new("tests", 16);
-        let first = greedy(&budget, client(1));
+        let first = acquire_all(&budget, client(1));
         assert_eq!(first.len(), 8);
-        let others: Vec<_> = (2..6).map(|number| greedy(&budget, client(number))).collect();
+        let others: Vec<_> = (2..6).map(|number| acquire_all(&budget, client(number))).collect();
         assert_eq!(others.iter().map(Vec::len).collect::<Vec<_>>(), [4, 2, 1, 1]);
         assert!(budget.try_acquire(client(6), 1).is_err());
         drop(others);
         assert_eq!(budget.try_acquire(client(1), 1).err().unwrap().code.as_str(), "overloaded");
         drop(first);
-        assert!(budget.held.lock().by_client.is_empty(), "whoever holds none is forgotten");
+        assert!(budget.held.lock().by_client.is_empty(), "idle clients are removed");
         for units in 1..4 {
             let few = Budget::new("tests", units);
-            assert_eq!(greedy(&few, client(1)).len(), units.div_ceil(2));
+            assert_eq!(acquire_all(&few, client(1)).len(), units.div_ceil(2));
         }
     }
 
     #[test]
-    fn a_claim_grows_as_far_as_its_client_may() {
+    fn a_permit_grows_only_up_to_the_share_of_its_client() {
         let budget = Budget::new("bytes", 100);
         let claim = budget.try_acquire(client(1), 30).unwrap();
         claim.grow(20).unwrap();
@@ -326,9 +326,9 @@ mod tests {
         let mut third = Box::pin(budget.acquire(client(1)));
         assert!(second.as_mut().now_or_never().is_none());
         assert!(third.as_mut().now_or_never().is_none());
-        // Another client does not have to wait behind them.
+        // Another client does not have to wait behind the first client's requests.
         let other = budget.acquire(client(2)).now_or_never().unwrap().unwrap();
-        // A request that has given up is skipped.
+        // A cancelled request is skipped.
         drop(second);
         drop(first);
         let third = third.await.unwrap();
@@ -350,14 +350,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_work_keeps_its_claim_until_it_finishes() {
+    async fn cancelled_work_keeps_its_permit_until_it_finishes() {
         let budget = Budget::new("tests", 1);
         let (ended, end) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let claim = budget.acquire(client(1)).await.unwrap();
         let mut work = Box::pin(async {
             let (ended, end) = (ended.clone(), end.clone());
-            let work = |is_gone: CancellationToken| async move {
-                is_gone.cancelled().await;
+            let work = |cancellation: CancellationToken| async move {
+                cancellation.cancelled().await;
                 ended.notify_one();
                 end.notified().await;
                 Ok(())
@@ -369,7 +369,7 @@ mod tests {
         assert!(timeout(Duration::from_millis(10), &mut work).await.is_err());
         drop(work);
         ended.notified().await;
-        assert!(budget.try_acquire(client(2), 1).is_err(), "the work goes on");
+        assert!(budget.try_acquire(client(2), 1).is_err(), "the work is still running");
         end.notify_one();
         budget.acquire(client(2)).await.unwrap();
     }

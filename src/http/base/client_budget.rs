@@ -151,19 +151,19 @@ mod tests {
 
     use super::*;
 
-    const MOST: usize = 16 * RESPONSE_BYTES_FREE;
+    const BUDGET_BYTES: usize = 16 * RESPONSE_BYTES_FREE;
 
     fn response_of_size(bytes: usize) -> Response {
         Response::new(Body::from(vec![b'x'; bytes]))
     }
 
     #[tokio::test]
-    async fn a_response_is_charged_until_its_last_byte_is_sent() {
-        let memory = Budget::new("bytes", MOST);
+    async fn response_memory_is_reserved_until_the_last_byte_is_sent() {
+        let memory = Budget::new("bytes", BUDGET_BYTES);
         let client = Client::from_address([10, 0, 0, 1].into());
         let response = ClientBudget::new(client, &memory)
-            .reserve_response_memory(response_of_size(MOST / 2), true);
-        assert_eq!(response.body().size_hint().exact(), Some(MOST as u64 / 2));
+            .reserve_response_memory(response_of_size(BUDGET_BYTES / 2), true);
+        assert_eq!(response.body().size_hint().exact(), Some(BUDGET_BYTES as u64 / 2));
         let mut pieces = response.into_body().into_data_stream();
         let piece = pieces.next().await.unwrap().unwrap();
         assert!(pieces.next().await.is_none());
@@ -171,24 +171,24 @@ mod tests {
         // One piece is still waiting to be sent, as with a slow HTTP/2 client.
         assert!(memory.try_acquire(client, 1).is_err());
         drop(piece);
-        assert!(memory.try_acquire(client, MOST / 2).is_ok());
+        assert!(memory.try_acquire(client, BUDGET_BYTES / 2).is_ok());
     }
 
     #[tokio::test]
     async fn a_large_response_is_rejected_only_if_nothing_was_changed() {
-        let memory = Budget::new("bytes", MOST);
+        let memory = Budget::new("bytes", BUDGET_BYTES);
         let client = Client::from_address([10, 0, 0, 1].into());
-        let held = |bytes, may_reject| {
+        let reserve = |bytes, may_reject| {
             ClientBudget::new(client, &memory)
                 .reserve_response_memory(response_of_size(bytes), may_reject)
         };
-        let short: Vec<_> = (0..100).map(|_| held(RESPONSE_BYTES_FREE, true)).collect();
+        let short: Vec<_> = (0..100).map(|_| reserve(RESPONSE_BYTES_FREE, true)).collect();
         assert!(short.iter().all(|response| response.status() == StatusCode::OK));
-        assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);
-        let changed = held(MOST, false);
+        assert_eq!(reserve(BUDGET_BYTES, true).status(), StatusCode::SERVICE_UNAVAILABLE);
+        let changed = reserve(BUDGET_BYTES, false);
         assert_eq!(changed.status(), StatusCode::OK);
         assert!(memory.try_acquire(Client::from_address([10, 0, 0, 2].into()), 1).is_err());
         drop(changed);
-        assert!(memory.try_acquire(client, MOST / 2).is_ok());
+        assert!(memory.try_acquire(client, BUDGET_BYTES / 2).is_ok());
     }
 }

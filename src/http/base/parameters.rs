@@ -427,7 +427,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_read_as_forms_write_them() {
+    fn export_parameters_are_parsed_as_form_encoded() {
         let text = "format=csv&csvEscape=none&csvBom=true&startTime=1&endTime=2&order=asc\
                     &type=a+b&action=c%2Bd&userId=%C3%A9&ip=::1";
         let ExportParameters { format, filter } = parse_export(text).unwrap();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_become_what_entries_texts_have_become() {
+    fn export_filters_are_normalized_like_entry_fields() {
         let text = "userId=mallory%0A&ip=M%FCller&type=a%5Cb&action=%7F";
         let ExportParameters { filter, .. } = parse_export(text).unwrap();
         assert!(filter.texts[&Field::UserId].contains(r"mallory\u000a"));
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn named_parameters_are_known_and_there_once() {
+    fn unknown_missing_repeated_and_malformed_parameters_are_rejected() {
         #[derive(Debug, Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Sample {
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_parameters_are_rejected() {
+    fn invalid_export_parameters_are_rejected() {
         for text in [
             "typ=a",
             "limit=1",

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decodes_strictly() {
+    fn percent_decoding_rejects_malformed_escapes_and_invalid_utf8() {
         assert_eq!(percent_decode("wix%3a1%2F2+%C3%A9", "it").unwrap(), "wix:1/2+é");
         for broken in ["%", "%4", "%zz", "%+1", "%FF", "a%C3"] {
             assert_eq!(percent_decode(broken, "it").unwrap_err().code, Code::InvalidParameter);

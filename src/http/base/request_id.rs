@@ -77,7 +77,7 @@ pub(crate) fn current() -> Option<RequestId> {
 mod tests {
     use super::*;
 
-    fn of(values: &[&[u8]]) -> RequestId {
+    fn from_header_values(values: &[&[u8]]) -> RequestId {
         let value = |value: &&[u8]| (HEADER, HeaderValue::from_bytes(value).unwrap());
         let mut headers = HeaderMap::new();
         for (name, value) in values.iter().map(value) {
@@ -87,17 +87,17 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_own_id_is_taken_if_it_can_stand_everywhere() {
+    fn a_client_request_id_is_used_only_if_it_is_valid() {
         let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
         for good in ["1", "01a208b0-f7c2-7000", "a/b:c=\"d\"\\<e>", &longest] {
-            let id = of(&[good.as_bytes()]);
+            let id = from_header_values(&[good.as_bytes()]);
             assert_eq!((id.as_str(), id.trace_id), (good, None));
         }
         let too_long = format!("{longest}x");
         let bad: [&[&[u8]]; 6] =
             [&[], &[b""], &[b"a b"], &["é".as_bytes()], &[b"a", b"b"], &[too_long.as_bytes()]];
         for bad in bad {
-            let id = of(bad);
+            let id = from_header_values(bad);
             assert_eq!(id.as_str().len(), 32, "{bad:?}");
             assert_eq!(id.as_str(), id.trace_id.unwrap().to_string());
         }
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_current_id_is_that_of_the_request_alone() {
+    async fn the_current_request_id_is_scoped_to_its_request() {
         assert!(current().is_none());
         let text = || current().map(|id| id.as_str().to_owned());
-        let inner = of(&[b"inner"]).scope(async { text() });
-        let outer = of(&[b"outer"]).scope(async { (text(), inner.await, text()) });
+        let inner = from_header_values(&[b"inner"]).scope(async { text() });
+        let outer = from_header_values(&[b"outer"]).scope(async { (text(), inner.await, text()) });
         let id_of = |text: &str| Some(text.to_owned());
         assert_eq!(outer.await, (id_of("outer"), id_of("inner"), id_of("outer")));
     }

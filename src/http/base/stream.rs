@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_clients_that_see_a_bodys_end_get_one() {
+    async fn streamed_responses_are_rejected_for_http_1_0_clients() {
         for (version, is_rejected) in
             [(Version::HTTP_10, true), (Version::HTTP_11, false), (Version::HTTP_2, false)]
         {
@@ -165,22 +165,22 @@ mod tests {
         let (mut pieces, body) = body_channel(Duration::from_millis(200), bytes_per_second);
         let sending = spawn_blocking(move || while pieces.send(vec![b'x'; 1000]).is_ok() {});
         let mut body = body.into_data_stream();
-        let mut taken = 0;
-        while taken < 50
+        let mut received = 0;
+        while received < 50
             && let Some(Ok(_)) = body.next().await
         {
-            taken += 1;
+            received += 1;
             sleep(Duration::from_millis(20)).await;
         }
         drop(body);
         sending.await.unwrap();
-        taken
+        received
     }
 
     #[tokio::test]
-    async fn a_client_that_takes_next_to_nothing_is_cut_off() {
+    async fn a_stream_is_aborted_if_the_client_reads_too_slowly() {
         let (slow, fast) = tokio::join!(chunks_received(1_000_000), chunks_received(1_000));
-        assert!(slow < 50, "{slow} pieces at a twentieth of the rate that is asked for");
-        assert_eq!(fast, 50, "at fifty times the rate");
+        assert!(slow < 50, "{slow} chunks at a twentieth of the minimum rate");
+        assert_eq!(fast, 50, "this client reads at fifty times the minimum rate");
     }
 }

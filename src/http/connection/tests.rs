@@ -1,4 +1,4 @@
-//! Clients that connect, wait, disconnect, and send too much or at the wrong time, over real sockets.
+//! Tests connection limits, timeouts and shutdown over real sockets.
 
 mod http2;
 
@@ -29,28 +29,28 @@ use crate::middleware::traffic::{Telemetry, Traffic};
 use crate::routes::{ROUTER, routes};
 use crate::routing::target::Target;
 
-const ASK: &[u8] = b"GET /now HTTP/1.1\r\nhost: x\r\n\r\n";
-const ASK_SLOW: &[u8] = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";
+const REQUEST: &[u8] = b"GET /now HTTP/1.1\r\nhost: x\r\n\r\n";
+const SLOW_REQUEST: &[u8] = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";
 
-/// Longer than any test.
+/// A timeout that no test reaches.
 const LONG: Duration = Duration::from_secs(3600);
-/// More than the system's buffers between a client and its server hold.
+/// A response size that exceeds the socket buffers of the client and the server.
 const LARGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A test server: `/now` responds immediately, `/slow` responds after `let_go`, and `/broken` aborts after `let_go`.
+/// A test server: `/now` responds immediately, `/slow` responds after `release`, and `/broken` aborts after `release`.
 struct TestServer {
     address: std::net::SocketAddr,
     /// Notified when `/slow` is requested.
-    asked: Arc<Notify>,
+    requested: Arc<Notify>,
     /// Lets `/slow` respond and `/broken` abort.
-    let_go: Arc<Notify>,
-    /// Takes the drain timeout.
+    release: Arc<Notify>,
+    /// Stops the server. The value that is sent is the drain timeout.
     stop: oneshot::Sender<Duration>,
     server: JoinHandle<()>,
 }
 
-/// No limit that a test would reach, except the number of connections.
-fn bounds(max: usize) -> ServerOptions {
+/// Returns options that allow `max` connections, with timeouts that no test reaches.
+fn options(max: usize) -> ServerOptions {
     ServerOptions {
         connections: ConnectionLimits { max, max_per_address: None },
         shares: has_connection_limit,
@@ -62,28 +62,28 @@ fn bounds(max: usize) -> ServerOptions {
 }
 
 async fn start(connections_max: usize, first_request: Duration) -> TestServer {
-    start_as(ServerOptions { first_request, ..bounds(connections_max) }, None).await
+    start_with(ServerOptions { first_request, ..options(connections_max) }, None).await
 }
 
-async fn start_as(bounds: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestServer {
+async fn start_with(options: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (asked, let_go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (requested, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (stop, stopped) = oneshot::channel();
     let slow = {
-        let (asked, let_go) = (Arc::clone(&asked), Arc::clone(&let_go));
+        let (requested, release) = (Arc::clone(&requested), Arc::clone(&release));
         move || async move {
-            asked.notify_one();
-            let_go.notified().await;
+            requested.notify_one();
+            release.notified().await;
             "slow"
         }
     };
     let broken = {
-        let let_go = Arc::clone(&let_go);
+        let release = Arc::clone(&release);
         move || async move {
             let first = stream::iter([Ok("some")]);
             let then = stream::once(async move {
-                let_go.notified().await;
+                release.notified().await;
                 Err(io::Error::other("disk"))
             });
             Body::from_stream(first.chain(then))
@@ -110,8 +110,8 @@ async fn start_as(bounds: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestSer
         memory: Budget::new("requests", 4 * LARGE_BYTES),
     };
     let stopped = stopped.map(Result::unwrap_or_default);
-    let server = tokio::spawn(serve_with_options(bounds, listener, tls, requests, stopped));
-    TestServer { address, asked, let_go, stop, server }
+    let server = tokio::spawn(serve_with_options(options, listener, tls, requests, stopped));
+    TestServer { address, requested, release, stop, server }
 }
 
 /// Reads until the response ends with `end`.
@@ -129,7 +129,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 /// Opens a connection, and completes one request on it.
 async fn served_client(running: &TestServer) -> TcpStream {
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(ASK).await.unwrap();
+    client.write_all(REQUEST).await.unwrap();
     read_until(&mut client, "now").await;
     client
 }
@@ -141,23 +141,23 @@ async fn read_to_end(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
+async fn shutdown_finishes_active_requests_and_closes_idle_connections() {
     let running = start(10, LONG).await;
     let mut idle = served_client(&running).await;
     let mut busy = TcpStream::connect(running.address).await.unwrap();
-    busy.write_all(ASK).await.unwrap();
+    busy.write_all(REQUEST).await.unwrap();
     assert!(!read_until(&mut busy, "now").await.contains("connection: close"));
-    busy.write_all(ASK_SLOW).await.unwrap();
-    running.asked.notified().await;
-    // Connected, and with its request sent, but perhaps not yet accepted.
+    busy.write_all(SLOW_REQUEST).await.unwrap();
+    running.requested.notified().await;
+    // This client has sent its request, but the server may not have accepted its connection yet.
     let mut late = TcpStream::connect(running.address).await.unwrap();
-    late.write_all(ASK).await.unwrap();
+    late.write_all(REQUEST).await.unwrap();
 
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     assert!(read_to_end(&mut late).await.ends_with("now"));
     assert_eq!(read_to_end(&mut idle).await, "");
     assert!(TcpStream::connect(running.address).await.is_err());
-    running.let_go.notify_one();
+    running.release.notify_one();
     let response = read_to_end(&mut busy).await;
     assert!(response.contains("connection: close") && response.ends_with("slow"), "{response}");
     drop((idle, busy, late));
@@ -165,12 +165,12 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_asked_to_close_cannot_reconnect() {
+async fn the_listener_closes_before_clients_receive_connection_close() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
     loop {
-        client.write_all(ASK).await.unwrap();
+        client.write_all(REQUEST).await.unwrap();
         let response = read_until(&mut client, "now").await;
         if response.contains("connection: close") {
             break;
@@ -185,22 +185,22 @@ async fn a_drain_keeps_an_idle_connection_for_its_next_request() {
     let mut client = served_client(&running).await;
     running.stop.send(LONG).unwrap();
     sleep(2 * DRAIN_TIMEOUT_MIN).await;
-    client.write_all(ASK).await.unwrap();
+    client.write_all(REQUEST).await.unwrap();
     let response = read_to_end(&mut client).await;
     assert!(response.contains("connection: close") && response.ends_with("now"), "{response}");
-    // The drain ends with its last connection.
+    // The drain ends when the last connection closes.
     drop(client);
     running.server.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_request_that_crosses_the_close_finds_a_clean_end() {
+async fn a_request_that_races_with_shutdown_sees_a_clean_close() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
-    // The node's half is closed now, but the client may not have noticed.
+    // The server has closed its side of the connection, but the client may not have noticed.
     assert_eq!(read_to_end(&mut client).await, "");
-    client.write_all(ASK).await.unwrap();
+    client.write_all(REQUEST).await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "");
     // The server now waits only for the client.
     drop(client);
@@ -208,13 +208,13 @@ async fn a_request_that_crosses_the_close_finds_a_clean_end() {
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_never_looks_complete() {
+async fn an_aborted_response_body_never_looks_complete() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /broken HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let response = read_until(&mut client, "some\r\n").await;
     assert!(response.contains("transfer-encoding: chunked"), "{response}");
-    running.let_go.notify_one();
+    running.release.notify_one();
     // The connection closes without the last, empty chunk.
     assert_eq!(read_to_end(&mut client).await, "");
 }
@@ -230,7 +230,7 @@ async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close()
         for _ in 0..3 {
             client.write_all(head("content-length: 4\r\n").as_bytes()).await.unwrap();
             client.write_all(b"body").await.unwrap();
-            client.write_all(ASK).await.unwrap();
+            client.write_all(REQUEST).await.unwrap();
             let responses = read_until(&mut client, "now").await;
             assert!(responses.starts_with(&rejected), "{responses}");
             assert!(!responses.contains("connection: close"), "{responses}");
@@ -261,25 +261,25 @@ async fn an_excess_connection_gets_503_until_a_slot_is_free() {
     assert!(response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{response}");
     assert!(response.contains("\r\nretry-after: 1\r\n"), "{response}");
     drop(first);
-    while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
+    while probe_status(&running).await.as_deref() != Some("HTTP/1.1 200") {}
 }
 
 /// Sends a request on a new connection, and returns the start of the status line. Returns `None` if the connection
 /// breaks.
-async fn status_of_another(running: &TestServer) -> Option<String> {
+async fn probe_status(running: &TestServer) -> Option<String> {
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(ASK).await.ok()?;
+    client.write_all(REQUEST).await.ok()?;
     let mut status = [0; 12];
     client.read_exact(&mut status).await.ok()?;
     Some(String::from_utf8(status.into()).unwrap())
 }
 
 #[tokio::test]
-async fn an_address_has_its_share_of_connections() {
+async fn connections_are_limited_per_client_address() {
     for (max, max_per_address, share) in [(10, Some(2), 2), (6, None, 3), (6, Some(5), 3)] {
         let connections = ConnectionLimits { max, max_per_address };
         let running =
-            start_as(ServerOptions { connections, shares: |_| true, ..bounds(10) }, None).await;
+            start_with(ServerOptions { connections, shares: |_| true, ..options(10) }, None).await;
         let rejected = || metrics().http_address_rejected_connections.get();
         let before = rejected();
         let mut held = Vec::new();
@@ -292,14 +292,14 @@ async fn an_address_has_its_share_of_connections() {
         assert!(response.contains("this address has too many connections"), "{response}");
         assert!(rejected() > before);
         held.pop();
-        while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
+        while probe_status(&running).await.as_deref() != Some("HTTP/1.1 200") {}
     }
 }
 
 #[tokio::test]
-async fn this_machine_s_own_connections_are_not_counted() {
+async fn loopback_connections_are_exempt_from_the_per_address_limit() {
     let connections = ConnectionLimits { max: 10, max_per_address: Some(1) };
-    let running = start_as(ServerOptions { connections, ..bounds(10) }, None).await;
+    let running = start_with(ServerOptions { connections, ..options(10) }, None).await;
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(served_client(&running).await);
@@ -307,71 +307,75 @@ async fn this_machine_s_own_connections_are_not_counted() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_nothing_is_not_kept() {
+async fn a_client_that_stops_reading_is_disconnected() {
     let stall = Duration::from_millis(50);
-    let running = start_as(ServerOptions { stall, ..bounds(1) }, None).await;
+    let running = start_with(ServerOptions { stall, ..options(1) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     // The client holds the only connection until the server gives up.
-    while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
-    let mut taken = Vec::new();
-    let _ = client.read_to_end(&mut taken).await;
-    assert!(taken.starts_with(b"HTTP/1.1 200") && taken.len() < LARGE_BYTES, "{}", taken.len());
+    while probe_status(&running).await.as_deref() != Some("HTTP/1.1 200") {}
+    let mut received = Vec::new();
+    let _ = client.read_to_end(&mut received).await;
+    assert!(
+        received.starts_with(b"HTTP/1.1 200") && received.len() < LARGE_BYTES,
+        "{}",
+        received.len()
+    );
 }
 
 #[tokio::test]
-async fn a_head_is_bounded() {
+async fn oversized_request_headers_are_rejected_with_431() {
     let running = start(10, LONG).await;
-    let ask = async |headers: String| {
+    let request_status = async |headers: String| {
         let mut client = TcpStream::connect(running.address).await.unwrap();
         let head = format!("GET /now HTTP/1.1\r\nhost: x\r\n{headers}connection: close\r\n\r\n");
-        // The server may close before it has read all of it.
+        // The server may close before it has read the whole request.
         let _ = client.write_all(head.as_bytes()).await;
         let mut status = [0; 12];
         client.read_exact(&mut status).await.unwrap();
         String::from_utf8(status.into()).unwrap()
     };
     let max = CLIENT_HEAD_BYTES_MAX as usize;
-    assert_eq!(ask(format!("x: {}\r\n", "x".repeat(max - 1024))).await, "HTTP/1.1 200");
-    assert_eq!(ask(format!("x: {}\r\n", "x".repeat(max))).await, "HTTP/1.1 431");
+    assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max - 1024))).await, "HTTP/1.1 200");
+    assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max))).await, "HTTP/1.1 431");
     // hyper allows 100 headers, and the request has two others.
-    assert_eq!(ask("x: x\r\n".repeat(98)).await, "HTTP/1.1 200");
-    assert_eq!(ask("x: x\r\n".repeat(99)).await, "HTTP/1.1 431");
+    assert_eq!(request_status("x: x\r\n".repeat(98)).await, "HTTP/1.1 200");
+    assert_eq!(request_status("x: x\r\n".repeat(99)).await, "HTTP/1.1 431");
 }
 
 #[tokio::test]
-async fn a_client_that_says_nothing_is_not_kept() {
+async fn a_client_that_sends_no_request_is_disconnected() {
     let running = start(10, Duration::from_millis(1)).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    // This could still become HTTP/1 or HTTP/2.
+    // This byte could start either an HTTP/1 request or the HTTP/2 preface.
     client.write_all(b"P").await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "");
 }
 
 fn over_tls(handshake: Duration) -> (ServerOptions, Option<Arc<ClientTls>>, tallykeep_tls::Trust) {
     let dir = tempfile::tempdir().unwrap();
-    let shown = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).unwrap();
+    let certified = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).unwrap();
     let files = tallykeep_tls::Files {
         issuance: None,
         ca: None,
         certificate: dir.path().join("node.crt"),
         key: dir.path().join("node.key"),
     };
-    fs::write(&files.certificate, shown.cert.pem()).unwrap();
-    fs::write(&files.key, shown.signing_key.serialize_pem()).unwrap();
+    fs::write(&files.certificate, certified.cert.pem()).unwrap();
+    fs::write(&files.key, certified.signing_key.serialize_pem()).unwrap();
     let trust = tallykeep_tls::Trust::from_file(&files.certificate).unwrap();
     let clients = ClientTls::load(files).unwrap().0;
-    (ServerOptions { handshake, ..bounds(10) }, Some(Arc::new(clients)), trust)
+    (ServerOptions { handshake, ..options(10) }, Some(Arc::new(clients)), trust)
 }
 
 #[tokio::test]
 async fn a_tls_client_is_served_and_closed_cleanly() {
-    let (bounds, clients, trust) = over_tls(LONG);
-    let running = start_as(bounds, clients).await;
+    let (options, clients, trust) = over_tls(LONG);
+    let running = start_with(options, clients).await;
     let stream = TcpStream::connect(running.address).await.unwrap();
     let mut client = trust.connect("127.0.0.1", stream).await.unwrap();
     for _ in 0..2 {
-        client.write_all(ASK).await.unwrap();
+        client.write_all(REQUEST).await.unwrap();
         let mut response = vec![0; 1024];
         let mut length = 0;
         while !response[..length].ends_with(b"now") {
@@ -379,7 +383,7 @@ async fn a_tls_client_is_served_and_closed_cleanly() {
         }
     }
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
-    // If the connection had been cut, this would be an error.
+    // This read would fail if the server had closed without a TLS close_notify.
     assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
     drop(client);
     running.server.await.unwrap();
@@ -387,23 +391,23 @@ async fn a_tls_client_is_served_and_closed_cleanly() {
 
 #[tokio::test]
 async fn plain_http_on_a_tls_port_gets_an_error() {
-    let (bounds, clients, _) = over_tls(LONG);
-    let running = start_as(bounds, clients).await;
+    let (options, clients, _) = over_tls(LONG);
+    let running = start_with(options, clients).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(ASK).await.unwrap();
+    client.write_all(REQUEST).await.unwrap();
     let response = read_to_end(&mut client).await;
     assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
     assert!(response.contains("not_tls") && response.contains("https://"), "{response}");
 }
 
 #[tokio::test]
-async fn a_handshake_that_does_not_end_is_not_waited_for() {
-    let (bounds, clients, _) = over_tls(Duration::from_millis(50));
-    let running = start_as(bounds, clients).await;
-    for begun in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01"] {
+async fn an_unfinished_tls_handshake_times_out() {
+    let (options, clients, _) = over_tls(Duration::from_millis(50));
+    let running = start_with(options, clients).await;
+    for partial_hello in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01"] {
         let mut client = TcpStream::connect(running.address).await.unwrap();
-        client.write_all(begun).await.unwrap();
-        // Closed or reset, because the server has not read everything.
+        client.write_all(partial_hello).await.unwrap();
+        // The connection may be reset instead of closed, because the server has not read everything.
         let ended = client.read(&mut [0]).await;
         assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     }
@@ -412,9 +416,9 @@ async fn a_handshake_that_does_not_end_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_stop_does_not_wait_for_a_handshake() {
-    let (bounds, clients, _) = over_tls(LONG);
-    let running = start_as(bounds, clients).await;
+async fn shutdown_does_not_wait_for_a_tls_handshake() {
+    let (options, clients, _) = over_tls(LONG);
+    let running = start_with(options, clients).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"\x16").await.unwrap();
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
@@ -424,10 +428,10 @@ async fn a_stop_does_not_wait_for_a_handshake() {
 
 #[tokio::test]
 async fn an_excess_tls_connection_is_closed_until_a_slot_is_free() {
-    let (bounds, clients, trust) = over_tls(LONG);
+    let (options, clients, trust) = over_tls(LONG);
     let connections = ConnectionLimits { max: 1, max_per_address: None };
-    let running = start_as(ServerOptions { connections, ..bounds }, clients).await;
-    // The handshake already takes the only place.
+    let running = start_with(ServerOptions { connections, ..options }, clients).await;
+    // An unfinished handshake occupies the only connection slot.
     let mut first = TcpStream::connect(running.address).await.unwrap();
     first.write_all(b"\x16").await.unwrap();
     let mut second = TcpStream::connect(running.address).await.unwrap();
@@ -436,7 +440,7 @@ async fn an_excess_tls_connection_is_closed_until_a_slot_is_free() {
     loop {
         let next = TcpStream::connect(running.address).await.unwrap();
         let Ok(mut next) = trust.connect("127.0.0.1", next).await else { continue };
-        next.write_all(ASK).await.unwrap();
+        next.write_all(REQUEST).await.unwrap();
         let mut response = [0; 12];
         next.read_exact(&mut response).await.unwrap();
         assert_eq!(&response, b"HTTP/1.1 200");

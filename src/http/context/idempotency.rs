@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_a_quoted_string_or_the_same_without_quotes() {
+    fn an_idempotency_key_may_be_quoted_or_unquoted() {
         let long = "k".repeat(IDEMPOTENCY_KEY_BYTES_MAX);
         let quoted = format!("\"{long}\"");
         for (value, key) in [
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_say_how_long_it_is_sent_again() {
+    fn an_idempotency_key_accepts_only_a_valid_ttl_parameter() {
         for (value, ttl_s) in [
             (r#""k";ttl=1"#, 1),
             (r#""k"; ttl=060"#, 60),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_of_where_it_was_sent_and_its_fingerprint_of_what() {
+    fn the_idempotency_id_covers_the_scope_and_the_fingerprint_covers_the_request() {
         let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
         let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);
         let first = key("k", "/check", root(&one, "/check"), "{}");
@@ -332,13 +332,13 @@ mod tests {
             assert_ne!(changed.fingerprint, first.fingerprint);
         }
         let objects = ["x", "y"].map(|name| one.object(name));
-        let of = |object| key("k", "/", Scope::Object(object), "").id;
-        assert_ne!(of(&objects[0]), of(&objects[1]));
+        let key_id = |object| key("k", "/", Scope::Object(object), "").id;
+        assert_ne!(key_id(&objects[0]), key_id(&objects[1]));
     }
 
     #[test]
-    fn a_request_without_a_key_has_none() {
-        let scope = || -> Scope<'static> { panic!("nobody needs to know where it was sent") };
+    fn a_request_without_the_header_has_no_idempotency_key() {
+        let scope = || -> Scope<'static> { panic!("the scope must not be computed without a key") };
         assert_eq!(KeyHeader(None).to_key(scope, &Payload::from_static("{}")), None);
     }
 }

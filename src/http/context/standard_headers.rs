@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_is_in_both_headers() {
+    fn both_ratelimit_headers_list_every_enforced_limit() {
         let limit_decision = |remaining, reset_time, retry_after: Option<u64>| api::LimitDecision {
             balance: None,
             allowed: retry_after.is_none(),

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_file_is_served_as_it_is() {
+    async fn every_ui_file_is_served_unchanged() {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
         let served: BTreeSet<String> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
         assert_eq!(served, names(&directory, ""));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_response_forbids_what_the_page_does_not_need() {
+    async fn ui_responses_carry_strict_security_headers() {
         let first = file_response(PAGE, &HeaderMap::new()).unwrap();
         let etag = first.headers()[ETAG].clone();
         let second = file_response(PAGE, &HeaderMap::from_iter([(IF_NONE_MATCH, etag)])).unwrap();
@@ -166,8 +166,8 @@ mod tests {
         for response in [first, second] {
             let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
             assert!(policy.starts_with("default-src 'none'; "), "{policy}");
-            for none in ["unsafe", "data:", "*", "http", "\n", "  "] {
-                assert!(!policy.contains(none), "{none} in {policy}");
+            for forbidden in ["unsafe", "data:", "*", "http", "\n", "  "] {
+                assert!(!policy.contains(forbidden), "{forbidden} in {policy}");
             }
             assert_eq!(response.headers()[X_CONTENT_TYPE_OPTIONS], "nosniff");
             assert_eq!(response.headers()[REFERRER_POLICY], "no-referrer");
@@ -177,7 +177,7 @@ mod tests {
 
     /// The page's own files never turn text into markup, and name no other host.
     #[test]
-    fn the_files_neither_make_markup_of_text_nor_name_hosts() {
+    fn ui_files_use_no_html_injection_sinks_or_external_urls() {
         let own = FILES.iter().filter(|(name, _)| !name.starts_with("vendor/"));
         for (name, bytes) in own {
             let text = std::str::from_utf8(bytes).unwrap();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_file_is_not_found() {
+    async fn an_unknown_ui_path_is_not_found() {
         for name in ["", "nothing.js", "../mod.rs", "page/index.html", "views", "vendor/"] {
             assert!(file_response(name, &HeaderMap::new()).is_none(), "{name}");
         }

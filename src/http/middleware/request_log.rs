@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// What was logged, as JSON.
+    /// A writer that captures log output in memory.
     #[derive(Clone, Default)]
     struct Logged(Arc<Mutex<Vec<u8>>>);
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     impl Logged {
-        /// The lines that `write` writes.
+        /// Runs `write`, and returns the lines that it logs, parsed as JSON.
         fn lines(write: impl FnOnce()) -> Vec<Value> {
             let logged = Self::default();
             let lines = tracing_subscriber::fmt().json().with_writer(logged.clone()).finish();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn notable_requests_are_logged_with_their_context() {
+    fn failed_and_slow_requests_are_logged_with_their_context() {
         let request_log = RequestLog::new(Duration::from_millis(100));
         let fault = Cause { code: Code::Internal, fault: Some("the disk".to_owned()) };
         let busy = Cause { code: Code::Overloaded, fault: None };

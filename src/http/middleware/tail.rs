@@ -225,26 +225,26 @@ mod tests {
     #[test]
     fn requests_are_published_only_while_a_client_is_subscribed() {
         let tail = Tail::new(7, || 1_000);
-        let see = |path: &str| {
+        let capture_path = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
             tail.capture(&request, &ROUTER.find(request.method(), path))
         };
-        assert!(see("/check").is_none());
+        assert!(capture_path("/check").is_none());
         let mut watcher = tail.subscribe(Client::from_address([10, 0, 0, 1].into())).unwrap();
         let labels = ["B", "RateLimiter", "/check"];
-        let seen = see("/do/B/name/w%2Fx/check").unwrap();
-        let took = Duration::from_micros(1_500);
+        let captured = capture_path("/do/B/name/w%2Fx/check").unwrap();
+        let elapsed = Duration::from_micros(1_500);
         let id = RequestId::new();
-        tail.publish(seen, labels, took, &id, &mut Response::new(Body::empty()));
+        tail.publish(captured, labels, elapsed, &id, &mut Response::new(Body::empty()));
         let object = tallykeep_machine::Namespace::new("a").object("wix:u");
         let mut response =
             attach_subjects(tail.capture_subject(&object, "u"), Response::new(Body::empty()));
         *response.status_mut() = axum::http::StatusCode::TOO_MANY_REQUESTS;
-        tail.publish(see("/check").unwrap(), labels, took, &id, &mut response);
+        tail.publish(capture_path("/check").unwrap(), labels, elapsed, &id, &mut response);
         tail.publish(
-            see("/admin/x").unwrap(),
+            capture_path("/admin/x").unwrap(),
             ["", "", "/admin"],
-            took,
+            elapsed,
             &id,
             &mut Response::new(Body::empty()),
         );
@@ -257,13 +257,13 @@ mod tests {
         assert_eq!(next_event(), (text("w/x"), None, text("B"), 200));
         assert_eq!(next_event(), (text("wix:u"), text("u"), text("B"), 429));
         assert_eq!(next_event(), (None, None, None, 200));
-        assert!(see("/admin/tail").is_none());
+        assert!(capture_path("/admin/tail").is_none());
         drop(watcher);
-        assert!(see("/check").is_none());
+        assert!(capture_path("/check").is_none());
     }
 
     #[test]
-    fn one_client_cannot_take_all_subscriptions() {
+    fn one_client_cannot_take_all_tail_subscriptions() {
         let tail = Tail::new(1, || 0);
         let watch = |client: u8| tail.subscribe(Client::from_address([10, 0, 0, client].into()));
         let mut watchers: Vec<_> = std::iter::from_fn(|| watch(1).ok()).collect();

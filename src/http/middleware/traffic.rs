@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_counted_under_its_binding_and_never_under_what_else_is_in_it() {
+    fn request_metrics_are_labelled_only_by_binding_and_endpoint() {
         let traffic = traffic();
         for (path, binding, endpoint) in [
             ("/check", "RATE_LIMITER", "/check"),
@@ -266,7 +266,7 @@ mod tests {
             let series = format!(r#"endpoint="{endpoint}",status="503""#);
             assert!(metrics.contains(&series), "{series} is not in {metrics}");
         }
-        // The registry belongs to the process, so other tests count in it too.
+        // The metrics registry is process-wide, so other tests may increment these counters too.
         let begin = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
             traffic.begin(&request, &ROUTER.find(request.method(), path))
@@ -289,17 +289,17 @@ mod tests {
     #[test]
     fn traceparent_must_appear_exactly_once() {
         let value = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let of = |values: &[&str]| {
+        let parse_headers = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {
                 headers.append(TRACEPARENT, value.parse().unwrap());
             }
             parent_context(&headers)
         };
-        assert!(of(&[value]).is_some_and(|context| context.is_sampled));
-        assert_eq!(of(&[]), None);
-        assert_eq!(of(&["00"]), None);
-        assert_eq!(of(&[value, value]), None);
+        assert!(parse_headers(&[value]).is_some_and(|context| context.is_sampled));
+        assert_eq!(parse_headers(&[]), None);
+        assert_eq!(parse_headers(&["00"]), None);
+        assert_eq!(parse_headers(&[value, value]), None);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Tests that the document is complete, and that the tables in docs/reference/api.md are too.
+//! Tests that the OpenAPI document is complete, and that the tables in docs/reference/api.md are too.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,7 +22,7 @@ use crate::base::json as readers;
 use crate::bindings::Binding;
 use crate::routes::documented_routes;
 
-/// The document of a node with the bindings of the guide, as it is served.
+/// Returns the OpenAPI document that a node with the default bindings serves.
 fn default_document() -> StaticBody {
     build_document(documented_routes(), &Bindings::default_for("script"), true)
 }
@@ -36,7 +36,7 @@ async fn read(served: &StaticBody) -> Value {
     serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap()
 }
 
-/// `(METHOD path, operation)` of each operation.
+/// Returns `("METHOD path", operation)` for each operation.
 fn operations(document: &Value) -> Vec<(String, &Value)> {
     let paths = document["paths"].as_object().unwrap().iter();
     let each = paths.flat_map(|(path, item)| {
@@ -48,18 +48,18 @@ fn operations(document: &Value) -> Vec<(String, &Value)> {
     each.collect()
 }
 
-/// Calls `see` with each value of the document.
-fn walk<'a>(value: &'a Value, see: &mut impl FnMut(&'a Value)) {
-    see(value);
+/// Calls `visit` with each value of the document.
+fn walk<'a>(value: &'a Value, visit: &mut impl FnMut(&'a Value)) {
+    visit(value);
     match value {
-        Value::Array(items) => items.iter().for_each(|item| walk(item, see)),
-        Value::Object(members) => members.values().for_each(|member| walk(member, see)),
+        Value::Array(items) => items.iter().for_each(|item| walk(item, visit)),
+        Value::Object(members) => members.values().for_each(|member| walk(member, visit)),
         _ => {}
     }
 }
 
 #[tokio::test]
-async fn every_operation_has_a_name_a_group_and_examples() {
+async fn every_openapi_operation_has_an_id_a_tag_and_examples() {
     let document = document().await;
     assert_eq!(document["openapi"], "3.1.0");
     let groups: BTreeSet<&str> = document["tags"]
@@ -71,7 +71,7 @@ async fn every_operation_has_a_name_a_group_and_examples() {
     let mut ids = BTreeSet::new();
     for (route, operation) in operations(&document) {
         let id = operation["operationId"].as_str().unwrap();
-        assert!(ids.insert(id), "{id} is there twice");
+        assert!(ids.insert(id), "{id} is not unique");
         assert!(operation["summary"].is_string(), "{route}");
         assert!(groups.contains(operation["tags"][0].as_str().unwrap()), "{route}");
         assert!(operation["responses"]["200"].is_object(), "{route}");
@@ -79,8 +79,8 @@ async fn every_operation_has_a_name_a_group_and_examples() {
             let has_body = operation["requestBody"].is_object();
             assert!(!has_body || example(&document, operation).is_object(), "{route}");
             for status in ["400", "413", "503"] {
-                let is_told = operation["responses"][status].is_object();
-                assert!(is_told || (status == "413" && !has_body), "{route} {status}");
+                let is_documented = operation["responses"][status].is_object();
+                assert!(is_documented || (status == "413" && !has_body), "{route} {status}");
             }
         }
         if route.contains('{') {
@@ -94,22 +94,22 @@ async fn every_operation_has_a_name_a_group_and_examples() {
 }
 
 #[tokio::test]
-async fn every_route_says_what_of_a_token_it_needs() {
+async fn every_openapi_operation_documents_its_required_scopes() {
     let document = document().await;
-    let mut free = Vec::new();
+    let mut public_paths = Vec::new();
     for (route, operation) in operations(&document) {
         let (_, path) = route.split_once(' ').unwrap();
         let security = operation["security"].as_array().unwrap();
         if security.is_empty() {
-            free.push(path.to_owned());
+            public_paths.push(path.to_owned());
             continue;
         }
         assert!(operation["responses"]["401"].is_object(), "{route}");
         assert!(operation["responses"]["429"].is_object(), "{route}");
         assert!(security.iter().all(|one| one["token"].is_array()), "{route}");
     }
-    assert_eq!(free, ["/healthz", "/readyz"]);
-    // A check's 429 is a refused check, or the rate limit of its token.
+    assert_eq!(public_paths, ["/healthz", "/readyz"]);
+    // A 429 from `/check` means either that the check was denied, or that the token exceeded its rate limit.
     let denial = &document["paths"]["/check"]["post"]["responses"]["429"]["content"];
     assert!(denial["application/json"].is_object(), "{denial}");
     assert!(denial["application/problem+json"].is_object(), "{denial}");
@@ -124,7 +124,7 @@ async fn every_route_says_what_of_a_token_it_needs() {
 }
 
 #[tokio::test]
-async fn every_reference_leads_somewhere() {
+async fn every_openapi_reference_resolves() {
     let document = document().await;
     let mut references = 0;
     walk(&document, &mut |value| {
@@ -136,9 +136,9 @@ async fn every_reference_leads_somewhere() {
     assert!(references > 50);
 }
 
-/// Each of these breaks a generated client. `scripts/suite.sh generated` tries only those for Go and Java.
+/// Each construct checked here breaks some client generator. `scripts/suite.sh generated` covers only Go and Java.
 #[tokio::test]
-async fn generators_of_clients_can_read_every_schema() {
+async fn openapi_schemas_avoid_constructs_that_break_client_generators() {
     let document = document().await;
     let schemas = document["components"]["schemas"].as_object().unwrap();
     for name in schemas.keys() {
@@ -157,7 +157,7 @@ async fn generators_of_clients_can_read_every_schema() {
     });
 }
 
-/// The first example of an operation's request body.
+/// Returns the first example of an operation's request body.
 fn example<'a>(document: &'a Value, operation: &'a Value) -> &'a Value {
     let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
     let named = schema["$ref"].as_str().map(|name| document.pointer(&name[1..]).unwrap());
@@ -165,7 +165,7 @@ fn example<'a>(document: &'a Value, operation: &'a Value) -> &'a Value {
 }
 
 #[tokio::test]
-async fn the_examples_are_what_the_readers_take() {
+async fn openapi_examples_are_accepted_by_the_request_parsers() {
     let document = document().await;
     let mut read = 0;
     for (route, operation) in operations(&document) {
@@ -210,7 +210,7 @@ async fn the_examples_are_what_the_readers_take() {
             "createJoinToken" => parse_strict::<api::NewJoinToken>(body).err(),
             "join" | "promoteJoined" => parse_strict::<api::JoinRequest>(body).err(),
             "createToken" => parse_strict::<NewToken>(body).err(),
-            _ => panic!("{route} takes a body that nobody tries"),
+            _ => panic!("{route} has a request body that this test does not parse"),
         };
         assert!(error.is_none(), "{route}: {error:?}");
         read += 1;
@@ -219,7 +219,7 @@ async fn the_examples_are_what_the_readers_take() {
 }
 
 #[tokio::test]
-async fn the_bindings_are_those_of_the_node() {
+async fn the_openapi_document_lists_the_configured_bindings() {
     let limits = Binding::new("LIMITS".to_owned(), Class::RateLimiter, "gate");
     let bindings = Bindings::new(vec![limits], Vec::new());
     let document = read(&build_document(documented_routes(), &bindings, true)).await;
@@ -237,23 +237,23 @@ async fn the_bindings_are_those_of_the_node() {
 }
 
 #[tokio::test]
-async fn a_cached_document_is_not_sent_again() {
+async fn the_openapi_document_returns_304_for_a_matching_etag() {
     let document = default_document();
     let etag = document.respond(&HeaderMap::new()).headers()[ETAG].to_str().unwrap().to_owned();
-    let ask = |value: &str| {
+    let get_if_none_match = |value: &str| {
         let value = HeaderValue::from_str(value).unwrap();
         document.respond(&HeaderMap::from_iter([(IF_NONE_MATCH, value)]))
     };
     for value in [&etag, "*", &format!("W/{etag}"), &format!("\"other\", {etag}")] {
-        let response = ask(value);
+        let response = get_if_none_match(value);
         assert_eq!(response.status(), 304, "{value}");
         assert_eq!(response.headers()[ETAG], etag.as_str());
         assert!(to_bytes(response.into_body(), usize::MAX).await.unwrap().is_empty());
     }
-    assert_eq!(ask("\"other\"").status(), 200);
+    assert_eq!(get_if_none_match("\"other\"").status(), 200);
 }
 
-/// `page` with these rows in the table that has `head`.
+/// Returns `page` after replacing the rows of the table whose header line is `head`.
 fn with_table(page: &str, head: &str, rows: &[String]) -> String {
     let (before, rest) = page.split_once(&format!("{head}\n")).unwrap();
     let (rule, rest) = rest.split_once('\n').unwrap();
@@ -272,7 +272,7 @@ fn with_table(page: &str, head: &str, rows: &[String]) -> String {
     .concat()
 }
 
-/// The scope that a client needs for a route.
+/// Describes the scope that a client needs for a route.
 fn required_scope(access: Access) -> String {
     match access {
         Access::Open => "no token".to_owned(),
@@ -284,7 +284,7 @@ fn required_scope(access: Access) -> String {
 }
 
 #[test]
-fn the_page_has_every_route_and_every_code() {
+fn the_api_reference_lists_every_route_and_error_code() {
     let routes: Vec<String> = documented_routes()
         .map(|(route, Doc { summary, .. })| {
             let path = route.path;

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_something_under_admin_is_recorded_and_needs_admin() {
+    fn mutating_admin_routes_are_audited_and_require_the_admin_scope() {
         for route in routes() {
             let changes = route.method != Method::GET && route.admin_resource().is_some();
             assert_eq!(
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_what_its_path_names() {
+    fn the_binding_and_object_are_decoded_from_the_path() {
         let target = |path: &str| ROUTER.find(&Method::POST, path);
         let named = target("/do/B%31/name/a%3Ab/log/batch");
         assert_eq!((named.binding_name(), named.object_name()), (Ok(Some("B1")), Some("a:b")));

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_found_by_its_number_its_name_and_its_limit() {
+    fn an_envoy_time_unit_is_found_by_number_name_or_limit() {
         for unit in Unit::ALL {
             assert_eq!(Unit::from_number(unit as i32), Some(unit));
             assert_eq!(Unit::from_limit(&unit.to_limit(7)), Some(unit));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_have_an_identifier_of_their_own() {
+    fn distinct_descriptor_values_get_distinct_valid_identifiers() {
         assert_eq!(to_identifier(&[b"/health"]), "/health");
         assert_eq!(to_identifier(&[b"/health", "zoë".as_bytes()]), "%2Fhealth/zoë");
         let (long, longer) = ([b'x'; 600], [b'x'; 601]);

@@ -244,7 +244,7 @@ mod tests {
         Tree::new(types.iter().map(|type_| (*type_).to_owned()))
     }
 
-    /// The types and identifiers for a descriptor of the domain `d`, such as `path=/a user=7`.
+    /// Returns the policy types and identifiers that match a descriptor of the domain `d`, such as `path=/a user=7`.
     fn found(tree: &Tree, descriptor: &str) -> String {
         let entries = descriptor.split_whitespace().map(|entry| entry.split_once('=').unwrap());
         let entries: Vec<_> =
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_goes_before_a_pattern_and_that_before_any_value_and_no_step_is_taken_back() {
+    fn descriptor_matching_prefers_values_then_patterns_then_keys_without_backtracking() {
         let tree = tree(&[
             "d",
             "d/path",
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_stands_for_any_bytes() {
+    fn a_star_in_a_descriptor_pattern_matches_any_bytes() {
         fn matches(pattern: &[u8], value: &[u8]) -> bool {
             match pattern {
                 [] => value.is_empty(),
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_in_a_descriptor_of_kuadrant_applies() {
+    fn every_limit_in_a_kuadrant_descriptor_applies() {
         let tree = tree(&["d/limit.a=1", "d/limit.b=1/user", "d/tokenlimit.c=1/user/model"]);
         for (descriptor, expected) in [
             ("limit.a=1 limit.b=1 user=7", "d/limit.a=1 all, d/limit.b=1/user 7"),
@@ -334,17 +334,17 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_with_a_value_hides_no_other_from_kuadrant() {
+    fn a_kuadrant_descriptor_matches_both_specific_and_general_policies() {
         let tree = tree(&["d/limit.a=1/user", "d/limit.a=1/user=v*", "d/limit.a=1/user=vip/path"]);
         let both = "d/limit.a=1/user=v* vip, d/limit.a=1/user vip";
         assert_eq!(found(&tree, "limit.a=1 user=vip"), both);
     }
 
     #[test]
-    fn an_identifier_that_no_descriptor_has_is_found_out() {
+    fn an_identifier_that_no_descriptor_can_produce_is_rejected() {
         let tree = tree(&["d/ip", "d/ip=1", "d/path=%2Fa*", "d/path==%2Fb*/user", "d/path/user"]);
         let hash = to_identifier(&[b""]);
-        for (type_, identifier, why) in [
+        for (type_, identifier, reason) in [
             ("plain", "any/thing", None),
             ("d/ip", "/health", None),
             ("d/ip", "1", Some("\"d/ip=1\" applies")),
@@ -359,9 +359,9 @@ mod tests {
             ("d/path/user", "%2fc/7", Some("2 values")),
             ("d/path/user", "7", Some("2 values")),
         ] {
-            match (tree.check_identifier(type_, identifier), why) {
+            match (tree.check_identifier(type_, identifier), reason) {
                 (Ok(()), None) => {}
-                (Err(error), Some(why)) if error.contains(why) => {}
+                (Err(error), Some(reason)) if error.contains(reason) => {}
                 (other, _) => panic!("{type_} {identifier}: {other:?}"),
             }
         }

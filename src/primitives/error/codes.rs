@@ -186,7 +186,7 @@ mod tests {
     use crate::codec;
 
     #[test]
-    fn codes_are_sorted_and_unique_and_survive_encoding() {
+    fn error_codes_are_sorted_and_round_trip_through_encoding() {
         assert!(Code::ALL.is_sorted_by_key(|code| (code.status(), code.as_str())));
         for code in Code::ALL {
             assert_eq!(

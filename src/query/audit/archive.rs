@@ -160,7 +160,7 @@ mod tests {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
     #[test]
-    fn only_the_entries_of_today_wait_for_the_archive() {
+    fn archiving_is_deferred_only_for_entries_of_the_current_day() {
         let mut log = Log::default();
         log.append(30, 30 * DAY_MS, [Some("t"), Some("a"), None, None]);
         let shard = log.shard(30).unwrap();

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_as_the_guide_shows_them() {
+    fn entries_are_formatted_as_quoted_and_escaped_csv_rows() {
         let bodies = [
             r#"{"id":"abc","timestamp":1634558400000,"type":"wix_request","action":"api_call","userId":"user-123","ip":"192.168.1.1","details":{"endpoint":"/api/wix","n":9007199254740993}}"#,
             r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","ip":"","details":{},"more":1.0}"#,
@@ -134,13 +134,15 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_is_no_entry_is_an_error() {
+    fn csv_formatting_rejects_an_invalid_entry() {
         assert!(format_rows(&["{}"], true).is_err());
     }
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
-        fn what_was_written_can_be_read_back(
+        fn csv_rows_round_trip_through_a_csv_parser(
             texts in prop::collection::vec("('{0,2}[=+@＝－\r\n\t\0'\"a, é-]){0,5}.{0,4}", 4),
             escape: bool,
         ) {

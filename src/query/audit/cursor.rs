@@ -106,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn is_for_its_own_query_alone() {
+    fn a_cursor_is_valid_only_for_its_own_query() {
         let filter = Filter::default().with(Field::Type, "a");
         let position = Position { day: None, shard: 7, boundary: u64::MAX };
         let text = Cursor::new(&object(None), &filter, None, position).to_text();
-        // By name or by id, it is the same shard.
+        // The cursor is valid whether the shard is addressed by name or by id.
         let cursor = Cursor::parse(&text, &object(Some("2024-01-15")), &filter, None).unwrap();
         assert_eq!(cursor.position, position);
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_character_is_noticed() {
+    fn a_cursor_with_any_changed_character_is_rejected() {
         let filter = Filter::default();
         let position = Position { day: None, shard: 1, boundary: 2 };
         let text = Cursor::new(&object(None), &filter, None, position).to_text();
@@ -147,7 +147,7 @@ mod tests {
 
     /// A cursor with a valid checksum but without a day cannot continue over shards by date.
     #[test]
-    fn a_position_must_suit_its_scope() {
+    fn a_namespace_cursor_without_a_day_is_rejected() {
         let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
         let position = Position { day: None, shard: 1, boundary: 2 };
         let text = Cursor::new(&scope, &filter, None, position).to_text();

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_leads_to_a_scalar_in_its_one_spelling() {
+    fn a_details_path_yields_a_scalar_in_canonical_form() {
         for (details, expected) in [
             (r#"{"a":{"b":"\u00e9\/\n"}}"#, Some(r#""é/\n""#)),
             (r#"{"a":{"c":1},"a.b":10.50}"#, Some("10.5")),
@@ -202,8 +202,10 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
-        fn searches_agree_with_a_json_parser(details in values(), other in values(), text in r#"[aé"\\:]{1,2}"#) {
+        fn details_searches_agree_with_a_json_parser(details in values(), other in values(), text in r#"[aé"\\:]{1,2}"#) {
             let entry = json!({"a": other, "details": details});
             let (body, strings) = (entry.to_string(), scalars(&entry, None));
             let expected = strings.iter().any(|it| it.as_str().is_some_and(|it| it.contains(&text)));
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_does_not_match_the_standard_fields() {
+    fn a_details_path_does_not_match_the_standard_fields() {
         let body = r#"{"id":"a","type":"t","userId":"u","details":{"type":1},"tenant":{"id":2}}"#;
         let found =
             ["id", "type", "userId", "tenant.id", "details.type"].map(|path| find(body, path));

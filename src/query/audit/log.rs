@@ -23,11 +23,11 @@ pub struct Log {
     entries: u64,
 }
 
-/// The texts that a filter can match: `type`, `action`, `userId`, `ip`.
+/// The values of the fields that a filter can match: `type`, `action`, `userId`, `ip`.
 pub type Texts = [Option<&'static str>; 4];
 
 impl Log {
-    /// The object of the shard of `day`.
+    /// Returns a reference to the shard for `day`.
     pub fn object(day: u32) -> ObjectRef {
         let mut id = [7; 16];
         // Ids are hashes, so their order is not that of the days.
@@ -93,7 +93,7 @@ impl Log {
 
     /// Removes the first entries of a shard.
     pub fn expire(&mut self, day: u32, entries: u64) {
-        let mut shard = self.shard(day).expect("the test has made this shard");
+        let mut shard = self.shard(day).expect("the shard exists");
         let mut reader = EntryReader::new(shard.number);
         for _ in 0..entries.min(shard.next_sequence - shard.first_sequence - 1) {
             let sequence = shard.first_sequence;
@@ -117,14 +117,13 @@ impl Log {
 
     /// Deletes an entry as if the store had lost it.
     pub fn delete_entry_row(&mut self, day: u32, sequence: u64) {
-        let shard = self.shard(day).expect("the test has made this shard");
+        let shard = self.shard(day).expect("the shard exists");
         self.rows.delete(Table::Entry, &keys::entry(shard.number, sequence));
     }
 
     /// Tampers with an entry, like an attacker with write access to this node's files.
     pub fn change_entry(&mut self, day: u32, sequence: u64) {
-        let key =
-            keys::entry(self.shard(day).expect("the test has made this shard").number, sequence);
+        let key = keys::entry(self.shard(day).expect("the shard exists").number, sequence);
         let mut value = self.rows.get(Table::Entry, &key).unwrap().expect("an entry");
         let last = value.len() - 2;
         value[last] ^= 1;

@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_found_and_proved_also_after_others_have_expired() {
+    fn an_entry_can_be_found_and_proven_after_earlier_entries_expire() {
         let mut log = Log::default();
         let entries: Vec<_> = (0..700).map(|at| log.append(3, 1000 + at / 3, [None; 4])).collect();
         log.expire(3, 300);
@@ -294,7 +294,7 @@ mod tests {
         for target in [300usize, 301, 512, 699] {
             let id = String::from_utf8(entry_id(&entries[target]).to_vec()).unwrap();
             let at_ms = 1000 + target as u64 / 3;
-            let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
+            let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("the entry exists");
             assert_eq!(found.text, entries[target]);
             let payload = tallykeep_tlog::payload_hash(&found.salt, &found.text);
             let leaf =
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_must_have_a_tenant_only_if_the_entry_was_stored_with_one() {
+    fn an_indexed_tenant_is_optional_but_must_match_the_entry() {
         let is_valid = |tenant: &str, term| {
             let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
             let terms = [None, None, None, None, term, None];
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_entry_is_not_returned() {
+    fn looking_up_a_tampered_entry_fails() {
         let mut log = Log::default();
         let body = log.append(3, 1000, [None; 4]);
         let scope = Scope::Namespace(super::super::log::NAMESPACE);

@@ -41,19 +41,19 @@ struct StrictSnapshot {
 
 impl View for StrictSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        assert!(table != Table::Cell || self.keys.contains(key), "this cell was not asked for");
+        assert!(table != Table::Cell || self.keys.contains(key), "this cell was not requested");
         self.rows.get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        assert_ne!(table, Table::Cell, "cells are in no order");
+        assert_ne!(table, Table::Cell, "this snapshot cannot scan cells");
         self.rows.scan(table, from, to, limit)
     }
 }
 
 impl Snapshot for StrictSnapshot {
     fn scan_back(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> io::Result<Vec<Row>> {
-        panic!("nothing is read backwards")
+        panic!("unexpected backward scan")
     }
 }
 
@@ -62,7 +62,7 @@ fn namespace() -> Namespace {
 }
 
 /// Stores a limiter with these identifiers. The first has one request, the second has two, and so on.
-fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
+fn put_limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     let mut usage = LimiterSize::default();
     for (index, identifier) in identifiers.iter().enumerate() {
         let count = index as u64 + 1;
@@ -95,7 +95,7 @@ fn pages(
         between(&mut store.0, &page);
         all.extend(page.objects);
         match page.cursor {
-            // In the form in which a client sends it.
+            // Round-trip the cursor through text, as a client would.
             Some(next) => cursor = Some(Cursor::parse(&next.to_text()).unwrap()),
             None => return all,
         }
@@ -109,19 +109,19 @@ fn store() -> Store {
     let mut log = Log::default();
     for name in NAMES {
         let identifier = name.split_once(':').map_or(name, |(_, identifier)| identifier);
-        limiter(&mut log, &namespace().object(name), &[identifier]);
+        put_limiter(&mut log, &namespace().object(name), &[identifier]);
     }
-    // Limiters of other namespaces, before and after this one.
+    // Add limiters in namespaces that sort before and after this one.
     for (other, byte) in [("0", 0), ("1", 0xff)] {
         let mut object = Namespace::new(other).object("wix:u");
         object.namespace.0 = [byte; 8];
-        limiter(&mut log, &object, &["u"]);
+        put_limiter(&mut log, &object, &["u"]);
     }
     Store(log)
 }
 
 #[test]
-fn pages_contain_each_object_once_for_every_limit() {
+fn listing_returns_each_object_once_for_every_page_size() {
     for limit in 1..=NAMES.len() + 1 {
         for prefix in ["", "wix:", "wix:u", "w", "a/", "a%", "ü", "nobody"] {
             let mut calls = 0;
@@ -131,7 +131,7 @@ fn pages_contain_each_object_once_for_every_limit() {
             let expected = NAMES.iter().filter(|name| name.starts_with(prefix));
             let expected: BTreeSet<_> = expected.map(|name| (*name).to_owned()).collect();
             assert_eq!((names.len(), names), (listed.len(), expected), "{prefix:?} by {limit}");
-            assert_eq!(calls, listed.len().div_ceil(limit).max(1), "a page for nothing");
+            assert_eq!(calls, listed.len().div_ceil(limit).max(1), "unexpected page count");
             for one in &listed {
                 let name = one.name.as_deref().unwrap();
                 let identifier = name.split_once(':').map_or(name, |(_, identifier)| identifier);
@@ -144,12 +144,12 @@ fn pages_contain_each_object_once_for_every_limit() {
 
 /// A page checks a bounded number of objects, even if few of them have the prefix.
 #[test]
-fn a_page_looks_at_a_bounded_number_of_objects() {
+fn a_list_page_scans_a_bounded_number_of_objects() {
     let mut log = Log::default();
     for number in 0..OBJECT_ROWS_MAX + 5_000 {
-        limiter(&mut log, &namespace().object(&format!("many:{number}")), &[]);
+        put_limiter(&mut log, &namespace().object(&format!("many:{number}")), &[]);
     }
-    limiter(&mut log, &namespace().object("wix:u"), &["u"]);
+    put_limiter(&mut log, &namespace().object("wix:u"), &["u"]);
     let (mut pages_seen, mut empty) = (0, 0);
     let found = pages(&mut Store(log), "wix:", 10, |_, page| {
         pages_seen += 1;
@@ -166,7 +166,7 @@ fn a_list_tolerates_writes_between_its_pages() {
     let listed = pages(&mut store, "", 2, |log, _| {
         let name = format!("new {number}");
         number += 1;
-        limiter(log, &namespace().object(&name), &[&name]);
+        put_limiter(log, &namespace().object(&name), &[&name]);
     });
     let returned: Vec<_> = listed.iter().filter_map(|one| one.name.as_deref()).collect();
     for name in NAMES {
@@ -179,9 +179,9 @@ fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
     let Store(mut log) = store();
     let shared = namespace().object("shared");
     let identifiers = ["c", "a", "b", "é"];
-    limiter(&mut log, &shared, &identifiers);
+    put_limiter(&mut log, &shared, &identifiers);
     let unnamed = ObjectRef { name: None, ..namespace().object("secret") };
-    limiter(&mut log, &unnamed, &["x"]);
+    put_limiter(&mut log, &unnamed, &["x"]);
     let mut store = Store(log);
     for listed in pages(&mut store, "", 100, |_, _| {}) {
         if listed.id == shared.id {
@@ -209,14 +209,14 @@ fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
     let shown = show(&store, &unnamed, 9, None, 0).unwrap().unwrap();
     let value = br#"{"count":1,"windowStart":7}"#.as_slice();
     assert_eq!(shown.storage, [("ratelimit:x".to_owned(), Bytes::from_static(value))]);
-    // Only the request knows the name here. The result is the same.
+    // The stored object has no name, but looking it up by name gives the same result.
     let by_name = namespace().object("secret");
     assert_eq!(show(&store, &by_name, 9, None, 0).unwrap().unwrap().storage, shown.storage);
     assert_eq!(show(&store, &namespace().object("nobody"), 9, None, 0).unwrap(), None);
 }
 
 #[test]
-fn a_shard_is_shown_in_the_order_of_its_log() {
+fn showing_a_shard_returns_its_entries_in_log_order() {
     let mut log = Log::default();
     let texts = [Some("a"), Some("b"), None, None];
     let bodies: Vec<_> = (0..100).map(|at_ms| log.append(1, at_ms, texts)).collect();
@@ -260,12 +260,12 @@ fn the_default_identifier_is_derived_from_the_limiters_name() {
 }
 
 #[test]
-fn a_cursor_is_for_its_own_list_alone() {
+fn an_object_cursor_is_valid_only_for_its_own_listing() {
     let store = store();
     let namespace = namespace().id();
-    let ask = |prefix, cursor: Option<&Cursor>| list(&store, namespace, prefix, 1, cursor, 0);
-    let cursor = ask("", None).unwrap().cursor.unwrap();
-    assert_eq!(ask("w", Some(&cursor)).unwrap_err().code.as_str(), "bad_cursor");
+    let list_page = |prefix, cursor: Option<&Cursor>| list(&store, namespace, prefix, 1, cursor, 0);
+    let cursor = list_page("", None).unwrap().cursor.unwrap();
+    assert_eq!(list_page("w", Some(&cursor)).unwrap_err().code.as_str(), "bad_cursor");
     assert_eq!(
         list(&store, NAMESPACE, "", 1, Some(&cursor), 0).unwrap_err().code.as_str(),
         "bad_cursor"

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_behind_that_needs_what_would_be_purged() {
+    fn a_node_is_lagging_if_it_needs_entries_that_would_be_purged() {
         let id = |index| Some(LogId::new_term_index(1, index));
         let last = 10_000;
         let near = last - KEEP_ENTRIES;

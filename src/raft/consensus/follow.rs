@@ -89,10 +89,10 @@ mod tests {
     use crate::wire::{Entry, LogId, Payload};
 
     #[test]
-    fn no_request_replaces_an_applied_entry() {
+    fn an_append_request_cannot_overwrite_an_applied_entry() {
         let applied = Progress { applied: Some(10), term: 3, ..Progress::default() };
         let id = |(term, index)| LogId { term, index };
-        let is_taken = |previous, next, commit| {
+        let is_accepted = |previous, next, commit| {
             let request = AppendRequest {
                 vote: Vote { term: 4, candidate: 1, is_elected: true },
                 previous: Some(id(previous)),
@@ -101,10 +101,10 @@ mod tests {
             };
             check_no_overwrite(&request, &applied).is_ok()
         };
-        assert!(is_taken((3, 10), (4, 11), (4, 11)));
-        assert!(is_taken((2, 5), (3, 6), (3, 8)));
-        assert!(!is_taken((4, 10), (4, 11), (3, 10)));
-        assert!(!is_taken((3, 9), (4, 10), (3, 9)));
-        assert!(!is_taken((3, 10), (4, 11), (4, 5)));
+        assert!(is_accepted((3, 10), (4, 11), (4, 11)));
+        assert!(is_accepted((2, 5), (3, 6), (3, 8)));
+        assert!(!is_accepted((4, 10), (4, 11), (3, 10)));
+        assert!(!is_accepted((3, 9), (4, 10), (3, 9)));
+        assert!(!is_accepted((3, 10), (4, 11), (4, 5)));
     }
 }

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_update_waits_for_entries_but_not_for_long() {
+    async fn a_commit_update_is_merged_with_following_entries_or_sent_alone() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
         let mut coalesced = pin!(coalesce_commit_updates(Box::pin(input)));

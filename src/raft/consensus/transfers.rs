@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn files_of_a_transfer_that_has_stopped_are_removed() {
+    async fn files_of_an_idle_snapshot_transfer_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
         let transfers = IncomingSnapshots::new(snapshots.clone());
@@ -121,7 +121,7 @@ mod tests {
             transfers.begin(1, manifest).await.unwrap();
             for _ in 0..10 {
                 sleep(IDLE_MAX / 2).await;
-                transfers.write(1, chunk(0)).await.expect("it goes on");
+                transfers.write(1, chunk(0)).await.expect("the transfer is still active");
             }
             assert!(has_files());
             sleep(3 * IDLE_MAX).await;
@@ -131,7 +131,7 @@ mod tests {
         };
         tokio::select! {
             () = writes => {}
-            () = transfers.remove_idle() => unreachable!("it runs for ever"),
+            () = transfers.remove_idle() => unreachable!("the cleanup task never returns"),
         }
     }
 }

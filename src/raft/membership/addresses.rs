@@ -109,19 +109,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reported_addresses_come_first_then_configured_then_logged_ones() {
-        let at = |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
-        let book = AddressBook::new(BTreeMap::from([(1, at("configured"))]));
-        let addresses = book.dial_addresses(1, &at("old"));
+    fn peer_addresses_are_dialed_in_the_order_reported_configured_logged() {
+        let address =
+            |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
+        let address_book = AddressBook::new(BTreeMap::from([(1, address("configured"))]));
+        let addresses = address_book.dial_addresses(1, &address("old"));
         assert_eq!(addresses(), ["configured:1", "old:1"]);
-        book.set_from_raft_log(&BTreeMap::from([(1, at("logged"))]));
-        book.set_self_reported(1, at("said"));
-        book.set_self_reported(9, at("a stranger"));
-        book.add_forwarded(&BTreeMap::from([(1, at("heard by others"))]));
-        let all = ["said:1", "configured:1", "heard by others:1", "logged:1", "old:1"];
+        address_book.set_from_raft_log(&BTreeMap::from([(1, address("logged"))]));
+        address_book.set_self_reported(1, address("reported"));
+        address_book.set_self_reported(9, address("non-member"));
+        address_book.add_forwarded(&BTreeMap::from([(1, address("forwarded"))]));
+        let all = ["reported:1", "configured:1", "forwarded:1", "logged:1", "old:1"];
         assert_eq!(addresses(), all);
-        assert_eq!(book.self_reported(9), None);
-        book.set_self_reported(1, at("logged"));
-        assert_eq!(addresses(), ["logged:1", "configured:1", "heard by others:1", "old:1"]);
+        assert_eq!(address_book.self_reported(9), None);
+        address_book.set_self_reported(1, address("logged"));
+        assert_eq!(addresses(), ["logged:1", "configured:1", "forwarded:1", "old:1"]);
     }
 }

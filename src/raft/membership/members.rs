@@ -139,8 +139,8 @@ mod tests {
         let joint = with(&[&[1, 2, 3], &[2, 3, 4, 5]]);
         assert!(joint.is_joint() && joint.is_voter(5) && joint.is_voter(1));
         assert!(joint.has_quorum(|id| [2, 3, 5].contains(&id)));
-        assert!(!joint.has_quorum(|id| id <= 3), "two of four are no majority");
-        assert!(!joint.has_quorum(|id| id >= 3), "nor is one of three");
+        assert!(!joint.has_quorum(|id| id <= 3), "two of four are not a majority");
+        assert!(!joint.has_quorum(|id| id >= 3), "one of three is not a majority");
         assert!(!three.forbids_rejoin(3) && !three.forbids_rejoin(4), "4 is a learner");
         assert!(three.forbids_rejoin(6), "6 was never added");
         assert!(joint.forbids_rejoin(4), "one of four voters");

@@ -205,7 +205,7 @@ pub(crate) mod tests {
     }
 
     /// Creates a data directory in which a node has voted and applied an entry.
-    async fn used(node: u64) -> tempfile::TempDir {
+    async fn used_data_dir(node: u64) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         metadata(dir.path(), "c", node).await.unwrap();
         let (log, state, _) = open(dir.path());
@@ -218,15 +218,15 @@ pub(crate) mod tests {
         dir
     }
 
-    async fn assert_rejected(dir: &Path, why: &str) {
+    async fn assert_rejected(dir: &Path, expected: &str) {
         let error = metadata(dir, "c", 1).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        assert!(error.to_string().contains(why), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 
     #[tokio::test]
-    async fn a_directory_keeps_its_node() {
-        let dir = used(1).await;
+    async fn a_data_directory_is_bound_to_its_node_and_cluster() {
+        let dir = used_data_dir(1).await;
         let first = metadata(dir.path(), "c", 1).await.unwrap();
         assert_eq!(metadata(dir.path(), "c", 1).await.unwrap(), first);
         let other = metadata(dir.path(), "another", 1).await.unwrap_err();
@@ -234,30 +234,30 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_that_is_missing_or_from_elsewhere_is_found() {
-        for (part, other, why) in [
+    async fn a_missing_or_foreign_log_or_state_directory_is_rejected() {
+        for (part, other, expected) in [
             ("log", None, "log/ is missing"),
             ("state", None, "state/ is missing"),
             ("log", Some(3), "it belongs to node 3"),
             ("state", Some(3), "come from two data directories"),
             ("log", Some(1), "come from two data directories"),
         ] {
-            let dir = used(1).await;
+            let dir = used_data_dir(1).await;
             let path = dir.path().join(part);
             fs::remove_dir_all(&path).unwrap();
             if let Some(other) = other {
-                fs::rename(used(other).await.path().join(part), &path).unwrap();
+                fs::rename(used_data_dir(other).await.path().join(part), &path).unwrap();
             }
-            assert_rejected(dir.path(), why).await;
-            // The next start is refused too.
-            assert_rejected(dir.path(), why).await;
+            assert_rejected(dir.path(), expected).await;
+            // A second attempt to start is rejected too.
+            assert_rejected(dir.path(), expected).await;
         }
     }
 
-    /// Otherwise all nodes would begin an empty cluster, if their volumes come late.
+    /// If such a directory counted as new, nodes whose volumes are mounted late would bootstrap an empty cluster.
     #[tokio::test]
-    async fn a_directory_without_log_and_state_is_not_new() {
-        let dir = used(1).await;
+    async fn a_used_data_directory_without_log_and_state_is_rejected() {
+        let dir = used_data_dir(1).await;
         for part in ["log", "state"] {
             fs::remove_dir_all(dir.path().join(part)).unwrap();
         }
@@ -266,8 +266,8 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_state_that_is_older_than_the_log_begins_is_found() {
-        let (dir, aside) = (used(1).await, tempfile::tempdir().unwrap());
+    async fn a_state_older_than_the_first_log_entry_is_rejected() {
+        let (dir, aside) = (used_data_dir(1).await, tempfile::tempdir().unwrap());
         let (state, old) = (dir.path().join("state"), aside.path().join("state"));
         let copied = std::process::Command::new("cp").arg("-r").args([&state, &old]).status();
         assert!(copied.unwrap().success());
@@ -283,8 +283,8 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn an_unsupported_format_is_rejected_with_advice() {
-        let dir = used(1).await;
+    async fn an_unsupported_metadata_format_is_rejected_with_advice() {
+        let dir = used_data_dir(1).await;
         let (log, state, snapshots) = open(dir.path());
         log.put_meta(Meta::Node, &[u8::MAX, 1]).unwrap();
         drop((log, state, snapshots));
@@ -292,7 +292,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_without_metadata_is_not_new() {
+    async fn a_raft_log_without_node_metadata_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (log, _, _) = open(dir.path());
         log.put_meta(Meta::Vote, b"1").unwrap();

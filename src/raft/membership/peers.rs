@@ -474,7 +474,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// The peers of node 1 in a cluster of three. Its log is in `dir`.
+    /// Returns the peers of node 1 in a cluster of three. Its log is in `dir`.
     fn peers(dir: &Path, clock: Arc<ManualClock>, dial: Arc<dyn Dial>) -> Peers {
         let nodes = (1..=3).map(|id| (id, NodeAddress::default())).collect();
         let log = LogStore::open(dir, Flushed::default(), 1 << 20).unwrap();
@@ -504,45 +504,45 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reports_share_the_replies_and_have_no_effect() {
-        let (hands, dialer) =
+    async fn concurrent_status_reports_share_one_poll_and_do_not_mark_peers_lost() {
+        let (clock, dialer) =
             (Arc::new(ManualClock::default()), Arc::new(UnreachableNetwork::default()));
         let dir = tempfile::tempdir().unwrap();
-        let peers = peers(dir.path(), hands.clone(), dialer.clone());
+        let peers = peers(dir.path(), clock.clone(), dialer.clone());
         for round in 1..=3 {
-            hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
+            clock.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
             let replies = join_all((0..1000).map(|_| peers.statuses())).await;
             assert!(replies.iter().all(|statuses| statuses.is_empty()));
-            assert_eq!(dialer.0.load(Ordering::Relaxed), 2 * round, "each peer was asked once");
+            assert_eq!(dialer.0.load(Ordering::Relaxed), 2 * round, "each peer was dialed once");
             tokio::time::sleep(2 * STATUSES_AGE_MAX).await;
         }
         assert!(!peers.quorum_is_lost() && !peers.is_unreachable(2));
     }
 
     #[tokio::test]
-    async fn a_peer_is_lost_after_a_time_however_often_it_is_asked() {
-        let hands = Arc::new(ManualClock::default());
+    async fn a_peer_is_marked_lost_by_elapsed_time_rather_than_failed_attempts() {
+        let clock = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
-        let peers = peers(dir.path(), hands.clone(), Arc::new(UnreachableNetwork::default()));
+        let peers = peers(dir.path(), clock.clone(), Arc::new(UnreachableNetwork::default()));
         for _ in 0..100 {
             peers.refresh_all().await;
         }
         assert!(!peers.quorum_is_lost() && !peers.is_unreachable(2));
-        hands.monotonic_ms.store(LOST_AFTER.as_millis() as u64, Ordering::Relaxed);
+        clock.monotonic_ms.store(LOST_AFTER.as_millis() as u64, Ordering::Relaxed);
         peers.refresh_all().await;
         assert!(peers.quorum_is_lost() && peers.is_unreachable(2));
     }
 
     #[tokio::test]
-    async fn a_peers_clock_goes_on_by_the_monotonic_one_for_a_short_time() {
-        let hands = Arc::new(ManualClock::default());
+    async fn a_peer_clock_reading_advances_monotonically_until_it_expires() {
+        let clock = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
-        let peers = peers(dir.path(), hands.clone(), Arc::new(Tcp));
+        let peers = peers(dir.path(), clock.clone(), Arc::new(Tcp));
         peers.record_status(2, &Ok(status(2, 10_000)), Duration::ZERO);
-        hands.wall_ms.store(3_600_000, Ordering::Relaxed);
-        hands.monotonic_ms.store(700, Ordering::Relaxed);
+        clock.wall_ms.store(3_600_000, Ordering::Relaxed);
+        clock.monotonic_ms.store(700, Ordering::Relaxed);
         assert_eq!(peers.clocks().iter().map(|peer| peer.wall_ms).collect::<Vec<_>>(), [10_700]);
-        hands.monotonic_ms.store(60_000, Ordering::Relaxed);
+        clock.monotonic_ms.store(60_000, Ordering::Relaxed);
         assert!(peers.clocks().is_empty());
     }
 }

@@ -71,12 +71,12 @@ mod tests {
         (1, &[], &[], &[]),
         (1, &[&[1, 2, 3]], &[4, 5], &[]),
         (1, &[&[1, 2, 3]], &[4], &[5]),
-        // A replacement, which the next leader finishes.
+        // Node 4 replaces node 3, and the next leader finishes the change.
         (1, &[&[1, 2, 3], &[1, 2, 4]], &[], &[5]),
         (2, &[], &[], &[5]),
         (2, &[&[1, 2, 4]], &[], &[3, 5]),
         (2, &[&[1, 2]], &[], &[3, 4, 5]),
-        // `recover`
+        // `recover` forces a single-node cluster, which clears the removed ids.
         (3, &[&[1]], &[], &[]),
         (4, &[], &[], &[]),
         (4, &[&[1]], &[3], &[]),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn removed_ids_follow_the_memberships_through_snapshots_until_a_new_incarnation() {
+    async fn removed_node_ids_survive_snapshots_and_are_cleared_by_recovery() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [mut machine, mut follower] = dirs.each_ref().map(|dir| open_machine(dir.path()));
         let removed = |machine: &StateMachine| Vec::from_iter(machine.removed.borrow().clone());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restored_cluster_has_removed_no_ids() {
+    async fn a_restore_clears_the_removed_node_ids() {
         let dir = tempfile::tempdir().unwrap();
         let stores = open(dir.path());
         let applied = LOG_ID.encode(&LogId::new_term_index(1, 5).into());

@@ -222,7 +222,7 @@ fn truncate_hash(hash: [u8; 32]) -> u64 {
 mod tests {
     use super::*;
 
-    /// The history of these entries: the term of each, and a batch's hash or 0 for another kind of entry.
+    /// Builds a history from `(term, batch hash)` pairs. A hash of 0 denotes an entry that is not a batch.
     fn history(entries: &[(u64, u8)]) -> History {
         let (history, mut hash) = (History::default(), [0u8; 32]);
         for (index, (term, batch)) in (0..).zip(entries) {
@@ -250,7 +250,7 @@ mod tests {
         [(1, 0), (1, 1), (1, 2), (2, 0), (2, 3), (2, 0), (2, 4), (4, 0)];
 
     #[test]
-    fn a_node_that_is_only_behind_has_the_same_history() {
+    fn a_lagging_node_is_not_reported_as_diverged() {
         for whole in [history(&ENTRIES), restarted(&ENTRIES)] {
             for entries in 0..=ENTRIES.len() {
                 let behind = history(&ENTRIES[..entries]);
@@ -260,12 +260,12 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_at_the_same_position_is_found_however_long_ago() {
+    fn histories_with_different_leaders_at_one_index_are_reported_as_diverged() {
         for (common, other) in [
-            // The old leader went on.
+            // The old leader continued to append entries.
             (3, &[(1, 9)][..]),
             (7, &[(2, 9), (2, 9), (2, 9)]),
-            // Another term, and the same term a second time.
+            // The history continues in a different term, or reuses a term for different entries.
             (3, &[(3, 0)]),
             (4, &[(2, 9)]),
             (4, &[(2, 9), (2, 0), (2, 4), (4, 0), (4, 1)]),
@@ -277,13 +277,13 @@ mod tests {
     }
 
     #[test]
-    fn another_result_of_the_same_entry_is_found() {
+    fn histories_with_different_hashes_for_one_entry_are_reported_as_diverged() {
         let other = history(&[(1, 0), (1, 1), (1, 9)]);
         assert!(differ(&history(&ENTRIES), &other) && differ(&other, &history(&ENTRIES)));
     }
 
     #[test]
-    fn a_history_is_bounded_and_what_it_has_forgotten_does_not_differ() {
+    fn history_is_bounded_and_evicted_entries_do_not_count_as_divergence() {
         let entries: Vec<_> = (0..HASHES_MAX as u64 + 9).map(|index| (index / 99, 1)).collect();
         let long = history(&[entries, (9999..11_111).map(|term| (term, 0)).collect()].concat());
         assert_eq!(long.applied.lock().hashes.len(), HASHES_MAX);

@@ -57,7 +57,7 @@ mod tests {
 
     /// The terms of the committed entries.
     const COMMITTED: [u64; 5] = [1, 1, 1, 3, 3];
-    /// Logs that a power cut may leave beside them: too short, or with the entries of a deposed leader.
+    /// Stale logs that a power failure may leave. They are too short, or contain entries of a deposed leader.
     const STALE: [&[u64]; 6] = [
         &[1, 1],
         &[1, 1, 1, 2],
@@ -83,7 +83,7 @@ mod tests {
 
     /// Creates a data directory whose log has entries of the terms `logged`. Its state has applied [`COMMITTED`] up to
     /// `applied`, and its snapshot covers the entries up to `covered`.
-    async fn crashed(dir: &Path, logged: &[u64], applied: usize, covered: usize) {
+    async fn create_crashed_dir(dir: &Path, logged: &[u64], applied: usize, covered: usize) {
         let committed = entries(&COMMITTED);
         let (log, state, snapshots) = open(dir);
         Metadata::open("c", 1, &log, &state, &snapshots).await.unwrap();
@@ -114,13 +114,13 @@ mod tests {
         [logged.last_log_id, logged.last_purged_log_id, snapshot.meta.last_log_id]
     }
 
-    /// Found by seed 83826.
+    /// This is a regression test for a failure that the simulation found with seed 83826.
     #[tokio::test]
-    async fn a_log_that_lacks_what_the_state_or_the_snapshot_has_begins_again_after_it() {
+    async fn a_stale_raft_log_is_reset_to_follow_the_state_or_snapshot() {
         for logged in STALE {
             for (applied, covered) in [(COMMITTED.len(), 1), (1, COMMITTED.len())] {
                 let dir = tempfile::tempdir().unwrap();
-                crashed(dir.path(), logged, applied, covered).await;
+                create_crashed_dir(dir.path(), logged, applied, covered).await;
                 assert_eq!(start(dir.path()).await, [last(&COMMITTED); 3], "{logged:?} {applied}");
             }
         }
@@ -129,14 +129,14 @@ mod tests {
     #[tokio::test]
     async fn a_log_that_continues_the_state_is_kept() {
         let (dir, logged) = (tempfile::tempdir().unwrap(), [1, 1, 1, 3, 3, 3, 4]);
-        crashed(dir.path(), &logged, COMMITTED.len(), 1).await;
+        create_crashed_dir(dir.path(), &logged, COMMITTED.len(), 1).await;
         assert_eq!(start(dir.path()).await, [last(&logged), None, last(&[1])]);
     }
 
     #[tokio::test]
     async fn a_corrupt_snapshot_does_not_replace_the_state() {
         let dir = tempfile::tempdir().unwrap();
-        crashed(dir.path(), STALE[0], 1, COMMITTED.len()).await;
+        create_crashed_dir(dir.path(), STALE[0], 1, COMMITTED.len()).await;
         let (log, state, snapshots) = open(dir.path());
         let snapshot = snapshots.newest().unwrap();
         std::fs::remove_file(snapshot.path().join(&snapshot.manifest().files[0].name)).unwrap();
@@ -152,13 +152,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_survivor_with_such_a_log_continues_after_all_that_it_has() {
+    async fn forced_recovery_with_a_stale_log_continues_after_the_last_applied_entry() {
         for logged in STALE {
             for (applied, covered) in [(COMMITTED.len(), 1), (1, COMMITTED.len())] {
                 let dir = tempfile::tempdir().unwrap();
-                crashed(dir.path(), logged, applied, covered).await;
-                let held = survivor(dir.path()).last_entry().await.unwrap();
-                assert_eq!((held.term, held.index), (3, 4), "{logged:?} {applied}");
+                create_crashed_dir(dir.path(), logged, applied, covered).await;
+                let last_entry = survivor(dir.path()).last_entry().await.unwrap();
+                assert_eq!((last_entry.term, last_entry.index), (3, 4), "{logged:?} {applied}");
                 survivor(dir.path()).force_new_cluster(1, NodeAddress::default()).await.unwrap();
                 let [alone, purged, covered] = start(dir.path()).await;
                 assert_eq!(alone.map(|id| id.index), Some(5), "{logged:?} {applied}");
@@ -168,10 +168,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_survivor_whose_state_has_lost_its_end_keeps_its_log() {
+    async fn forced_recovery_with_an_outdated_state_fails_and_keeps_the_log() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        crashed(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;
-        crashed(other.path(), &COMMITTED, 1, 1).await;
+        create_crashed_dir(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;
+        create_crashed_dir(other.path(), &COMMITTED, 1, 1).await;
         let (whole, state) = (survivor(dir.path()), survivor(other.path()).state);
         state.set_data_dir_id(whole.state.data_dir_id().unwrap().unwrap()).unwrap();
         let survivor = Survivor { state, ..whole };

@@ -9,16 +9,16 @@ const PATIENCE: u32 = 5;
 /// The supervisor of node 1, and what it observes.
 struct Scenario {
     supervisor: Supervisor,
-    seen: Observation,
+    observed: Observation,
 }
 
 impl Scenario {
-    /// Node 1 leads a healthy cluster of three, in term 1.
+    /// Creates a scenario in which node 1 leads a healthy cluster of three, in term 1.
     fn new() -> Self {
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, NodeAddress::default())).collect();
         let peer =
             |id| Status { reaches: [1, 5 - id].into(), members: nodes.clone(), ..status(id, 0) };
-        let seen = Observation {
+        let observed = Observation {
             id: 1,
             leader_term: Some(1),
             is_new: false,
@@ -41,19 +41,19 @@ impl Scenario {
         };
         let supervisor =
             Supervisor { patience: PATIENCE, stored_members: nodes, ..Default::default() };
-        Self { supervisor, seen }
+        Self { supervisor, observed }
     }
 
     fn peer(&mut self, id: u64) -> &mut Status {
-        self.seen.peers.get_mut(&id).unwrap()
+        self.observed.peers.get_mut(&id).unwrap()
     }
 
     fn verdict_after(&mut self, ticks: u32) -> Verdict {
-        (0..ticks).fold(Verdict::default(), |_, _| self.supervisor.step(&self.seen).0)
+        (0..ticks).fold(Verdict::default(), |_, _| self.supervisor.step(&self.observed).0)
     }
 
     fn actions_during(&mut self, ticks: u32) -> Vec<Action> {
-        (0..ticks).flat_map(|_| self.supervisor.step(&self.seen).1).collect()
+        (0..ticks).flat_map(|_| self.supervisor.step(&self.observed).1).collect()
     }
 }
 
@@ -67,45 +67,45 @@ const HEALTHY: Verdict = Verdict {
 const STALLED: Verdict = Verdict { is_stalled: true, ..HEALTHY };
 
 #[test]
-fn a_stalled_leader_is_silent_for_a_limited_time_and_a_slow_one_is_not() {
+fn a_stalled_leader_pauses_heartbeats_temporarily_but_a_slow_one_does_not() {
     let mut node = Scenario::new();
-    (node.seen.appended, node.seen.synced) = (9, 9);
+    (node.observed.appended, node.observed.synced) = (9, 9);
     for applied in 1..9 {
-        node.seen.applied = applied;
+        node.observed.applied = applied;
         assert_eq!(node.verdict_after(PATIENCE), HEALTHY);
     }
     assert_eq!(node.verdict_after(1), Verdict { silent_term: Some(1), ..STALLED });
     assert_eq!(node.verdict_after(2 * PATIENCE - 2).silent_term, Some(1));
-    assert_eq!(node.verdict_after(1), STALLED, "the others have elected nobody");
+    assert_eq!(node.verdict_after(1), STALLED, "the peers have not elected a leader");
     node.peer(2).reaches.clear();
     node.peer(3).reaches.clear();
-    assert_eq!(node.verdict_after(PATIENCE), STALLED, "the others cannot elect anybody");
-    node.seen.leader_term = Some(2);
+    assert_eq!(node.verdict_after(PATIENCE), STALLED, "the peers cannot elect a leader");
+    node.observed.leader_term = Some(2);
     assert_eq!(node.verdict_after(1), HEALTHY, "each term starts afresh");
 }
 
 #[test]
-fn an_unreached_leader_is_silent_until_it_is_replaced() {
+fn an_unreachable_leader_pauses_heartbeats_until_it_is_replaced() {
     let mut node = Scenario::new();
-    node.seen.callers.clear();
+    node.observed.callers.clear();
     assert_eq!(node.verdict_after(PATIENCE), Verdict { silent_term: Some(1), ..HEALTHY });
-    node.seen.is_cut_off = true;
-    assert_eq!(node.verdict_after(2 * PATIENCE).silent_term, Some(1), "no time passes");
+    node.observed.is_cut_off = true;
+    assert_eq!(node.verdict_after(2 * PATIENCE).silent_term, Some(1), "the timer is paused");
     (node.peer(2).role, node.peer(2).term) = (Role::Leader, 2);
     assert_eq!(node.verdict_after(1), HEALTHY);
 }
 
 #[test]
-fn an_unfit_leader_transfers_leadership_to_a_better_node() {
+fn a_leader_with_a_low_disk_or_untrusted_data_transfers_leadership() {
     let mut node = Scenario::new();
-    (node.seen.disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
+    (node.observed.disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
     assert_eq!(node.actions_during(1), [Action::TransferLeadership(2)]);
     assert_eq!(node.actions_during(TRANSFER_TICKS), [Action::TransferLeadership(2)]);
     assert!(!node.verdict_after(1).may_campaign);
     node.peer(2).ready = false;
     assert_eq!(node.actions_during(TRANSFER_TICKS), []);
-    assert!(node.verdict_after(1).may_campaign, "somebody has to lead");
-    node.seen.is_trusted = false;
+    assert!(node.verdict_after(1).may_campaign, "no better candidate is available");
+    node.observed.is_trusted = false;
     assert_eq!(node.actions_during(1), [Action::TransferLeadership(3)]);
 }
 
@@ -113,7 +113,7 @@ fn an_unfit_leader_transfers_leadership_to_a_better_node() {
 fn checks_continue_on_low_disks_under_a_leader_that_has_space_for_them() {
     let mut node = Scenario::new();
     (node.peer(2).disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
-    node.seen.disk = Disk::Critical;
+    node.observed.disk = Disk::Critical;
     assert!(matches!(node.actions_during(1)[..], [Action::TransferLeadership(_)]));
     assert!(!node.verdict_after(1).lacks_space_for_checks);
     node.peer(2).disk = Disk::Critical;
@@ -121,11 +121,11 @@ fn checks_continue_on_low_disks_under_a_leader_that_has_space_for_them() {
 }
 
 #[test]
-fn writes_need_a_majority_with_space() {
+fn writes_need_a_majority_with_free_disk_space() {
     let lacks_space = |low: &[u64], lost: &[u64]| {
         let mut node = Scenario::new();
         low.iter().for_each(|id| node.peer(*id).disk = Disk::Low);
-        node.seen.lost.extend(lost);
+        node.observed.lost.extend(lost);
         node.verdict_after(1).lacks_space
     };
     assert!(lacks_space(&[2, 3], &[]) && lacks_space(&[3], &[2]));
@@ -134,37 +134,37 @@ fn writes_need_a_majority_with_space() {
 }
 
 #[test]
-fn only_a_majority_outvotes_a_history() {
+fn divergence_is_reported_only_if_a_majority_has_a_different_history() {
     let mut node = Scenario::new();
-    node.seen.differing = [2].into();
+    node.observed.differing = [2].into();
     assert_eq!(node.actions_during(1), []);
-    node.seen.differing = [2, 3].into();
+    node.observed.differing = [2, 3].into();
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);
-    // Its log is from a time when it was alone.
-    (node.seen.members.voters, node.seen.has_joined) = (vec![[1].into()], false);
+    // Node 1's log dates from a time when it was the only voter.
+    (node.observed.members.voters, node.observed.has_joined) = (vec![[1].into()], false);
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);
-    node.seen.is_new = true;
+    node.observed.is_new = true;
     assert_eq!(node.actions_during(1), []);
 }
 
 #[test]
 fn the_leader_finishes_a_membership_change_before_it_updates_an_address() {
     let (mut node, check) = (Scenario::new(), MEMBERSHIP_TICKS as u32);
-    node.seen.members.voters.push([1, 2].into());
-    node.seen.moved = Some((2, NodeAddress::default()));
+    node.observed.members.voters.push([1, 2].into());
+    node.observed.moved = Some((2, NodeAddress::default()));
     assert_eq!(node.actions_during(check), [], "the change may be in progress");
     assert_eq!(node.actions_during(check), [Action::FinishMembershipChange]);
-    node.seen.members.voters.remove(0);
+    node.observed.members.voters.remove(0);
     assert_eq!(node.actions_during(check), [Action::UpdateAddress(2, NodeAddress::default())]);
-    node.seen.members.nodes.remove(&3);
-    node.seen.moved = None;
-    let stored = Action::StoreMembers(node.seen.members.nodes.clone());
+    node.observed.members.nodes.remove(&3);
+    node.observed.moved = None;
+    let stored = Action::StoreMembers(node.observed.members.nodes.clone());
     assert_eq!(node.actions_during(3 * check), [stored]);
 }
 
-/// `step` asserts the invariants itself.
+/// `Supervisor::step` asserts the invariants, so this test only has to drive it.
 #[test]
-fn the_invariants_hold_for_random_observations() {
+fn supervisor_invariants_hold_for_random_observations() {
     let (mut node, mut rng) = (Scenario::new(), StdRng::seed_from_u64(1));
     let (mut silences, mut actions) = (0, 0);
     for _ in 0..50_000 {
@@ -172,24 +172,27 @@ fn the_invariants_hold_for_random_observations() {
         let disk = if flag { Disk::Ample } else { Disk::Full };
         let nodes: BTreeSet<u64> = (2..=3).filter(|_| rng.random()).collect();
         match rng.random_range(0..16) {
-            0 => node.seen.leader_term = flag.then_some(term),
-            1 => node.seen.has_joined = flag,
-            2 => node.seen.is_trusted = flag,
-            3 => node.seen.has_lease = flag,
-            4 => node.seen.is_membership_committed = flag,
-            5 => node.seen.moved = flag.then(|| (id, NodeAddress::default())),
-            6 => node.seen.members.voters.resize(term as usize, [1, id].into()),
-            7 => (node.seen.appended, node.seen.synced, node.seen.applied) = (2, term, id - 1),
-            8 => node.seen.disk = disk,
-            9 => (node.seen.is_cut_off, node.seen.lost) = (nodes.len() == 2, nodes),
-            10 => node.seen.callers = nodes,
+            0 => node.observed.leader_term = flag.then_some(term),
+            1 => node.observed.has_joined = flag,
+            2 => node.observed.is_trusted = flag,
+            3 => node.observed.has_lease = flag,
+            4 => node.observed.is_membership_committed = flag,
+            5 => node.observed.moved = flag.then(|| (id, NodeAddress::default())),
+            6 => node.observed.members.voters.resize(term as usize, [1, id].into()),
+            7 => {
+                (node.observed.appended, node.observed.synced, node.observed.applied) =
+                    (2, term, id - 1)
+            }
+            8 => node.observed.disk = disk,
+            9 => (node.observed.is_cut_off, node.observed.lost) = (nodes.len() == 2, nodes),
+            10 => node.observed.callers = nodes,
             11 => node.peer(id).reaches = nodes,
             12 => node.peer(id).disk = disk,
             13 => node.peer(id).ready = flag,
             14 => node.peer(id).term = term,
             _ => node.peer(id).role = if flag { Role::Follower } else { Role::Leader },
         }
-        let (verdict, taken) = node.supervisor.step(&node.seen);
+        let (verdict, taken) = node.supervisor.step(&node.observed);
         silences += usize::from(verdict.silent_term.is_some());
         actions += taken.len();
     }

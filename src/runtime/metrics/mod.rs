@@ -80,14 +80,14 @@ mod tests {
 
     use super::*;
 
-    /// The names of all metrics.
+    /// Returns the names of all metrics.
     fn names() -> BTreeSet<String> {
         let (counted, gauges) = (Metrics::new(&Registry::new()), Gauges::new(&Registry::new()));
         counted.names().into_iter().chain(gauges.names()).collect()
     }
 
     #[test]
-    fn the_page_of_metrics_has_each_and_no_other() {
+    fn the_metrics_reference_lists_exactly_the_registered_metrics() {
         let page = fs::read_to_string(Path::new("../../docs/reference/metrics.md")).unwrap();
         let documented = page.lines().filter_map(|line| {
             let name = line.strip_prefix("| `")?.split(['`', '{']).next()?;
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_base_units_and_counters_say_so() {
+    fn metric_names_use_base_units_and_counters_end_in_total() {
         for name in names() {
             let unit = ["_ms", "_milliseconds", "_us", "_minutes", "_kib", "_mib", "_percent"];
             assert!(!unit.iter().any(|unit| name.contains(unit)), "{name}");

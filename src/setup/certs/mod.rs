@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_read() {
+    fn a_node_argument_is_parsed_into_an_id_and_hosts() {
         let one = Node { id: 1, hosts: vec!["one.example".into(), "::1".into()] };
         assert_eq!(parse_node("1=one.example, ::1"), Ok(one));
         for wrong in ["1", "=a", "0=a", "x=a", "1=", "1=a,,b", "1=a b", "1=10.0.0.1:7001"] {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_gets_its_certificates_once() {
+    fn certificates_are_issued_once_and_replaced_only_by_renewal() {
         let dir = tempfile::tempdir().unwrap();
         let certs = dir.path().join("certs");
         let now_ms = SystemClock::new().wall_ms() / 1000 * 1000;

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn totals_follow_appends_truncations_and_purges() {
+    fn log_size_totals_track_appends_truncations_and_purges() {
         let mut sizes = SizeIndex::new(1, 1, 0);
         assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(9)), (0, 0));
         for index in 1..=1000 {
@@ -90,7 +90,7 @@ mod tests {
         }
         assert_eq!(sizes.bytes_from_index(0), 1_000_000);
         assert_eq!(sizes.bytes_from_index(501), 500_000);
-        assert!(sizes.samples.len() < 20, "{} marks", sizes.samples.len());
+        assert!(sizes.samples.len() < 20, "{} samples", sizes.samples.len());
         sizes.truncate(901);
         assert_eq!(sizes.bytes_from_index(0), 900_000);
         sizes.purge(101);

@@ -167,54 +167,57 @@ mod tests {
     use super::*;
 
     /// Returns a callback, and a receiver for the result that it is called with.
-    fn done() -> (SyncCallback, Receiver<io::Result<()>>) {
+    fn sync_callback() -> (SyncCallback, Receiver<io::Result<()>>) {
         let (result, results) = channel();
-        (Box::new(move |synced| result.send(synced).expect("the test listens")), results)
+        (Box::new(move |synced| result.send(synced).expect("the receiver is alive")), results)
     }
 
     #[test]
-    fn many_submissions_share_a_sync_and_complete_only_after_it() {
+    fn queued_writes_share_one_sync_and_complete_only_after_it() {
         let (began, begins) = channel();
         let (permit, permits) = channel::<()>();
         let syncer = Syncer::start(move || {
-            began.send(()).expect("the test listens");
+            began.send(()).expect("the receiver is alive");
             permits.recv().map_err(io::Error::other)
         })
         .unwrap();
-        // Dropped before the syncer, however the test ends. Otherwise stopping the syncer would wait for a permit.
+        // Rebind `permit` so that it is dropped before the syncer, which would otherwise wait for it when stopping.
         let permit = permit;
 
-        let (first, first_result) = done();
+        let (first, first_result) = sync_callback();
         syncer.request_sync(first).unwrap();
         begins.recv().unwrap();
         let results: Vec<_> = (0..50)
             .map(|_| {
-                let (done, result) = done();
+                let (done, result) = sync_callback();
                 syncer.request_sync(done).unwrap();
                 result
             })
             .collect();
-        assert!(first_result.try_recv().is_err(), "done before its sync");
+        assert!(first_result.try_recv().is_err(), "completed before its sync");
         permit.send(()).unwrap();
         first_result.recv().unwrap().unwrap();
 
         begins.recv().unwrap();
-        assert!(results.iter().all(|result| result.try_recv().is_err()), "done before its sync");
+        assert!(
+            results.iter().all(|result| result.try_recv().is_err()),
+            "completed before its sync"
+        );
         permit.send(()).unwrap();
         results.iter().for_each(|result| result.recv().unwrap().unwrap());
         permit.send(()).unwrap();
         syncer.stop().unwrap();
-        begins.recv().expect("the sync of closing");
+        begins.recv().expect("stopping performs a final sync");
         assert!(begins.try_recv().is_err(), "fifty-one submissions took more than two syncs");
     }
 
     #[test]
     fn stopping_syncs_pending_writes_and_rejects_later_ones() {
         let syncer = Syncer::start(|| Ok(())).unwrap();
-        let (last, result) = done();
+        let (last, result) = sync_callback();
         syncer.request_sync(last).unwrap();
         syncer.stop().unwrap();
         result.recv().unwrap().unwrap();
-        assert!(syncer.request_sync(done().0).unwrap_err().to_string().contains("closed"));
+        assert!(syncer.request_sync(sync_callback().0).unwrap_err().to_string().contains("closed"));
     }
 }

@@ -89,19 +89,19 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains("7 writes were synced, but only 6 remain"), "{error}");
         SyncMarker::open(dir.path(), 7).unwrap();
-        // Ahead of the marker: the node stopped between a sync and the update of the marker.
+        // The log is ahead of the marker if the node stopped between a sync and the update of the marker.
         SyncMarker::open(dir.path(), 9).unwrap();
         assert!(SyncMarker::open(dir.path(), 8).is_err());
     }
 
     #[test]
-    fn a_torn_marker_is_ignored() {
+    fn a_torn_sync_marker_is_ignored() {
         let dir = tempfile::TempDir::new().unwrap();
         SyncMarker::open(dir.path(), 5).unwrap();
         for torn in [&b""[..], &[5, 0, 0], &[5; MARK_BYTES]] {
             std::fs::write(dir.path().join(NAME), torn).unwrap();
             SyncMarker::open(dir.path(), 2).unwrap();
         }
-        assert!(SyncMarker::open(dir.path(), 1).is_err(), "it was made anew");
+        assert!(SyncMarker::open(dir.path(), 1).is_err(), "the marker was rewritten");
     }
 }

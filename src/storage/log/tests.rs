@@ -26,14 +26,14 @@ fn entries(range: Range<u64>) -> Vec<(u64, Vec<u8>)> {
     range.map(entry).collect()
 }
 
-fn done() -> (SyncCallback, Receiver<io::Result<()>>) {
+fn sync_callback() -> (SyncCallback, Receiver<io::Result<()>>) {
     let (sender, receiver) = channel();
     // The test may have ended by the time that the log is closed.
     (Box::new(move |synced| drop(sender.send(synced))), receiver)
 }
 
 fn append(log: &LogStore, entries: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-    let (done, synced) = done();
+    let (done, synced) = sync_callback();
     log.append(entries, done)?;
     synced.recv().unwrap()
 }
@@ -43,7 +43,7 @@ fn all(log: &LogStore) -> Vec<(u64, Vec<u8>)> {
 }
 
 #[test]
-fn what_is_appended_truncated_and_purged_is_there_after_a_restart() {
+fn log_appends_truncations_and_purges_survive_a_restart() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     assert_eq!(log.last().unwrap(), None);
@@ -72,7 +72,7 @@ fn what_is_appended_truncated_and_purged_is_there_after_a_restart() {
     assert_eq!(log.last_purged_index(), Some(2));
     assert_eq!(log.get_meta(Meta::Purged).unwrap(), Some(b"two".to_vec()));
 
-    // As after the installation of a snapshot that is ahead of the log.
+    // Purge beyond the last entry, as happens when a snapshot that is ahead of the log is installed.
     log.purge_to(20, b"twenty").unwrap();
     log.purge_to(4, b"four").unwrap();
     assert_eq!((all(&log), log.last().unwrap(), log.bytes_since(0)), (vec![], None, 0));
@@ -84,7 +84,7 @@ fn what_is_appended_truncated_and_purged_is_there_after_a_restart() {
 }
 
 #[test]
-fn an_empty_log_begins_anywhere_and_may_become_empty_again() {
+fn an_empty_log_accepts_any_first_index_and_can_be_truncated_to_empty() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(5..8)).unwrap();
@@ -97,7 +97,7 @@ fn an_empty_log_begins_anywhere_and_may_become_empty_again() {
 }
 
 #[test]
-fn reads_end_after_the_bytes_asked_for_with_at_least_one_entry() {
+fn log_reads_stop_at_the_byte_limit_but_return_at_least_one_entry() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, (1..=10).map(|index| (index, vec![0; 100])).collect()).unwrap();
@@ -106,11 +106,11 @@ fn reads_end_after_the_bytes_asked_for_with_at_least_one_entry() {
 }
 
 #[test]
-fn votes_and_marks_survive() {
+fn the_vote_and_commit_marker_survive_a_restart() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     assert_eq!(log.get_meta(Meta::Vote).unwrap(), None);
-    let (done, synced) = done();
+    let (done, synced) = sync_callback();
     log.put_meta_synced(Meta::Vote, b"for two", done).unwrap();
     synced.recv().unwrap().unwrap();
     log.put_meta(Meta::Committed, b"nine").unwrap();
@@ -124,18 +124,18 @@ fn votes_and_marks_survive() {
 }
 
 #[test]
-fn an_append_is_readable_at_once_and_done_only_when_it_survives_a_kill() {
+fn an_append_is_readable_immediately_but_acknowledged_only_when_durable() {
     let dir = TempDir::new().unwrap();
     let (permit, permits) = channel::<()>();
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
-        // Fails once the test is over, when the log only closes.
+        // Receiving fails once the test has ended, which lets the log close.
         let _ = permits.recv();
         sync_wal(db)
     })
     .unwrap();
-    // Dropped before the log, however the test ends. Otherwise closing the log would wait for a permit.
+    // Rebind `permit` so that it is dropped before the log, which would otherwise wait for it when closing.
     let permit = permit;
-    let (first, first_synced) = done();
+    let (first, first_synced) = sync_callback();
     log.append(entries(1..3), first).unwrap();
     assert_eq!(all(&log), entries(1..3));
     assert_eq!(all(&open(&copy_as_if_crashed(dir.path()))), [], "nothing is on disk yet");
@@ -146,7 +146,7 @@ fn an_append_is_readable_at_once_and_done_only_when_it_survives_a_kill() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_accepted() {
+fn the_log_rejects_all_operations_after_a_failed_sync() {
     let dir = TempDir::new().unwrap();
     let failing = Arc::new(AtomicBool::new(false));
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, {
@@ -182,7 +182,7 @@ fn corruption_and_gaps_are_detected_and_name_the_entry() {
     let log = open(&dir);
     append(&log, entries(1..6)).unwrap();
     let raw = &log.log;
-    // Entry 2's value in the place of entry 3.
+    // Overwrite entry 3 with the stored value of entry 2.
     let other = raw.db.get_cf(raw.entries_cf(), 2u64.to_be_bytes()).unwrap().unwrap();
     raw.db.put_cf(raw.entries_cf(), 3u64.to_be_bytes(), other).unwrap();
     assert_eq!(log.read(1..3, 1000).unwrap(), entries(1..3));
@@ -206,13 +206,13 @@ fn modify_newest_wal(dir: &TempDir, byte: u8, change: impl FnOnce(&mut Vec<u8>, 
     let newest = names.into_iter().rfind(|name| name.ends_with(".log")).unwrap();
     let path = dir.path().join(newest);
     let mut bytes = std::fs::read(&path).unwrap();
-    let amidst = bytes.windows(1000).rposition(|bytes| bytes == [byte; 1000]).unwrap();
-    change(&mut bytes, amidst);
+    let offset = bytes.windows(1000).rposition(|bytes| bytes == [byte; 1000]).unwrap();
+    change(&mut bytes, offset);
     std::fs::write(&path, bytes).unwrap();
 }
 
 #[test]
-fn a_torn_end_is_cut_and_what_was_synced_stays() {
+fn a_torn_log_tail_is_discarded_and_synced_entries_are_kept() {
     let dir = TempDir::new().unwrap();
     let last = Arc::new(AtomicBool::new(false));
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, {
@@ -229,7 +229,7 @@ fn a_torn_end_is_cut_and_what_was_synced_stays() {
     // No earlier bytes in the file look like this entry.
     append(&log, vec![(4, vec![4; 5000])]).unwrap_err();
     let torn = copy_as_if_crashed(dir.path());
-    modify_newest_wal(&torn, 4, |bytes, amidst| bytes.truncate(amidst));
+    modify_newest_wal(&torn, 4, |bytes, offset| bytes.truncate(offset));
     assert_eq!(all(&open(&torn)), entries(1..4));
 }
 
@@ -241,7 +241,7 @@ fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
     append(&log, vec![(4, vec![4; 5000])]).unwrap();
     append(&log, entries(5..7)).unwrap();
     let changes: [fn(&mut Vec<u8>, usize); 2] =
-        [|bytes, amidst| bytes[amidst] ^= 1, |bytes, amidst| bytes.truncate(amidst)];
+        [|bytes, offset| bytes[offset] ^= 1, |bytes, offset| bytes.truncate(offset)];
     for change in changes {
         let corrupt = copy_as_if_crashed(dir.path());
         modify_newest_wal(&corrupt, 4, change);
@@ -255,7 +255,7 @@ fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
 }
 
 #[test]
-fn purging_waits_for_the_state() {
+fn log_entries_cannot_be_purged_until_the_state_is_flushed() {
     let dir = TempDir::new().unwrap();
     let flushed = Flushed::default();
     let log = LogStore::open(dir.path(), flushed.clone(), 1 << 20).unwrap();
@@ -270,7 +270,7 @@ fn purging_waits_for_the_state() {
 #[test]
 fn purging_frees_disk_space_and_the_size_survives_restarts() {
     let dir = TempDir::new().unwrap();
-    // Small memtables, so that the log has been flushed, compacted and recycled many times.
+    // Use small memtables, so that the log is flushed, compacted and recycled many times.
     let open =
         || LogStore::open_with_sync(dir.path(), everything_flushed(), 64 << 10, sync_wal).unwrap();
     let log = open();
@@ -300,21 +300,21 @@ fn purging_frees_disk_space_and_the_size_survives_restarts() {
 
 #[test]
 #[cfg(unix)]
-fn files_have_no_unused_preallocated_blocks() {
+fn log_files_have_no_unused_preallocated_blocks() {
     use std::os::unix::fs::MetadataExt;
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(1..10)).unwrap();
     for name in files::list_names(dir.path()).unwrap() {
         let file = dir.path().join(&name).metadata().unwrap();
-        let (taken, bytes) = (file.blocks() * 512, file.len());
+        let (allocated, bytes) = (file.blocks() * 512, file.len());
         // Some file systems also count indirect blocks.
-        assert!(taken <= bytes + (64 << 10), "{name} has {bytes} bytes and takes {taken}");
+        assert!(allocated <= bytes + (64 << 10), "{name} has {bytes} bytes and takes {allocated}");
     }
 }
 
 #[test]
-fn a_handle_may_be_dropped_last_on_the_sync_thread() {
+fn the_last_log_handle_can_be_dropped_on_the_sync_thread() {
     let dir = TempDir::new().unwrap();
     let (running, ended) = channel::<()>();
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
@@ -337,13 +337,13 @@ fn a_handle_may_be_dropped_last_on_the_sync_thread() {
     log.purge_to(0, b"zero").unwrap();
     drop(log);
     dropped.send(()).unwrap();
-    // The sync thread has ended, and with it the instance is closed.
+    // Wait for the sync thread to exit, which closes the RocksDB instance.
     ended.recv().unwrap_err();
     assert_eq!(all(&open(&dir)), entries(1..2));
 }
 
 #[test]
-fn a_log_is_written_over_blocks_that_were_written_before() {
+fn appends_reuse_preallocated_write_ahead_log_files() {
     let dir = TempDir::new().unwrap();
     let bytes = 256 * 1024;
     let log = LogStore::open(dir.path(), everything_flushed(), bytes).unwrap();
@@ -360,7 +360,7 @@ fn a_log_is_written_over_blocks_that_were_written_before() {
 }
 
 #[test]
-fn what_is_purged_in_time_is_written_once() {
+fn entries_purged_before_a_flush_are_not_written_to_table_files() {
     let dir = TempDir::new().unwrap();
     let bytes = 256 * 1024;
     let log = LogStore::open(dir.path(), everything_flushed(), bytes).unwrap();

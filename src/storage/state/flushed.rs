@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_keeps_what_the_state_on_disk_lacks() {
+    fn purging_is_allowed_only_up_to_the_flushed_index() {
         let flushed = Flushed::default();
         assert!(flushed.check_purge(0).is_err());
         flushed.clone().advance_to(7);

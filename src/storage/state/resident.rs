@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_that_came_and_went_is_never_written() {
+    fn a_row_inserted_and_deleted_before_write_back_is_never_written() {
         let row = |key: &[u8]| (key.to_vec(), b"old".to_vec());
         let mut table = ResidentTable::new(vec![row(b"a"), row(b"b"), row(b"c")]);
         for (key, value) in [(b"b", None), (b"c", Some("new")), (b"d", Some("d")), (b"e", Some(""))]

@@ -43,13 +43,13 @@ fn commit(state: &StateStore, index: u64) {
 }
 
 /// Asserts that the state is exactly the state after some entry, and returns the index of that entry.
-fn assert_consistent(state: &impl View, marks: &StatePosition) -> Option<u64> {
+fn assert_consistent(state: &impl View, position: &StatePosition) -> Option<u64> {
     let count = state.get(Table::Cell, b"count").unwrap();
     let entries = state.scan(Table::Entry, b"", b"9999", usize::MAX).unwrap();
-    let index = marks.index;
+    let index = position.index;
     assert_eq!(count.map(|count| String::from_utf8(count).unwrap().parse().unwrap()), index);
     assert_eq!(entries.len() as u64, index.unwrap_or(0));
-    assert_eq!(marks.applied, index.map(|index| format!("entry {index}").into_bytes()));
+    assert_eq!(position.applied, index.map(|index| format!("entry {index}").into_bytes()));
     index
 }
 
@@ -77,8 +77,8 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
 fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
     use crate::VerifyingReader;
 
-    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let state = open(&there.path().join("state"));
+    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let state = open(&source_dir.path().join("state"));
     let value = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
     let writes = vec![Write::Put { table: Table::Entry, key: vec![1], value }];
     state.commit(Effects { writes, ..Effects::default() }, 1, Vec::new(), None).unwrap();
@@ -96,16 +96,16 @@ fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
     bytes[1000] ^= 1;
     fs::write(dir.join(&table.name), &bytes).unwrap();
 
-    let snapshots = Snapshots::open(there.path()).unwrap();
+    let snapshots = Snapshots::open(source_dir.path()).unwrap();
     let sent = snapshots.build(|path| state.checkpoint(path).map(|_| Vec::new())).unwrap();
     assert_eq!(sent.manifest().file(&table.name), Some(table));
     assert_eq!(state.corruption_monitor().fault(), None);
     read(sent.path()).unwrap_err();
     assert!(state.corruption_monitor().fault().unwrap().detail().contains("checksum mismatch"));
 
-    // Rejected even if the manifest contains the checksum of the corrupt bytes, as a backup's manifest would.
+    // The receiver rejects the table even if the manifest has the checksum of the corrupt bytes, as a backup's would.
     for crc32c in [table.crc32c, files::size_and_crc(&dir.join(&table.name)).unwrap().1] {
-        let snapshots = Snapshots::open(here.path()).unwrap();
+        let snapshots = Snapshots::open(target_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for file in &sent.manifest().files {
             incoming
@@ -120,7 +120,7 @@ fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
+fn a_flipped_bit_in_a_manifest_record_type_is_reported_as_corruption() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -129,14 +129,14 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
     let name = fs::read_to_string(instance.join("CURRENT")).unwrap();
     let path = instance.join(name.trim_end());
     let intact = fs::read(&path).unwrap();
-    // The second record. A header has 7 bytes, and ends with a length and the type.
+    // Locate the type of the second record. A header has 7 bytes, and ends with a length and the type.
     let at = 7 + usize::from(u16::from_le_bytes([intact[4], intact[5]])) + 6;
     for bit in 0..8 {
         let mut bytes = intact.clone();
         bytes[at] ^= 1 << bit;
         fs::write(&path, bytes).unwrap();
-        let looked = crate::rocks::inspect(&instance, |_| Ok(()));
-        for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
+        let inspected = crate::rocks::inspect(&instance, |_| Ok(()));
+        for opened in [inspected, StateStore::open(dir.path(), OPTIONS).map(drop)] {
             let error = opened.unwrap_err();
             assert!(Corruption::from_io(&error).is_some(), "bit {bit}: {error}");
         }
@@ -144,7 +144,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
 }
 
 #[test]
-fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
+fn state_reverts_to_the_last_flush_after_a_crash_but_not_after_a_close() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     assert_eq!(state.position(), StatePosition::default());
@@ -175,7 +175,7 @@ fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
 }
 
 #[test]
-fn a_corrupt_current_state_file_removes_nothing() {
+fn a_corrupt_current_state_file_causes_no_data_loss() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -184,7 +184,7 @@ fn a_corrupt_current_state_file_removes_nothing() {
     for corrupt in ["", "3\n", "11\n", "q\n", "1"] {
         fs::write(&name, corrupt).unwrap();
         match StateStore::open(dir.path(), OPTIONS) {
-            // A missing line end does no harm.
+            // A missing trailing newline is accepted.
             Ok(state) => assert_eq!((corrupt, state.position().index), ("1", Some(1))),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
         }
@@ -199,7 +199,7 @@ fn a_corrupt_current_state_file_removes_nothing() {
 }
 
 #[test]
-fn tables_that_fill_up_by_themselves_reach_the_disk_together() {
+fn an_automatic_flush_persists_all_tables_consistently() {
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -218,8 +218,8 @@ fn tables_that_fill_up_by_themselves_reach_the_disk_together() {
 }
 
 #[test]
-fn memtables_that_are_far_too_full_are_flushed_whole() {
-    // The smallest memory limit and the heaviest load: dirty cells with long names, and entries as fast as possible.
+fn overfull_memtables_are_flushed_atomically() {
+    // Combine the smallest memory limit with the heaviest load: dirty cells with long names, and large entries.
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -255,26 +255,26 @@ fn memtables_that_are_far_too_full_are_flushed_whole() {
 }
 
 #[test]
-fn a_state_that_lacks_rows_is_rejected() {
+fn a_state_flushed_without_its_cached_rows_is_rejected() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
     state.flush().unwrap();
     commit(&state, 2);
-    // As RocksDB might do by itself.
+    // Flush without writing back the cached rows, as RocksDB might do by itself.
     state.shared().read().db().flush().unwrap();
     let copy = copy_after_crash(&state, dir.path());
     let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("the state is incomplete"), "{error}");
-    // Once the state is whole again, it is accepted.
+    // Once the state is complete again, it is accepted.
     state.flush().unwrap();
     let after = open(copy_after_crash(&state, dir.path()).path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(2));
 }
 
 #[test]
-fn some_rows_in_every_table_do_not_count_as_full_memtables() {
+fn small_writes_to_every_table_do_not_trigger_a_flush() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let kilobyte = "k".repeat(1000);
@@ -307,28 +307,28 @@ fn scans_keep_order_bounds_and_limits_in_both_directions() {
         )
         .unwrap();
     let snapshot = state.snapshot().unwrap();
-    let up = |from: &str, to: &str, limit| {
+    let scan_forward = |from: &str, to: &str, limit| {
         let rows = snapshot.scan(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap();
         let latest = state.scan(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap();
         assert_eq!(rows, latest);
         keys(rows)
     };
-    let down = |from: &str, to: &str, limit| {
+    let scan_backward = |from: &str, to: &str, limit| {
         keys(snapshot.scan_back(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap())
     };
-    assert_eq!(up("", "z", 10), ["b", "bb", "c", "e"]);
-    assert_eq!(down("", "z", 10), ["e", "c", "bb", "b"]);
-    assert_eq!(up("b", "e", 2), ["b", "bb"]);
-    assert_eq!(down("b", "e", 2), ["c", "bb"]);
-    assert_eq!(up("bb", "bb", 9), [""; 0]);
-    assert_eq!(down("e", "b", 9), [""; 0]);
-    assert_eq!(up("", "z", 0), [""; 0]);
+    assert_eq!(scan_forward("", "z", 10), ["b", "bb", "c", "e"]);
+    assert_eq!(scan_backward("", "z", 10), ["e", "c", "bb", "b"]);
+    assert_eq!(scan_forward("b", "e", 2), ["b", "bb"]);
+    assert_eq!(scan_backward("b", "e", 2), ["c", "bb"]);
+    assert_eq!(scan_forward("bb", "bb", 9), [""; 0]);
+    assert_eq!(scan_backward("e", "b", 9), [""; 0]);
+    assert_eq!(scan_forward("", "z", 0), [""; 0]);
     assert_eq!(state.get(Table::Index, b"d").unwrap(), None);
     assert_eq!(state.get(Table::Object, b"c").unwrap(), Some(b"another table".to_vec()));
 }
 
 #[test]
-fn a_snapshot_stays_as_it_is() {
+fn a_snapshot_is_unaffected_by_later_writes_and_compaction() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     (1..=3).for_each(|index| commit(&state, index));
@@ -337,8 +337,8 @@ fn a_snapshot_stays_as_it_is() {
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             for _ in 0..50 {
-                let marks = snapshot.position().unwrap();
-                assert_eq!(assert_consistent(&snapshot, &marks), Some(3));
+                let position = snapshot.position().unwrap();
+                assert_eq!(assert_consistent(&snapshot, &position), Some(3));
             }
         });
         (4..=50).for_each(|index| commit(&state, index));
@@ -362,7 +362,7 @@ fn deleted_shards_free_their_disk_space() {
     let state = open(dir.path());
     let mut random = 1u64;
     let mut row = |key: u64| {
-        // Not compressible.
+        // Pseudo-random values prevent compression.
         let value: Vec<u8> = (0..125)
             .flat_map(|_| {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -384,7 +384,11 @@ fn deleted_shards_free_their_disk_space() {
     state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
     // The background thread runs its jobs in order.
     let (done, waiting) = std::sync::mpsc::channel();
-    state.state.compactor.job_sender().try_submit(move || done.send(()).expect("the test listens"));
+    state
+        .state
+        .compactor
+        .job_sender()
+        .try_submit(move || done.send(()).expect("the receiver is alive"));
     waiting.recv().unwrap();
     let after = on_disk();
     assert!(after < before / 10, "{after} of {before} bytes are left");
@@ -398,7 +402,7 @@ fn deleted_shards_free_their_disk_space() {
 }
 
 #[test]
-fn the_hash_depends_only_on_the_rows() {
+fn the_state_hash_depends_only_on_the_rows() {
     let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (one, two) = (open(one.path()), open(two.path()));
     let empty = content_hash(&one);
@@ -424,24 +428,24 @@ fn the_hash_depends_only_on_the_rows() {
 }
 
 #[test]
-fn a_checkpoint_installed_elsewhere_is_the_same_state() {
-    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let source = open(&there.path().join("state"));
+fn installing_a_checkpoint_reproduces_the_source_state() {
+    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source = open(&source_dir.path().join("state"));
     (1..=20).for_each(|index| commit(&source, index));
-    let snapshots = Snapshots::open(there.path()).unwrap();
-    let mut marks = StatePosition::default();
+    let snapshots = Snapshots::open(source_dir.path()).unwrap();
+    let mut position = StatePosition::default();
     let built = snapshots
         .build(|into| {
-            marks = source.checkpoint(into)?;
+            position = source.checkpoint(into)?;
             Ok(b"the snapshot".to_vec())
         })
         .unwrap();
-    assert_eq!((marks.index, &marks), (Some(20), &source.position()));
+    assert_eq!((position.index, &position), (Some(20), &source.position()));
     assert!(source.flushed().includes_index(20));
     verify(built.path(), built.manifest()).unwrap();
     let hash = content_hash(&source);
 
-    let target = open(here.path());
+    let target = open(target_dir.path());
     (1..=3).for_each(|index| commit(&target, index));
     let before = target.snapshot().unwrap();
     target.install(built.path()).unwrap();
@@ -450,9 +454,9 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     assert!(target.flushed().includes_index(20));
     // An open snapshot still reads the old state, which is removed with its last reader.
     assert_eq!(assert_consistent(&before, &before.position().unwrap()), Some(3));
-    assert_eq!(files::list_numeric_names(here.path()).unwrap().len(), 2);
+    assert_eq!(files::list_numeric_names(target_dir.path()).unwrap().len(), 2);
     drop(before);
-    assert_eq!(Vec::from_iter(files::list_numeric_names(here.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(target_dir.path()).unwrap()), [2]);
 
     // Later commits change the state, but not the checkpoint.
     (21..=30).for_each(|index| commit(&target, index));
@@ -461,36 +465,36 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     assert!(target.install(built.path()).unwrap_err().to_string().contains("entry 21"));
     assert_eq!(assert_consistent(&target, &target.position()), Some(30));
     drop(target);
-    let target = open(here.path());
+    let target = open(target_dir.path());
     assert_eq!(assert_consistent(&target, &target.position()), Some(30));
-    assert_eq!(Vec::from_iter(files::list_numeric_names(here.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(target_dir.path()).unwrap()), [2]);
 }
 
 #[test]
-fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
-    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let source = open(&there.path().join("state"));
+fn a_crash_during_checkpoint_installation_leaves_the_old_or_the_new_state() {
+    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source = open(&source_dir.path().join("state"));
     (1..=20).for_each(|index| commit(&source, index));
-    let checkpoint = there.path().join("checkpoint");
+    let checkpoint = source_dir.path().join("checkpoint");
     source.checkpoint(&checkpoint).unwrap();
     create_manifest(&checkpoint, Vec::new()).unwrap();
-    let target = open(here.path());
+    let target = open(target_dir.path());
     (1..=3).for_each(|index| commit(&target, index));
     target.flush().unwrap();
 
-    // Before `CURRENT_STATE` is replaced: the new state is complete, but not the current one.
+    // Crash before `CURRENT_STATE` is replaced: the new state is complete, but not the current one.
     let prepared =
-        target.shared().import_checkpoint(&checkpoint, &state_dir(here.path(), 2)).unwrap();
-    let copy = copy_after_crash(&target, here.path());
+        target.shared().import_checkpoint(&checkpoint, &state_dir(target_dir.path(), 2)).unwrap();
+    let copy = copy_after_crash(&target, target_dir.path());
     let after = open(copy.path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(3));
     assert_eq!(Vec::from_iter(files::list_numeric_names(copy.path()).unwrap()), [1]);
     drop((after, prepared));
 
-    // After that: the old state still exists too.
+    // Crash after `CURRENT_STATE` is replaced, while the old state still exists.
     let reading = target.snapshot().unwrap();
     target.install(&checkpoint).unwrap();
-    let copy = copy_after_crash(&target, here.path());
+    let copy = copy_after_crash(&target, target_dir.path());
     let after = open(copy.path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(20));
     assert_eq!(Vec::from_iter(files::list_numeric_names(copy.path()).unwrap()), [2]);
@@ -525,12 +529,12 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
         });
         for number in 0..5 {
             let into = dir.path().join(format!("checkpoint {number}"));
-            let marks = state.checkpoint(&into).unwrap();
+            let position = state.checkpoint(&into).unwrap();
             create_manifest(&into, Vec::new()).unwrap();
             let other = open(&dir.path().join(format!("other {number}")));
             other.install(&into).unwrap();
-            let last = marks.index.unwrap();
-            assert_eq!(other.position(), marks);
+            let last = position.index.unwrap();
+            assert_eq!(other.position(), position);
             let newest = other.get(Table::Register, b"newest").unwrap();
             assert_eq!(newest, Some(last.to_string().into_bytes()));
             for index in last - CELLS + 1..=last {
@@ -554,7 +558,7 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
 /// A snapshot has the cells, cached or in RocksDB, and the other tables as of one moment, while entries are committed.
 /// It does not change later.
 #[test]
-fn a_snapshot_with_cells_is_of_one_moment() {
+fn a_snapshot_with_cells_is_consistent_during_concurrent_commits() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let commit = |index: u64| {
@@ -572,15 +576,15 @@ fn a_snapshot_with_cells_is_of_one_moment() {
     let take = || {
         state.snapshot_with_cells(["hot", "cold", "none"].map(|key| key.as_bytes().to_vec()).into())
     };
-    let look = |snapshot: &dyn Snapshot| {
+    let check_snapshot = |snapshot: &dyn Snapshot| {
         let newest = snapshot.get(Table::Object, b"newest").unwrap();
         let index: u64 = String::from_utf8(newest.unwrap()).unwrap().parse().unwrap();
         let hot = (!index.is_multiple_of(3)).then(|| index.to_string().into_bytes());
         assert_eq!(snapshot.get(Table::Cell, b"hot").unwrap(), hot);
         assert_eq!(snapshot.get(Table::Cell, b"cold").unwrap(), Some(b"c".to_vec()));
         assert_eq!(snapshot.get(Table::Cell, b"none").unwrap(), None);
-        assert!(snapshot.get(Table::Cell, b"other").is_err(), "it was not asked for");
-        assert!(snapshot.scan(Table::Cell, b"", b"z", 1).is_err(), "it is not whole");
+        assert!(snapshot.get(Table::Cell, b"other").is_err(), "this cell was not requested");
+        assert!(snapshot.scan(Table::Cell, b"", b"z", 1).is_err(), "cells cannot be scanned");
         index
     };
     let first = take();
@@ -592,7 +596,7 @@ fn a_snapshot_with_cells_is_of_one_moment() {
         });
         let mut last = 0;
         for number in 0..2_000 {
-            let index = look(&*take());
+            let index = check_snapshot(&*take());
             assert!(index >= last);
             last = index;
             if number % 500 == 0 {
@@ -602,14 +606,14 @@ fn a_snapshot_with_cells_is_of_one_moment() {
         drop(ended);
         writer.join().unwrap();
     });
-    assert_eq!(look(&*first), 2);
+    assert_eq!(check_snapshot(&*first), 2);
 }
 
 #[test]
-fn a_state_that_is_in_use_is_left_alone() {
+fn opening_a_state_that_is_in_use_fails_without_removing_files() {
     let dir = tempfile::tempdir().unwrap();
     let _in_use = open(dir.path());
-    // As during the installation of a snapshot.
+    // Create a second state directory, as the installation of a snapshot does.
     let next = dir.path().join("2");
     std::fs::create_dir(&next).unwrap();
     let options = StateOptions {
@@ -635,7 +639,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
     write(2, "another text");
     assert!(files::any_file_contains(dir.path(), b"a secret"));
     let range = [(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
-    // A reader of the state before would miss the row.
+    // Erasure must wait for open snapshots, which still need the old row.
     let reader = state.full_snapshot().unwrap();
     write(3, "a third text");
     assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
@@ -646,7 +650,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
 }
 
 #[test]
-fn cells_that_are_loaded_together_are_those_that_are_stored() {
+fn prefetching_caches_the_current_value_of_each_cell() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let cells = |prefix: &str| -> Vec<_> {
@@ -659,16 +663,16 @@ fn cells_that_are_loaded_together_are_those_that_are_stored() {
     state.commit(effects(puts), 1, Vec::new(), None).unwrap();
     drop(state);
 
-    // Now only the disk has them. One is changed before the others are loaded.
+    // After reopening, the cells are only on disk. One is changed before the others are loaded.
     let state = open(dir.path());
     state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
     state.prefetch_cells([cells("new"), cells("old")].concat()).unwrap();
-    let known = |key: &[u8]| state.shared().read().cached_cell(key).expect("it is in memory");
+    let cached = |key: &[u8]| state.shared().read().cached_cell(key).expect("the cell is cached");
     for key in cells("old") {
         let expected = if key == b"old07" { b"changed".to_vec() } else { key.clone() };
-        assert_eq!(known(&key), Some(expected));
+        assert_eq!(cached(&key), Some(expected));
     }
-    assert!(cells("new").iter().all(|key| known(key).is_none()));
+    assert!(cells("new").iter().all(|key| cached(key).is_none()));
     drop(state);
     assert_eq!(open(dir.path()).get(Table::Cell, b"old07").unwrap().unwrap(), b"changed");
 }
@@ -704,8 +708,8 @@ fn opening_preloads_cells_until_the_cache_is_full() {
         }
     };
     assert_eq!(loaded(16 << 20, 20_000), (20_000, 0));
-    let (some, forgotten) = loaded(1 << 20, 3_000);
-    assert!(some < 5_000 && forgotten <= 1, "{some} {forgotten}");
+    let (some, evictions) = loaded(1 << 20, 3_000);
+    assert!(some < 5_000 && evictions <= 1, "{some} {evictions}");
 }
 
 #[test]
@@ -713,22 +717,22 @@ fn overfilling_the_cache_never_restores_an_older_version() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let key = |number: u64| number.to_be_bytes().to_vec();
-    let (db, forgotten) = {
+    let (db, evictions) = {
         let current = state.shared().read();
         (current.db().clone(), current.cell_evictions())
     };
     let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
     state.commit(effects([put]), 1, Vec::new(), None).unwrap();
-    // The rows as they were read before the commit. The first ones fill the cache, so that the new version is evicted.
+    // These rows were read before the commit. The first ones fill the cache, so that the new version is evicted.
     let rows = (1..20_000).map(|number| (key(number), None));
     let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
-    assert!(!state.shared().cache_cells(&db, forgotten, rows).unwrap());
+    assert!(!state.shared().cache_cells(&db, evictions, rows).unwrap());
     assert_eq!(state.get(Table::Cell, &key(0)).unwrap(), Some(b"new".to_vec()));
 }
 
 #[test]
-fn loading_cells_never_brings_back_an_older_version() {
-    // More cells than fit in the cache of `OPTIONS`, so that cells are evicted meanwhile.
+fn concurrent_prefetching_never_restores_an_older_cell_value() {
+    // Use more cells than fit in the cache of `OPTIONS`, so that cells are evicted meanwhile.
     const CELLS: u64 = 20_000;
     const ROUNDS: u64 = 3;
     let dir = TempDir::new().unwrap();
@@ -764,7 +768,7 @@ fn loading_cells_never_brings_back_an_older_version() {
 }
 
 #[test]
-fn a_scan_finds_rows_wherever_they_are() {
+fn a_scan_merges_flushed_and_unflushed_rows() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let mut model = BTreeMap::new();
@@ -793,10 +797,10 @@ fn a_scan_finds_rows_wherever_they_are() {
     }
 }
 
-/// Only root may raise a priority, so a node with a lower one than usual would not start.
+/// The priority must be relative: only root may raise one, so a fixed value could stop a niced node from starting.
 #[test]
 #[cfg(target_os = "linux")]
-fn rocksdb_has_a_lower_priority_than_the_process_whatever_that_has() {
+fn rocksdb_threads_have_a_lower_priority_than_the_process() {
     let dir = tempfile::tempdir().unwrap();
     setpriority_process(Some(getpid()), 7).unwrap();
     let _store = open(dir.path());

@@ -262,11 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_again_stays_and_memory_is_bounded() {
+    fn the_row_cache_keeps_hot_rows_and_bounds_its_memory() {
         let mut cells = RowCache::new(BYTES);
         let mut stored = BTreeMap::new();
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
-            assert_ne!(key, [0; 8], "a cell that is written again and again was written back");
+            assert_ne!(key, [0; 8], "a hot cell was written back");
             assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
         };
         for round in 0..2 * MAX {
@@ -274,22 +274,22 @@ mod tests {
             cells.put(key(0), value.clone(), true, &mut sink);
             cells.put(key(round + 1), None, true, &mut sink);
             assert_eq!(cells.get(&key(0)), Some(value));
-            assert_eq!(cells.get(&key(round + 1)), Some(None), "that there is none is known too");
+            assert_eq!(cells.get(&key(round + 1)), Some(None), "a deletion is cached too");
         }
         assert_eq!(cells.get(&key(1)), None);
-        let [Partition { young, old }] = &cells.parts[..] else { panic!("one part") };
+        let [Partition { young, old }] = &cells.parts[..] else { panic!("expected one partition") };
         assert!((BYTES / 2..=BYTES).contains(&(young.bytes + old.bytes)));
         while cells.write_back(1000, &mut |key: &[u8], row: Option<&[u8]>| {
             assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
         }) {}
-        assert_eq!(stored.len(), 2 * MAX + 1, "each once");
+        assert_eq!(stored.len(), 2 * MAX + 1, "each cell is written back once");
         assert_eq!(stored[&key(0)], Some(key(2 * MAX - 1)));
         let mut none = |_: &[u8], _: Option<&[u8]>| panic!("nothing is left to write back");
         assert!(!cells.write_back(usize::MAX, &mut none));
     }
 
     #[test]
-    fn a_write_back_ends_while_clean_cells_come() {
+    fn write_back_finishes_while_clean_cells_are_being_added() {
         let mut cells = RowCache::new(BYTES);
         let mut written = 0;
         let mut count = |_: &[u8], _: Option<&[u8]>| {
@@ -303,18 +303,18 @@ mod tests {
             cells.put(key(100 + rounds), None, false, &mut count);
         }
         assert!(rounds < 20, "{rounds}");
-        assert_eq!(written, 99, "one was replaced by a clean one before its turn");
+        assert_eq!(written, 99, "one dirty cell became clean before its write-back");
     }
 
     #[test]
-    fn a_cache_without_cells_takes_little_memory_whatever_its_size() {
+    fn the_row_cache_does_not_preallocate_its_capacity() {
         let mut cells = RowCache::new(usize::MAX);
         cells.put(key(1), None, true, &mut |_: &[u8], _: Option<&[u8]>| ());
         assert_eq!(cells.get(&key(1)), Some(None));
     }
 
     #[test]
-    fn a_large_cache_has_few_dirty_cells() {
+    fn a_large_row_cache_bounds_its_dirty_cells() {
         const CELLS: usize = 2 * CELLS_DIRTY_MAX;
         let mut cells = RowCache::new(4 * CELLS * CELL_BYTES);
         let mut stored = BTreeMap::new();

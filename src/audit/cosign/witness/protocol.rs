@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_cosignature_of_this_checkpoint_by_this_key_counts() {
+    fn a_witness_response_must_cosign_the_checkpoint_with_the_expected_key() {
         let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 7, root: [1; 32] };
         let signed = SignedCheckpoint { checkpoint, signatures: Vec::new() };
         let (text, secret) = (signed.checkpoint.text(), SecretKey::new(&[1; 32]));

@@ -23,7 +23,7 @@ pub struct Cluster {
     pub now_ms: u64,
     /// The ids of the nodes that sign.
     pub nodes: Vec<u8>,
-    /// The ledger is the first.
+    /// All logs, by shard number. Shard 0 is the ledger.
     pub logs: Vec<Log>,
     /// The last checkpoint that the honest witness has cosigned, by origin.
     witnessed: Rc<RefCell<BTreeMap<String, SignedCheckpoint>>>,
@@ -34,7 +34,7 @@ pub struct Log {
     title: String,
     pub entries: Vec<Entry>,
     expired: u64,
-    /// The size of its last head, and that event.
+    /// The size in this log's last head event, and the index of that event in the ledger.
     recorded: (u64, u64),
 }
 
@@ -51,7 +51,7 @@ impl Log {
 }
 
 impl Cluster {
-    /// A cluster with a retention of 30 days. Its clones share the witness.
+    /// Creates a cluster with a retention of 30 days. Its clones share the witness.
     pub fn new(seed: u8) -> Self {
         let witnessed = Rc::default();
         let mut cluster = Self {
@@ -70,12 +70,12 @@ impl Cluster {
         cluster
     }
 
-    /// The same cluster, with a witness that has seen nothing.
+    /// Replaces the witness with one that has not cosigned any checkpoint.
     pub fn with_new_witness(self) -> Self {
         Self { witnessed: Rc::default(), ..self }
     }
 
-    /// Key 0 is the log's, the others are the nodes'.
+    /// Returns the log's key if `number` is 0, and otherwise the key of that node.
     fn key(&self, number: u8) -> SecretKey {
         SecretKey::new(&[self.seed + number; 32])
     }
@@ -130,16 +130,17 @@ impl Cluster {
             self.signers().to_policy("c", &self.origin(0)).with_recovery_key(Some(recovery));
         let witness =
             SecretKey::new(&[0; 32]).verifier_key(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
-        let demand = format!("witness w {witness}\ngroup both all majority w\nquorum both");
-        policy
-            .to_text()
-            .replace("quorum majority", if needs_witness { &demand } else { "quorum majority" })
+        let witness_rules = format!("witness w {witness}\ngroup both all majority w\nquorum both");
+        policy.to_text().replace(
+            "quorum majority",
+            if needs_witness { &witness_rules } else { "quorum majority" },
+        )
     }
 
     /// Appends an entry with the timestamp `at_ms`, regardless of the clock.
-    pub fn add(&mut self, shard: usize, at_ms: u64, members: &str, imported_ms: Option<u64>) {
+    pub fn add(&mut self, shard: usize, at_ms: u64, fields: &str, imported_ms: Option<u64>) {
         let entries = &mut self.logs[shard].entries;
-        let text = format!(r#"{{"id":"e{}","timestamp":{at_ms},{members}}}"#, entries.len());
+        let text = format!(r#"{{"id":"e{}","timestamp":{at_ms},{fields}}}"#, entries.len());
         entries.push(Entry { salt: [7; 16], text: text.into(), imported_ms });
     }
 
@@ -169,7 +170,7 @@ impl Cluster {
         shard
     }
 
-    /// Logs entries with these actions, and then the log's head.
+    /// Appends one entry per action, and then records the log's new head in the ledger.
     pub fn log(&mut self, shard: usize, actions: &[&str]) {
         for action in actions {
             self.now_ms += 1000;
@@ -214,7 +215,7 @@ impl Cluster {
         );
     }
 
-    /// The checkpoint of a log, with the witness's cosignature if it has one.
+    /// Returns the signed checkpoint of a log, with the witness's cosignature if it has one.
     fn signed(&self, shard: usize, size: u64) -> SignedCheckpoint {
         let root = self.logs[shard].tree().root_at(size).unwrap();
         let checkpoint = Checkpoint { origin: self.origin(shard), size, root };
@@ -250,7 +251,7 @@ impl Cluster {
         true
     }
 
-    /// The receipt for an entry, against the log's current tree.
+    /// Returns the receipt for an entry, against the log's current tree.
     pub fn receipt(&self, shard: usize, index: u64) -> Proof {
         let (tree, entry) =
             (self.logs[shard].tree(), self.logs[shard].entries[index as usize].clone());
@@ -264,7 +265,7 @@ impl Cluster {
         }
     }
 
-    /// A bundle of the log's current entries, from the index `from` on.
+    /// Returns a bundle of the log's current entries, from the index `from` on.
     pub fn bundle(&self, shard: usize, from: u64) -> String {
         let (log, tree) = (&self.logs[shard], self.logs[shard].tree());
         let signed = self.signed(shard, tree.size());

@@ -1,4 +1,4 @@
-//! One trust policy for a cluster's whole life: replaced nodes, restores and silent witnesses.
+//! Tests that a trust policy stays valid across node replacements, restores and witness outages.
 
 use tallykeep_tlog::Event;
 use tallykeep_verify::Period;
@@ -6,8 +6,8 @@ use tallykeep_verify::Period;
 use crate::cluster::{Cluster, DAY_MS};
 use crate::{Verdict, assert_proven, assert_rejected, verdict};
 
-/// Returns a cluster whose log 1 has an entry, and the trust policy of its first day.
-fn first_day(needs_witness: bool) -> (Cluster, String) {
+/// Returns a cluster whose log 1 has an entry, and its initial trust policy.
+fn new_cluster(needs_witness: bool) -> (Cluster, String) {
     let mut cluster = Cluster::new(10);
     cluster.announce(&[1, 2, 3]);
     let day = cluster.open("day", "a");
@@ -29,8 +29,8 @@ fn verify_log(policy: &str, cluster: &Cluster) -> Verdict {
 }
 
 #[test]
-fn a_trust_policy_outlives_all_of_its_keys() {
-    let (mut cluster, policy) = first_day(false);
+fn a_trust_policy_stays_valid_after_all_nodes_are_replaced() {
+    let (mut cluster, policy) = new_cluster(false);
     replace_all_nodes(&mut cluster);
     cluster.log(1, &["second"]);
     assert_proven(verify_log(&policy, &cluster), "had 2 entries, and these are all");
@@ -44,8 +44,8 @@ fn a_trust_policy_outlives_all_of_its_keys() {
 }
 
 #[test]
-fn a_minority_endorses_nothing() {
-    let (mut cluster, policy) = first_day(false);
+fn a_minority_of_nodes_cannot_endorse_new_keys() {
+    let (mut cluster, policy) = new_cluster(false);
     for new in [[3, 4, 5], [4, 5, 6]] {
         cluster.announce(&new);
         cluster.endorse(&[3, 4, 5, 6]);
@@ -55,7 +55,7 @@ fn a_minority_endorses_nothing() {
 
 #[test]
 fn an_endorsement_is_valid_only_for_its_own_history() {
-    let (mut cluster, policy) = first_day(false);
+    let (mut cluster, policy) = new_cluster(false);
     let mut forged = cluster.clone();
     cluster.log(1, &["theft"]);
     forged.log(1, &["harmless"]);
@@ -68,7 +68,7 @@ fn an_endorsement_is_valid_only_for_its_own_history() {
 
 #[test]
 fn retired_keys_neither_sign_nor_endorse_a_later_ledger() {
-    let (mut cluster, old) = first_day(false);
+    let (mut cluster, old) = new_cluster(false);
     replace_all_nodes(&mut cluster);
     let new = cluster.policy(false);
     cluster.nodes = vec![1, 2, 3];
@@ -81,7 +81,7 @@ fn retired_keys_neither_sign_nor_endorse_a_later_ledger() {
 
 #[test]
 fn only_the_recovery_key_endorses_a_restore() {
-    let (cluster, policy) = first_day(true);
+    let (cluster, policy) = new_cluster(true);
     let mut restored = cluster.restore(20);
     restored.endorse(&[1, 2, 3]);
     restored.witness(0);
@@ -98,7 +98,7 @@ fn only_the_recovery_key_endorses_a_restore() {
 fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
     let note =
         "restored or lost its keys. Only a ledger kept from before proves the earlier history";
-    let (real, policy) = first_day(false);
+    let (real, policy) = new_cluster(false);
     let mut forged = Cluster::new(5);
     forged.announce(&[1, 2, 3]);
     forged.endorse_by_recovery_key();
@@ -115,7 +115,7 @@ fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
 
 #[test]
 fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
-    let (mut cluster, policy) = first_day(true);
+    let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     let (backup, archived) = (cluster.clone(), cluster.bundle(1, 0));
     let lost = cluster.open("lost", "b");
@@ -132,8 +132,8 @@ fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
 }
 
 #[test]
-fn a_witnessed_period_stays_proven_while_the_witness_is_silent() {
-    let (mut cluster, policy) = first_day(true);
+fn a_witnessed_period_stays_proven_during_a_witness_outage() {
+    let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     cluster.witness(0);
     let later = cluster.open("later", "b");
@@ -147,8 +147,8 @@ fn a_witnessed_period_stays_proven_while_the_witness_is_silent() {
 }
 
 #[test]
-fn keys_that_were_announced_and_withdrawn_are_noted() {
-    let (mut cluster, policy) = first_day(false);
+fn verification_reports_keys_that_were_announced_and_withdrawn() {
+    let (mut cluster, policy) = new_cluster(false);
     cluster.announce(&[1, 2, 3, 7, 8, 9, 10]);
     cluster.announce(&[1, 2, 3]);
     assert_proven(verify_log(&policy, &cluster), "nodes 1, 2, 3, 7, 8, 9, 10 were replaced");
@@ -163,8 +163,8 @@ fn restore(backup: &Cluster, seed: u8) -> Cluster {
 }
 
 #[test]
-fn replaced_machines_cannot_continue_their_ledger() {
-    let (mut stolen, policy) = first_day(true);
+fn a_ledger_that_continues_after_a_restore_replaced_it_is_rejected() {
+    let (mut stolen, policy) = new_cluster(true);
     let restored = restore(&stolen, 20);
     stolen.now_ms += 5 * DAY_MS;
     stolen.log(1, &["forged"]);
@@ -178,7 +178,7 @@ fn replaced_machines_cannot_continue_their_ledger() {
 
 #[test]
 fn a_log_of_a_replaced_ledger_must_be_complete_too() {
-    let (mut cluster, policy) = first_day(true);
+    let (mut cluster, policy) = new_cluster(true);
     let restored = restore(&cluster, 20);
     cluster.log(1, &["second"]);
     cluster.witness(0);
@@ -192,7 +192,7 @@ fn a_log_of_a_replaced_ledger_must_be_complete_too() {
 
 #[test]
 fn an_abandoned_restore_leaves_later_periods_proven() {
-    let (cluster, policy) = first_day(true);
+    let (cluster, policy) = new_cluster(true);
     let (abandoned, mut restored) = (cluster.clone().restore(20), restore(&cluster, 30));
     restored.now_ms += 5 * DAY_MS;
     restored.witness(0);
@@ -203,8 +203,8 @@ fn an_abandoned_restore_leaves_later_periods_proven() {
 }
 
 #[test]
-fn a_clock_that_runs_ahead_later_leaves_a_period_proven() {
-    let (mut cluster, policy) = first_day(true);
+fn a_later_clock_jump_does_not_invalidate_an_earlier_period() {
+    let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     cluster.witness(0);
     let earlier = cluster.bundle(0, 0);

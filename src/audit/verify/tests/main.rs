@@ -1,4 +1,4 @@
-//! Forgeries by an operator who has every key but the witness's. `mutations.rs` tests an attacker without keys.
+//! Tests forgeries by an operator who has every key but the witness's. `mutations.rs` tests an attacker without keys.
 
 mod cluster;
 mod keys;
@@ -39,53 +39,53 @@ fn name_in_archive(bundle: &[u8]) -> String {
 }
 
 /// Submits the ledger to the witness, and verifies the ledger together with `files`.
-fn witnessed(cluster: &Cluster, files: &[String]) -> Verdict {
+fn verify_witnessed(cluster: &Cluster, files: &[String]) -> Verdict {
     cluster.witness(0);
     let files = [files, &[cluster.bundle(0, 0)]].concat();
-    as_files(cluster, &files)
+    verify_files(cluster, &files)
 }
 
-fn by_nodes(cluster: &Cluster, files: &[String]) -> Verdict {
+fn verify_without_witness(cluster: &Cluster, files: &[String]) -> Verdict {
     verdict(&cluster.policy(false), files, false, Period::default())
 }
 
 /// Verifies files that are named one by one, under a trust policy that demands the witness.
-fn as_files(cluster: &Cluster, files: &[String]) -> Verdict {
+fn verify_files(cluster: &Cluster, files: &[String]) -> Verdict {
     verdict(&cluster.policy(true), files, false, Period::default())
 }
 
 /// Verifies an archive that contains only the ledger.
-fn ledger_as_archive(cluster: &Cluster, period: Period) -> Verdict {
+fn verify_ledger_archive(cluster: &Cluster, period: Period) -> Verdict {
     verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period)
 }
 
 #[track_caller]
-fn assert_proven(verdict: Verdict, said: &str) {
-    assert!(verdict.as_ref().is_ok_and(|text| text.contains(said)), "{verdict:?}");
+fn assert_proven(verdict: Verdict, expected: &str) {
+    assert!(verdict.as_ref().is_ok_and(|text| text.contains(expected)), "{verdict:?}");
 }
 
 #[track_caller]
-fn assert_rejected(verdict: Verdict, why: &str) {
-    assert!(verdict.as_ref().is_err_and(|text| text.contains(why)), "{verdict:?}");
+fn assert_rejected(verdict: Verdict, reason: &str) {
+    assert!(verdict.as_ref().is_err_and(|text| text.contains(reason)), "{verdict:?}");
 }
 
-/// A cluster whose log 1 has a theft as its second entry, and a copy of it from before. Both are witnessed.
-fn theft() -> (Cluster, Cluster) {
+/// Returns a witnessed cluster whose log 1 records a theft in its second entry, and a copy from before the theft.
+fn cluster_with_theft() -> (Cluster, Cluster) {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
     cluster.log(day, &["first"]);
     let copy = cluster.clone();
     cluster.log(day, &["theft"]);
     assert_proven(
-        witnessed(&cluster, &[cluster.bundle(day, 0)]),
+        verify_witnessed(&cluster, &[cluster.bundle(day, 0)]),
         "had 2 entries, and these are all",
     );
     (cluster, copy)
 }
 
 #[test]
-fn the_program_prints_the_verdict_and_sets_the_exit_code() {
-    let (cluster, mut copy) = theft();
+fn the_verifier_prints_the_verdict_and_sets_the_exit_code() {
+    let (cluster, mut copy) = cluster_with_theft();
     copy.log(1, &["harmless"]);
     let dir = tempfile::tempdir().unwrap();
     let files = [cluster.policy(false), cluster.bundle(1, 0), copy.bundle(1, 0)];
@@ -112,78 +112,84 @@ fn the_program_prints_the_verdict_and_sets_the_exit_code() {
 
 #[test]
 fn a_rollback_is_caught_by_the_witness_or_by_a_kept_file() {
-    let (cluster, mut copy) = theft();
+    let (cluster, mut copy) = cluster_with_theft();
     assert_rejected(
-        witnessed(&copy, &[copy.bundle(1, 0)]),
+        verify_witnessed(&copy, &[copy.bundle(1, 0)]),
         "a witnessed checkpoint is not one of this ledger",
     );
     copy.log(1, &["harmless"]);
     assert!(!copy.witness(0));
-    assert_rejected(witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
+    assert_rejected(verify_witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
     assert_rejected(
-        witnessed(&cluster, &[copy.bundle(1, 0)]),
+        verify_witnessed(&cluster, &[copy.bundle(1, 0)]),
         "the ledger has a different history",
     );
     assert_rejected(
-        witnessed(&cluster, &[copy.receipt(1, 1).to_text()]),
+        verify_witnessed(&cluster, &[copy.receipt(1, 1).to_text()]),
         "the ledger has a different history",
     );
 
     assert_proven(
-        by_nodes(&copy, &[copy.bundle(1, 0)]),
+        verify_without_witness(&copy, &[copy.bundle(1, 0)]),
         "anyone who controls the nodes could have rewritten",
     );
-    assert_rejected(by_nodes(&copy, &[copy.bundle(1, 0), cluster.bundle(1, 0)]), "fork");
+    assert_rejected(
+        verify_without_witness(&copy, &[copy.bundle(1, 0), cluster.bundle(1, 0)]),
+        "fork",
+    );
     copy.log(1, &["later"]);
-    assert_rejected(by_nodes(&copy, &[copy.bundle(1, 0), cluster.receipt(1, 1).to_text()]), "fork");
+    assert_rejected(
+        verify_without_witness(&copy, &[copy.bundle(1, 0), cluster.receipt(1, 1).to_text()]),
+        "fork",
+    );
 }
 
 #[test]
-fn a_witness_vouches_only_through_the_whole_ledger() {
-    let (cluster, mut copy) = theft();
+fn witnessed_verification_requires_the_complete_ledger() {
+    let (cluster, mut copy) = cluster_with_theft();
     copy.log(1, &["harmless"]);
     assert!(copy.witness(1), "the log is new to the witness");
-    let alone = |file: String| as_files(&copy, &[file]);
+    let alone = |file: String| verify_files(&copy, &[file]);
     assert_rejected(alone(copy.bundle(1, 0)), "give its bundle too");
     assert_rejected(alone(copy.receipt(1, 1).to_text()), "give its bundle too");
     assert_rejected(alone(cluster.bundle(0, 1)), "events 0 to 0 are missing");
 }
 
 #[test]
-fn a_second_history_in_the_ledger_does_not_replace_the_first() {
+fn a_rewritten_log_is_rejected_even_if_the_ledger_records_it() {
     for actions in [&[][..], &["harmless"], &["harmless", "later"]] {
-        let (mut cluster, copy) = theft();
+        let (mut cluster, copy) = cluster_with_theft();
         cluster.logs[1] = copy.logs[1].clone();
         cluster.log(1, actions);
         let last = cluster.logs[1].entries.len().min(2) as u64 - 1;
         assert!(cluster.witness(0), "the ledger has only grown");
-        assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
-        let receipt = witnessed(&cluster, &[cluster.receipt(1, last).to_text()]);
+        assert_rejected(verify_witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
+        let receipt = verify_witnessed(&cluster, &[cluster.receipt(1, last).to_text()]);
         assert_rejected(receipt, if actions.len() < 2 { "fork" } else { "in another head" });
     }
 }
 
 #[test]
 fn a_receipt_from_between_two_heads_needs_the_bundle() {
-    let (mut cluster, _) = theft();
+    let (mut cluster, _) = cluster_with_theft();
     cluster.add(1, cluster.now_ms, r#""type":"true""#, None);
     let (receipt, mut forger) = (cluster.receipt(1, 2).to_text(), cluster.clone());
     forger.logs[1].entries.pop();
     forger.add(1, forger.now_ms, r#""type":"forged""#, None);
     cluster.log(1, &["later"]);
     let (forged, bundle) = (forger.receipt(1, 2).to_text(), cluster.bundle(1, 0));
-    assert_proven(witnessed(&cluster, &[receipt, bundle.clone()]), "as number 3 of 3");
+    assert_proven(verify_witnessed(&cluster, &[receipt, bundle.clone()]), "as number 3 of 3");
     assert_rejected(
-        by_nodes(&cluster, &[forged.clone(), cluster.bundle(0, 0)]),
+        verify_without_witness(&cluster, &[forged.clone(), cluster.bundle(0, 0)]),
         "give the log's bundle too",
     );
-    assert_rejected(witnessed(&cluster, &[forged, bundle]), "fork");
+    assert_rejected(verify_witnessed(&cluster, &[forged, bundle]), "fork");
 }
 
 #[test]
-fn the_witnesss_clock_bounds_the_nodes() {
-    // The operator keeps the ledger quiet for five days, and then adds an entry with the old date.
-    let (mut cluster, _) = theft();
+fn witness_timestamps_expose_backdating_and_early_expiry() {
+    // The operator writes nothing to the ledger for five days, and then adds an entry with the old date.
+    let (mut cluster, _) = cluster_with_theft();
     let old_ms = cluster.now_ms;
     cluster.now_ms += 5 * DAY_MS;
     cluster.witness(0);
@@ -191,47 +197,47 @@ fn the_witnesss_clock_bounds_the_nodes() {
     cluster.now_ms = old_ms;
     cluster.log(1, &["made up"]);
     cluster.now_ms += 5 * DAY_MS;
-    assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 0), kept]), "is backdated");
-    assert_proven(witnessed(&cluster, &[cluster.bundle(1, 0)]), "may have been backdated");
-    let receipt = witnessed(&cluster, &[cluster.receipt(1, 2).to_text()]);
+    assert_rejected(verify_witnessed(&cluster, &[cluster.bundle(1, 0), kept]), "is backdated");
+    assert_proven(verify_witnessed(&cluster, &[cluster.bundle(1, 0)]), "may have been backdated");
+    let receipt = verify_witnessed(&cluster, &[cluster.receipt(1, 2).to_text()]);
     assert_proven(receipt, "A witness shows only that it existed at 1970-04-16");
 
-    // He moves the clock past the retention, and back.
-    let (mut cluster, _) = theft();
+    // The operator moves the clock past the retention, expires the entries, and moves it back.
+    let (mut cluster, _) = cluster_with_theft();
     let (from_time, to_time) = (cluster.now_ms + 31 * DAY_MS, cluster.now_ms);
     cluster.now_ms = from_time;
     cluster.expire(1, 2);
     cluster.now_ms = to_time;
     cluster.event(&Event::ClockMoved { from_time, to_time, confirmed_time: from_time });
     cluster.now_ms += 99 * DAY_MS;
-    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_rejected(verify_witnessed(&cluster, &[]), "before it had reached the retention");
 
-    // Or he shortens the retention, which he may.
-    let (mut cluster, _) = theft();
+    // The operator may shorten the retention, but the verifier reports it.
+    let (mut cluster, _) = cluster_with_theft();
     cluster.event(&Event::Retention {
         retention_ms: 1000,
         usage_retention_ms: None,
         locked: false,
     });
-    assert_proven(witnessed(&cluster, &[]), "the retention was shortened from 30days to 1s");
+    assert_proven(verify_witnessed(&cluster, &[]), "the retention was shortened from 30days to 1s");
 }
 
 #[test]
-fn setting_the_clock_back_makes_no_entry_older() {
-    let (mut cluster, _) = theft();
+fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
+    let (mut cluster, _) = cluster_with_theft();
     let (kept, now_ms) = (cluster.bundle(0, 0), cluster.now_ms);
-    // With a true date, so that the first event after the kept ledger is not backdated.
+    // This head has the correct date, so that the first event after the kept ledger is not backdated.
     cluster.head(1, Event::Head);
     cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
     cluster.now_ms = now_ms;
-    assert_rejected(witnessed(&cluster, &[kept]), "is backdated");
+    assert_rejected(verify_witnessed(&cluster, &[kept]), "is backdated");
     cluster.expire(1, 3);
-    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_rejected(verify_witnessed(&cluster, &[]), "before it had reached the retention");
 }
 
 #[test]
-fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
+fn the_age_of_postdated_entries_is_measured_by_witness_timestamps() {
     let mut cluster = Cluster::new(10);
     let (day, now_ms) = (cluster.open("day", "a"), cluster.now_ms);
     cluster.now_ms += 900 * DAY_MS;
@@ -242,33 +248,33 @@ fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
     let kept = cluster.bundle(0, 0);
     cluster.now_ms += 31 * DAY_MS;
     cluster.expire(day, 2);
-    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
-    assert_proven(witnessed(&cluster, &[kept]), "clock was set back");
-    assert_proven(by_nodes(&cluster, &[cluster.bundle(0, 0)]), "clock was set back");
+    assert_rejected(verify_witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_proven(verify_witnessed(&cluster, &[kept]), "clock was set back");
+    assert_proven(verify_without_witness(&cluster, &[cluster.bundle(0, 0)]), "clock was set back");
 }
 
 #[test]
-fn a_receipt_shows_that_a_ledger_is_not_the_newest() {
-    let (mut cluster, _) = theft();
+fn a_newer_receipt_exposes_an_outdated_ledger() {
+    let (mut cluster, _) = cluster_with_theft();
     let old = cluster.bundle(0, 0);
     let event = cluster.hold(0);
     cluster.event(&Event::Released { hold: "case".to_owned() });
-    assert_proven(witnessed(&cluster, &[]), "the legal hold case was released at");
+    assert_proven(verify_witnessed(&cluster, &[]), "the legal hold case was released at");
     let files = [old, cluster.receipt(0, event).to_text()];
-    assert_rejected(as_files(&cluster, &files), "has more events");
+    assert_rejected(verify_files(&cluster, &files), "has more events");
 }
 
 #[test]
-fn an_event_that_the_ledger_lacks_explains_no_missing_text() {
+fn a_removal_is_rejected_if_the_ledger_lacks_its_event() {
     let removals: [fn(&mut Cluster); 2] = [|it| it.expire(1, 1), |it| it.redact(1, 1)];
     for remove in removals {
-        let (mut cluster, _) = theft();
+        let (mut cluster, _) = cluster_with_theft();
         let before = cluster.bundle(0, 0);
         cluster.hold(0);
         remove(&mut cluster);
         cluster.witness(0);
         let files = [cluster.bundle(1, 0), before];
-        let verified = as_files(&cluster, &files);
+        let verified = verify_files(&cluster, &files);
         assert_rejected(verified, "the ledger is truncated");
     }
 }
@@ -286,29 +292,32 @@ fn a_period_is_not_proven_by_the_ledger_alone() {
 }
 
 #[test]
-fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
-    let (mut cluster, _) = theft();
+fn a_legal_hold_forbids_partial_expiry_and_redactions_recorded_in_advance() {
+    let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += 31 * DAY_MS;
     let mut planted = cluster.clone().with_new_witness();
     cluster.hold(cluster.now_ms);
     let mut without_held_entries = cluster.clone().with_new_witness();
     cluster.log(1, &["held"]);
     cluster.expire(1, 1);
-    assert_rejected(witnessed(&cluster, &[]), "during the legal hold case");
+    assert_rejected(verify_witnessed(&cluster, &[]), "during the legal hold case");
     without_held_entries.expire(1, 1);
-    assert_proven(witnessed(&without_held_entries, &[]), "the ledger");
+    assert_proven(verify_witnessed(&without_held_entries, &[]), "the ledger");
 
     let entries = vec![RedactedEntry { index: 2, id: "e2".to_owned() }];
     let event = planted.event(&Event::Redacted { shard: 1, entries });
     planted.hold(planted.now_ms);
     planted.log(1, &["held"]);
     planted.hide(1, 2, event);
-    assert_rejected(witnessed(&planted, &[planted.bundle(1, 0)]), "during the legal hold case");
+    assert_rejected(
+        verify_witnessed(&planted, &[planted.bundle(1, 0)]),
+        "during the legal hold case",
+    );
 }
 
 #[test]
-fn a_period_excuses_only_what_has_happened_before_it() {
-    let (mut cluster, _) = theft();
+fn early_expiry_is_tolerated_only_for_entries_before_the_verified_period() {
+    let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += DAY_MS;
     let period = Period { since_ms: Some(cluster.now_ms - 1000), until_ms: None };
     let mut early = cluster.clone().with_new_witness();
@@ -324,7 +333,7 @@ fn a_period_excuses_only_what_has_happened_before_it() {
 }
 
 #[test]
-fn a_head_cannot_talk_its_entries_out_of_a_period() {
+fn a_backdated_log_head_cannot_exclude_entries_from_the_verified_period() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.now_ms += DAY_MS / 2;
@@ -333,16 +342,16 @@ fn a_head_cannot_talk_its_entries_out_of_a_period() {
     cluster.now_ms += DAY_MS;
     cluster.witness(0);
     let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
-    assert_rejected(ledger_as_archive(&cluster, period), "is missing");
+    assert_rejected(verify_ledger_archive(&cluster, period), "is missing");
 }
 
 #[test]
-fn a_false_date_in_a_head_lets_no_entry_expire() {
+fn a_false_date_in_a_log_head_does_not_justify_early_expiry() {
     let expire_at_once = |mut cluster: Cluster, log, event: fn(Head) -> Event, kept: &[String]| {
         cluster.add(log, cluster.now_ms - 31 * DAY_MS, r#""type":"theft""#, None);
         cluster.head(log, event);
         cluster.expire(log, 1);
-        witnessed(&cluster, kept)
+        verify_witnessed(&cluster, kept)
     };
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
@@ -351,11 +360,12 @@ fn a_false_date_in_a_head_lets_no_entry_expire() {
     let undated = |head| Event::Head(Head { first_time: None, ..head });
     assert_rejected(expire_at_once(new(), log, undated, &[]), "false times");
     for import in [Event::Imported, Event::Sealed] {
-        let said = "entries of the log tenant/1 have expired 0ms after the ledger recorded them";
-        assert_proven(expire_at_once(new(), log, import, &[]), said);
+        let expected =
+            "entries of the log tenant/1 have expired 0ms after the ledger recorded them";
+        assert_proven(expire_at_once(new(), log, import, &[]), expected);
     }
 
-    // The log has been quiet for long enough, but a witness has signed the ledger since.
+    // The log has been idle for longer than the retention, but a witness has signed the ledger since.
     cluster.now_ms += 40 * DAY_MS;
     cluster.witness(0);
     let kept = [cluster.bundle(0, 0)];
@@ -365,7 +375,7 @@ fn a_false_date_in_a_head_lets_no_entry_expire() {
 #[test]
 fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
     for event in [Event::Imported, Event::Sealed] {
-        let (mut cluster, _) = theft();
+        let (mut cluster, _) = cluster_with_theft();
         let old_ms = cluster.now_ms;
         cluster.now_ms += 5 * DAY_MS;
         cluster.witness(0);
@@ -373,7 +383,10 @@ fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
         cluster.add(1, old_ms, r#""type":"made up""#, None);
         cluster.head(1, event);
         for file in [cluster.bundle(1, 0), cluster.receipt(1, 2).to_text()] {
-            assert_rejected(witnessed(&cluster, &[file, kept.clone()]), "entry 3 is backdated");
+            assert_rejected(
+                verify_witnessed(&cluster, &[file, kept.clone()]),
+                "entry 3 is backdated",
+            );
         }
     }
 }
@@ -387,21 +400,24 @@ fn a_receipt_shows_that_its_entry_has_expired_early() {
     cluster.log(log, &["theft", "later"]);
     let receipt = cluster.receipt(log, 1).to_text();
     cluster.expire(log, 2);
-    assert_rejected(witnessed(&cluster, &[receipt]), "entry 2 was removed before");
+    assert_rejected(verify_witnessed(&cluster, &[receipt]), "entry 2 was removed before");
 }
 
 #[test]
 fn the_ledger_alone_shows_a_redaction_during_a_hold() {
-    let (mut cluster, _) = theft();
+    let (mut cluster, _) = cluster_with_theft();
     cluster.hold(cluster.now_ms);
     cluster.redact(1, 0);
-    assert_proven(witnessed(&cluster, &[]), "the ledger");
+    assert_proven(verify_witnessed(&cluster, &[]), "the ledger");
     cluster.redact(1, 1);
-    assert_rejected(witnessed(&cluster, &[]), "entry 2 was removed during the legal hold case");
+    assert_rejected(
+        verify_witnessed(&cluster, &[]),
+        "entry 2 was removed during the legal hold case",
+    );
 }
 
 #[test]
-fn a_late_head_cannot_move_its_entries_out_of_a_period() {
+fn a_delayed_log_head_cannot_exclude_entries_from_the_verified_period() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
@@ -409,13 +425,16 @@ fn a_late_head_cannot_move_its_entries_out_of_a_period() {
     cluster.head(log, |head| {
         Event::Head(Head { first_time: Some(102 * DAY_MS), last_time: 102 * DAY_MS, ..head })
     });
-    assert_rejected(witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]), "false times");
+    assert_rejected(
+        verify_witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]),
+        "false times",
+    );
     let period = Period { since_ms: None, until_ms: Some(101 * DAY_MS) };
-    assert_rejected(ledger_as_archive(&cluster, period), "is missing");
+    assert_rejected(verify_ledger_archive(&cluster, period), "is missing");
 }
 
 #[test]
-fn a_postdated_head_cannot_move_its_entries_out_of_a_period() {
+fn a_postdated_log_head_cannot_exclude_entries_from_the_verified_period() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     cluster.log(tenant, &["first"]);
@@ -433,7 +452,7 @@ fn a_postdated_head_cannot_move_its_entries_out_of_a_period() {
 }
 
 #[test]
-fn a_date_in_the_future_keeps_no_entry_out_of_the_archive() {
+fn a_log_with_a_future_date_is_still_required_in_the_archive() {
     let mut cluster = Cluster::new(10);
     let (tenant, now_ms) = (cluster.open("tenant", "a"), cluster.now_ms);
     cluster.add(tenant, now_ms, r#""type":"theft""#, None);
@@ -441,22 +460,25 @@ fn a_date_in_the_future_keeps_no_entry_out_of_the_archive() {
     cluster.head(tenant, Event::Head);
     cluster.set_clock(now_ms);
     cluster.now_ms += 10 * DAY_MS;
-    assert_proven(witnessed(&cluster, &[]), "no archive was given, so 1 of the ledger's logs");
-    let archive = ledger_as_archive(&cluster, Period::default());
+    assert_proven(
+        verify_witnessed(&cluster, &[]),
+        "no archive was given, so 1 of the ledger's logs",
+    );
+    let archive = verify_ledger_archive(&cluster, Period::default());
     assert_rejected(archive, "the log tenant/1 is missing");
 }
 
 #[test]
-fn an_empty_ledger_proves_nothing() {
+fn verification_rejects_an_empty_ledger() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
     let period = Period { since_ms: None, until_ms: Some(DAY_MS) };
-    assert_rejected(ledger_as_archive(&cluster, period), "too few");
+    assert_rejected(verify_ledger_archive(&cluster, period), "too few");
 }
 
 #[test]
-fn a_log_cannot_be_replaced_by_another_of_its_name() {
-    let (mut cluster, _) = theft();
+fn a_log_cannot_be_replaced_by_another_with_the_same_name() {
+    let (mut cluster, _) = cluster_with_theft();
     let mut same_place = cluster.clone();
     cluster.now_ms += DAY_MS;
     let other = cluster.open("day", "b");
@@ -465,11 +487,14 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
     cluster.witness(0);
     let (bundle, receipt) = (cluster.bundle(other, 0), cluster.receipt(other, 0).to_text());
     assert_rejected(
-        witnessed(&cluster, std::slice::from_ref(&bundle)),
+        verify_witnessed(&cluster, std::slice::from_ref(&bundle)),
         "another log with the same name: day/1",
     );
-    assert_proven(witnessed(&cluster, &[bundle, cluster.bundle(1, 0)]), "day/2 had 1 entries");
-    assert_proven(witnessed(&cluster, &[receipt]), "another log with the same name: day/1");
+    assert_proven(
+        verify_witnessed(&cluster, &[bundle, cluster.bundle(1, 0)]),
+        "day/2 had 1 entries",
+    );
+    assert_proven(verify_witnessed(&cluster, &[receipt]), "another log with the same name: day/1");
 
     let files = [cluster.bundle(other, 0), cluster.bundle(0, 0)];
     let archive = verdict(&cluster.policy(true), &files, true, Period::default());
@@ -477,11 +502,12 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
 
     let mut misspelt = same_place.clone().with_new_witness();
     misspelt.open("d%61y", "b");
-    assert_rejected(witnessed(&misspelt, &[]), "the malformed name d%61y");
+    assert_rejected(verify_witnessed(&misspelt, &[]), "the malformed name d%61y");
 
     backdated.logs[other].entries = vec![backdated.logs[1].entries[0].clone()];
     backdated.head(other, Event::Head);
-    let unwitnessed = |cluster: &Cluster, file| by_nodes(cluster, &[file, cluster.bundle(0, 0)]);
+    let unwitnessed =
+        |cluster: &Cluster, file| verify_without_witness(cluster, &[file, cluster.bundle(0, 0)]);
     backdated = backdated.with_new_witness();
     assert_rejected(unwitnessed(&backdated, backdated.bundle(other, 0)), "entry 1 is dated");
     assert_rejected(
@@ -491,32 +517,35 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
 
     same_place = same_place.with_new_witness();
     same_place.open("day", "a");
-    assert_rejected(witnessed(&same_place, &[]), "opens the log day a second time");
+    assert_rejected(verify_witnessed(&same_place, &[]), "opens the log day a second time");
 }
 
 #[test]
-fn the_end_or_the_beginning_cannot_be_cut_off() {
-    let (mut cluster, copy) = theft();
+fn a_log_truncated_at_either_end_is_rejected() {
+    let (mut cluster, copy) = cluster_with_theft();
     assert_rejected(
-        witnessed(&cluster, &[copy.bundle(1, 0)]),
+        verify_witnessed(&cluster, &[copy.bundle(1, 0)]),
         "is truncated: no valid file has its entries 2 to 2",
     );
-    assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
-    assert_rejected(by_nodes(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
-    assert_proven(witnessed(&cluster, &[cluster.bundle(1, 1), copy.bundle(1, 0)]), "had 2 entries");
+    assert_rejected(verify_witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_rejected(verify_without_witness(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_proven(
+        verify_witnessed(&cluster, &[cluster.bundle(1, 1), copy.bundle(1, 0)]),
+        "had 2 entries",
+    );
 
     cluster.log(1, &["new"]);
     let files = [cluster.bundle(1, 0), cluster.bundle(0, 0)];
-    assert_rejected(as_files(&cluster, &files), "signed only 5 of the ledger's 6");
+    assert_rejected(verify_files(&cluster, &files), "signed only 5 of the ledger's 6");
 }
 
 #[test]
-fn texts_are_missing_only_by_the_ledgers_rules() {
-    let (cluster, _) = theft();
+fn entry_texts_may_be_missing_only_after_a_valid_redaction_or_expiry() {
+    let (cluster, _) = cluster_with_theft();
     let check = |change: &dyn Fn(&mut Cluster)| {
         let mut cluster = cluster.clone().with_new_witness();
         change(&mut cluster);
-        witnessed(&cluster, &[cluster.bundle(1, 0)])
+        verify_witnessed(&cluster, &[cluster.bundle(1, 0)])
     };
     let age = |cluster: &mut Cluster| cluster.now_ms += 31 * DAY_MS;
     assert_proven(check(&|it| it.redact(1, 1)), "The texts of 1 were redacted");
@@ -537,7 +566,7 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
     let without_bundle = |change: &dyn Fn(&mut Cluster)| {
         let mut cluster = cluster.clone().with_new_witness();
         change(&mut cluster);
-        witnessed(&cluster, &[])
+        verify_witnessed(&cluster, &[])
     };
     let lengthen = |cluster: &mut Cluster| {
         cluster.event(&Event::Retention {
@@ -593,21 +622,21 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
 }
 
 #[test]
-fn an_imported_entry_proves_its_import() {
+fn verification_reports_that_an_entry_was_imported() {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
     cluster.add(day, 5, r#""type":"t""#, Some(cluster.now_ms));
     cluster.head(day, Event::Imported);
     let receipt = cluster.receipt(day, 0).to_text();
     assert_proven(
-        witnessed(&cluster, &[receipt]),
+        verify_witnessed(&cluster, &[receipt]),
         "It was imported at 1970-04-11T00:00:00.000Z. Its own time is only",
     );
-    assert_proven(by_nodes(&cluster, &[cluster.bundle(day, 0)]), "1 were imported");
+    assert_proven(verify_without_witness(&cluster, &[cluster.bundle(day, 0)]), "1 were imported");
 }
 
 #[test]
-fn an_archive_has_every_log_of_the_period() {
+fn an_archive_must_contain_every_log_of_the_verified_period() {
     let mut cluster = Cluster::new(10);
     let (mut files, mut ledger) = (Vec::new(), 0);
     let named = cluster.open("tenant", "t");
@@ -629,9 +658,12 @@ fn an_archive_has_every_log_of_the_period() {
             cluster.bundle(0, std::mem::replace(&mut ledger, cluster.logs[0].entries.len() as u64)),
         );
     }
-    let without = |gone: &[usize], since: Option<u64>, until: Option<u64>| {
-        let files: Vec<_> =
-            (0..).zip(&files).filter(|(at, _)| !gone.contains(at)).map(|(_, file)| file).collect();
+    let without = |omitted: &[usize], since: Option<u64>, until: Option<u64>| {
+        let files: Vec<_> = (0..)
+            .zip(&files)
+            .filter(|(at, _)| !omitted.contains(at))
+            .map(|(_, file)| file)
+            .collect();
         let period = Period {
             since_ms: since.map(|day| day * DAY_MS),
             until_ms: until.map(|day| (day + 1) * DAY_MS - 1),
@@ -652,7 +684,7 @@ fn an_archive_has_every_log_of_the_period() {
     assert_proven(without(&[4], Some(102), Some(102)), "tenant/1: entries 1 to 1, 3 to 3.");
     assert_proven(without(&[0, 1, 6, 7], Some(101), Some(101)), "the archive has 2 logs");
 
-    // Entries that never get there are missed in the end.
+    // Entries that never reach the archive are eventually reported as missing.
     cluster.now_ms += 3 * DAY_MS;
     cluster.witness(0);
     files.push(cluster.bundle(0, ledger));
@@ -663,8 +695,8 @@ fn an_archive_has_every_log_of_the_period() {
 }
 
 #[test]
-fn the_files_of_an_archive_cannot_change_places() {
-    let (mut cluster, _) = theft();
+fn swapped_archive_files_are_rejected() {
+    let (mut cluster, _) = cluster_with_theft();
     let other = cluster.open("next", "b");
     cluster.log(other, &["first", "second"]);
     cluster.witness(0);
@@ -686,7 +718,7 @@ fn the_files_of_an_archive_cannot_change_places() {
 
 #[test]
 fn a_restore_that_loses_entries_is_a_fork() {
-    let (cluster, copy) = theft();
+    let (cluster, copy) = cluster_with_theft();
     for (mut restored, has_lost) in [(cluster.clone(), false), (copy.with_new_witness(), true)] {
         (restored.seed, restored.now_ms) = (20, 101 * DAY_MS);
         restored.event(&Event::Cluster { incarnation: "14".to_owned() });

@@ -9,7 +9,7 @@ use tallykeep_tlog::{Event, Proof, ReceiptPayload, TrustPolicy};
 use super::cluster::{Cluster, DAY_MS};
 use super::{Period, assert_proven, verdict};
 
-/// A log with an entry of each kind: expired, logged, redacted, imported, and both.
+/// Returns a cluster with an entry of each kind: expired, intact, redacted, imported, and redacted after import.
 fn cluster(seed: u8) -> Cluster {
     let mut cluster = Cluster::new(seed);
     let log = cluster.open("day", "a");
@@ -26,11 +26,11 @@ fn cluster(seed: u8) -> Cluster {
     cluster
 }
 
-/// Each byte changed, removed and doubled; a space or a line break before it; the file cut there.
-fn by_bytes(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+/// Returns variants of `text` that change, remove or duplicate a byte, insert white space, or truncate the file.
+fn byte_mutations(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (0..text.len()).flat_map(|at| {
         let (before, byte, after) = (&text[..at], text[at], &text[at + 1..]);
-        // All kinds at each byte would take minutes. Base64 is most of a file, and any change of it is alike.
+        // Applying every mutation to every byte would take minutes, so letters and digits (mostly Base64) get only one.
         let all: [&[u8]; 7] = [
             &[byte ^ 1],
             &[byte ^ 0x20],
@@ -48,8 +48,8 @@ fn by_bytes(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Each line removed, doubled, and exchanged with each other one.
-fn by_lines(text: &str) -> Vec<Vec<u8>> {
+/// Returns variants of `text` in which one line is removed, duplicated, or swapped with another.
+fn line_mutations(text: &str) -> Vec<Vec<u8>> {
     let lines: Vec<_> = text.split_inclusive('\n').collect();
     let mut edited = Vec::new();
     for at in 0..lines.len() {
@@ -65,7 +65,7 @@ fn by_lines(text: &str) -> Vec<Vec<u8>> {
 }
 
 /// Returns variants of a line that lenient JSON parsers might accept, or interpret differently.
-fn by_json(line: &str) -> Vec<String> {
+fn json_mutations(line: &str) -> Vec<String> {
     let Value::Object(members) = serde_json::from_str(line).unwrap() else { panic!("{line}") };
     let inner = &line[1..line.len() - 1];
     let made_up = json!({"id": "x", "timestamp": 1, "action": "approved"});
@@ -107,7 +107,7 @@ fn by_json(line: &str) -> Vec<String> {
     edited
 }
 
-/// The bytes of a receipt without signatures. A verifier must ignore those of keys that it does not know.
+/// Serializes a receipt without its signatures, because a verifier must ignore signatures by unknown keys.
 fn unsigned(mut proof: Proof) -> Vec<u8> {
     let mut extra = ReceiptPayload::parse(&proof.extra).unwrap();
     assert_eq!(extra.to_bytes(), proof.extra);
@@ -119,7 +119,7 @@ fn unsigned(mut proof: Proof) -> Vec<u8> {
 
 /// Returns a file's contents without signatures: the header, the entries in order, and the sorted events. Panics if the
 /// file contains any other byte.
-fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
+fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
     let text = std::str::from_utf8(file).unwrap();
     if let Some(proof) = Proof::parse(text) {
         assert_eq!(proof.to_text(), text);
@@ -146,11 +146,15 @@ fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
 fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
     let verify = |file: &[u8]| verdict(policy, &[file], false, Period::default());
     assert_proven(verify(file.as_bytes()), "Proven");
-    let (meant, mut rejected) = (meaning(file.as_bytes()), 0);
+    let (original, mut rejected) = (unsigned_contents(file.as_bytes()), 0);
     for edited in edited {
         match verify(&edited) {
             Ok(_) => {
-                assert!(meaning(&edited) == meant, "proven: {}", String::from_utf8_lossy(&edited))
+                assert!(
+                    unsigned_contents(&edited) == original,
+                    "proven: {}",
+                    String::from_utf8_lossy(&edited)
+                )
             }
             Err(_) => rejected += 1,
         }
@@ -159,12 +163,12 @@ fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item 
 }
 
 #[test]
-fn an_edited_bundle_is_rejected_or_means_the_same() {
+fn a_mutated_bundle_is_rejected_or_equivalent_to_the_original() {
     let cluster = cluster(10);
     for bundle in [cluster.bundle(1, 0), Cluster::new(10).bundle(0, 0)] {
-        let mut edited = by_lines(&bundle);
+        let mut edited = line_mutations(&bundle);
         for line in bundle.lines() {
-            let mut new = by_json(line);
+            let mut new = json_mutations(line);
             if let Some(Line::Entry(entry)) = Line::parse(line.as_bytes()) {
                 let leaf = entry.leaf().unwrap();
                 let mut others =
@@ -187,34 +191,35 @@ fn an_edited_bundle_is_rejected_or_means_the_same() {
         assert_rejected_or_same(
             &cluster.policy(false),
             &bundle,
-            by_bytes(bundle.as_bytes()).chain(edited),
+            byte_mutations(bundle.as_bytes()).chain(edited),
         );
     }
 }
 
 #[test]
-fn an_edited_receipt_is_rejected_or_means_the_same() {
+fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
     let cluster = cluster(10);
     for index in [1, 4] {
         let proof = cluster.receipt(1, index);
         let text = proof.to_text();
         let extra = String::from_utf8(proof.extra.clone()).unwrap();
-        let extras = by_bytes(&proof.extra).chain(by_lines(&extra));
+        let extras = byte_mutations(&proof.extra).chain(line_mutations(&extra));
         let inside = extras.map(|extra| Proof { extra, ..proof.clone() }.to_text().into());
         assert_rejected_or_same(
             &cluster.policy(false),
             &text,
-            by_bytes(text.as_bytes()).chain(by_lines(&text)).chain(inside),
+            byte_mutations(text.as_bytes()).chain(line_mutations(&text)).chain(inside),
         );
     }
 }
 
 /// A trust policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
 #[test]
-fn an_edited_policy_is_rejected_or_means_what_it_shows() {
+fn a_mutated_trust_policy_cannot_contain_hidden_keys_or_rules() {
     let (policy, forger) = (cluster(10).policy(true), cluster(20));
     let (forged, forgers) = (forger.receipt(1, 1).to_text(), forger.policy(false));
-    let mut edited: Vec<_> = by_bytes(policy.as_bytes()).chain(by_lines(&policy)).collect();
+    let mut edited: Vec<_> =
+        byte_mutations(policy.as_bytes()).chain(line_mutations(&policy)).collect();
     for (line, own) in policy.lines().zip(forgers.lines()) {
         let key = own.rsplit(' ').next().unwrap();
         for new in [

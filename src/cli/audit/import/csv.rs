@@ -110,7 +110,7 @@ mod tests {
     const HEADER: &str = "id,timestamp,type,action,userId,ip,details\r\n";
 
     #[test]
-    fn rows_become_the_entries_that_they_were() {
+    fn csv_rows_are_converted_back_to_their_original_entries() {
         let text = format!(
             "{HEADER}a,2021-10-18T12:00:00.007Z,\"a,\n\"\"b\",'=1,''@x,,\"{{\"\"n\"\":1.0}}\"\r\n\
              b,1970-01-01T00:00:00Z,t,a,,::1,\r\n\r\nc,1970-01-01T00:00:00Z,t,a,,,\"{{}}\"\n"
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_eighth_column_contains_the_other_fields() {
+    fn csv_import_reads_extra_fields_from_the_eighth_column() {
         let row = |other: &str| {
             let (header, other) = (HEADER.trim_end(), other.replace('"', "\"\""));
             let text =
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spreadsheets_semicolons_and_byte_order_mark_are_read() {
+    fn csv_import_accepts_semicolons_and_a_byte_order_mark() {
         let header = HEADER.replace(',', ";");
         let text = format!("\u{feff}{header}a;2021-10-18T12:00:00Z;t;a;M\u{fc}ller;;\"{{}}\"\r\n");
         let (_, rows) = rows(&text).unwrap();
@@ -160,8 +160,8 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_cannot_be_read_says_why() {
-        for (row, why) in [
+    fn an_invalid_csv_row_is_rejected_with_a_reason() {
+        for (row, expected) in [
             ("a,2021-10-18T12:00:00Z,t,a,u", "columns instead of 7"),
             ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1,\"\"b\"\":2}", "columns instead of 7"),
             ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1}", "not JSON"),
@@ -172,7 +172,7 @@ mod tests {
         ] {
             let (_, rows) = rows(&format!("{HEADER}{row}\r\n")).unwrap();
             let error = rows[0].entry.clone().unwrap_err();
-            assert!(error.contains(why), "{row}: {error}");
+            assert!(error.contains(expected), "{row}: {error}");
         }
         assert!(rows("id,time\r\n").unwrap_err().contains("the first line must be id,timestamp"));
     }

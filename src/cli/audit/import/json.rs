@@ -101,7 +101,7 @@ mod tests {
     use super::super::rows::tests::rows;
 
     #[test]
-    fn entries_are_numbered_and_kept_as_they_stand() {
+    fn json_import_numbers_entries_and_preserves_their_text() {
         let text = r#" {"entries": [{"id":"a","timestamp":1, "x":1.0},7 ],"count":2} "#;
         let (_, rows) = rows(text).unwrap();
         assert_eq!(rows.len(), 2);
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_export_is_rejected() {
-        for (text, why) in [
+        for (text, expected) in [
             (r#"{"entries":[{"id":"a","timestamp":1}"#, "EOF"),
             (r#"{"entries":[{"id":"a","timestamp":1}],"count":2}"#, "count is 2, but there are 1"),
             (r#"{"entries":[],"cursor":"x"}"#, "a page of /query"),
@@ -119,7 +119,7 @@ mod tests {
             (r#"{"entries":[]} x"#, "trailing"),
         ] {
             let error = rows(text).unwrap_err();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

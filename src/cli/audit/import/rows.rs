@@ -190,7 +190,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn lines_are_numbered_and_bad_ones_are_rows_too() {
+    fn ndjson_import_returns_valid_and_invalid_rows_with_line_numbers() {
         let text = "{\"id\":\"a\",\"timestamp\":1}\r\n\n[]\n{\"id\":\"b\",\"timestamp\":2} ";
         let (format, rows) = rows(text).unwrap();
         assert_eq!(format, Format::Ndjson);
@@ -202,7 +202,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_timestamp_may_be_a_text() {
+    fn import_converts_an_rfc_3339_timestamp_to_milliseconds() {
         let text = r#"{"id":"a", "timestamp": "1970-01-01T00:00:01.5Z" ,"x":1.0}"#;
         let entry = rows(text).unwrap().1.remove(0).entry.unwrap();
         assert_eq!(entry.at_ms, 1500);
@@ -212,7 +212,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_format_is_detected_from_the_content() {
+    fn the_import_format_is_detected_from_the_content() {
         assert_eq!(detect_format(b"{ \"entries\":["), Format::Json);
         assert_eq!(detect_format(b"\n{\n\t\"entries\":["), Format::Json);
         assert_eq!(detect_format(b"{\"id\":\"entries\"}"), Format::Ndjson);
@@ -221,7 +221,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_row_without_an_end_is_an_error() {
+    fn import_rejects_an_oversized_unterminated_row() {
         let endless = format!("{{\"id\":\"{}", "x".repeat(5 * IMPORT_ROW_BYTES_MAX));
         assert!(rows(&endless).unwrap_err().contains("unterminated row"));
         let many = "{\"id\":\"a\",\"timestamp\":1}\n".repeat(1_000_000);

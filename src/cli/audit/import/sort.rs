@@ -145,10 +145,10 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(ProptestConfig { cases: 64, ..crate::seeded::config() })]
 
         #[test]
-        fn entries_come_out_in_order(
+        fn the_external_sort_orders_entries_under_any_memory_limit(
             entries in prop::collection::vec((0..20u64, "[a-c]{1,2}", ".{0,30}"), 0..800),
             memory in prop::sample::select(vec![1, 500, 20_000, usize::MAX]),
         ) {

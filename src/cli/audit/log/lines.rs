@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_keep_their_numbers_and_bad_ones_their_places() {
+    async fn batching_preserves_the_numbers_and_order_of_valid_and_invalid_lines() {
         let text = b"\xef\xbb\xbf{\"a\": 1.0}\r\n\n  \n{\"b\":}\n{}{}\n\"\xff\"\n{\"c\":3}";
         let lines = batches(text.to_vec()).await.concat();
         assert_eq!(lines.iter().map(|line| line.number).collect::<Vec<_>>(), [1, 4, 5, 6, 7]);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_that_is_too_long_for_a_request_is_cut() {
+    async fn an_entry_too_long_for_a_request_is_truncated() {
         let entry = |length: usize| {
             let text = "x".repeat(length - r#"{"type":"t","action":"a","x":""}"#.len());
             format!(r#"{{"type":"t","action":"a","x":"{text}"}}"#)
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_came_before_a_pause_is_not_held_back() {
+    async fn a_partial_batch_is_emitted_when_the_input_pauses() {
         let (reader, mut writer) = io::pipe().unwrap();
         let mut batches = Batches::spawn(reader, false);
         for number in 1..=2 {

@@ -6,7 +6,7 @@ use tallykeep_tls::TlsRejection;
 use super::*;
 
 const DAY_MS: u64 = 86_400_000;
-/// 2027-01-01
+/// The current time in these tests: 2027-01-01T00:00:00Z.
 const NOW_MS: u64 = 1_798_761_600_000;
 const CONTEXT: Context = Context { now_ms: NOW_MS, has_token: false, is_waiting: false };
 
@@ -45,18 +45,24 @@ fn cluster(probes: &mut [Probe], id: usize) -> &mut Cluster {
     probes[id - 1].cluster.as_mut().unwrap()
 }
 
-/// Returns the status of node `id` in the view of node `by`.
-fn seen(probes: &mut [Probe], id: usize, by: usize) -> &mut Node {
-    &mut cluster(probes, by).view.nodes[id - 1]
+/// Returns the status of node `id` in the view of node `observer`.
+fn node_seen_by(probes: &mut [Probe], id: usize, observer: usize) -> &mut Node {
+    &mut cluster(probes, observer).view.nodes[id - 1]
 }
 
 fn fail(probe: &mut Probe, failure: Failure) {
     (probe.ready, probe.cluster, probe.clock) = (Err(failure.clone()), Err(failure), None);
 }
 
-/// Makes node `by` report a finding about `node`.
-fn report(probes: &mut [Probe], by: usize, kind: FindingKind, node: Option<u64>, message: &str) {
-    cluster(probes, by).findings.push(kind.to_finding(node, message.to_owned()));
+/// Makes node `observer` report a finding about `node`.
+fn report(
+    probes: &mut [Probe],
+    observer: usize,
+    kind: FindingKind,
+    node: Option<u64>,
+    message: &str,
+) {
+    cluster(probes, observer).findings.push(kind.to_finding(node, message.to_owned()));
 }
 
 fn refused() -> Failure {
@@ -73,20 +79,20 @@ fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
 
 /// Asserts the exit code, and how each line below the table begins.
 #[track_caller]
-fn assert_says(probes: &[Probe], code: u8, beginnings: &[&str]) {
+fn assert_report(probes: &[Probe], code: u8, prefixes: &[&str]) {
     let report = diagnose(probes, CONTEXT);
     let text = report.to_string();
     let lines: Vec<_> = text.split_once("\n\n").unwrap().1.lines().collect();
-    assert_eq!(lines.len(), beginnings.len(), "{text}");
-    assert!(lines.iter().zip(beginnings).all(|(line, it)| line.starts_with(it)), "{text}");
+    assert_eq!(lines.len(), prefixes.len(), "{text}");
+    assert!(lines.iter().zip(prefixes).all(|(line, it)| line.starts_with(it)), "{text}");
     assert_eq!(exit_code(probes, &report, false), code, "{text}");
 }
 
-const CAN: &str = "The cluster can lose a node.";
+const CAN_LOSE_A_NODE: &str = "The cluster can lose a node.";
 const UNKNOWN: &str = "It is not known";
 
 #[test]
-fn a_healthy_cluster_gets_a_table_and_one_sentence() {
+fn status_of_a_healthy_cluster_prints_a_table_and_a_summary() {
     assert_eq!(
         diagnose(&healthy(3), CONTEXT).to_string(),
         "ENDPOINT         NODE  ROLE      TERM  APPLIED  DISK   READY\n\
@@ -96,7 +102,7 @@ fn a_healthy_cluster_gets_a_table_and_one_sentence() {
          \n\
          The cluster can lose a node.\n"
     );
-    assert_says(
+    assert_report(
         &healthy(1),
         0,
         &["The cluster cannot lose a node: that takes 3 voters, and it has 1."],
@@ -104,14 +110,14 @@ fn a_healthy_cluster_gets_a_table_and_one_sentence() {
 }
 
 #[test]
-fn lost_nodes_use_up_the_redundancy() {
+fn status_reports_reduced_redundancy_as_nodes_go_down() {
     let mut five = healthy(5);
     stop(&mut five, 5, refused());
     report(&mut five, 1, FindingKind::PeerUnreachable, Some(1), "cannot reach node 5");
-    assert_says(&five, 1, &["critical: node 5: down", CAN]);
+    assert_report(&five, 1, &["critical: node 5: down", CAN_LOSE_A_NODE]);
     stop(&mut five, 4, refused());
     let needs = "The cluster cannot lose a node now: it needs nodes 1, 2, 3.";
-    assert_says(&five, 1, &["critical: nodes 4, 5: down", needs]);
+    assert_report(&five, 1, &["critical: nodes 4, 5: down", needs]);
     stop(&mut five, 3, Failure::Unavailable("damaged".into()));
     let lines = [
         "critical: no majority",
@@ -119,82 +125,86 @@ fn lost_nodes_use_up_the_redundancy() {
         "critical: nodes 4, 5: down",
         "The cluster cannot lose a node: it has no healthy majority.",
     ];
-    assert_says(&five, 1, &lines);
+    assert_report(&five, 1, &lines);
 }
 
 #[test]
-fn a_member_without_a_vote_is_no_redundancy() {
+fn a_non_voter_does_not_count_towards_redundancy() {
     let mut probes = healthy(3);
-    (1..=3).for_each(|by| seen(&mut probes, 3, by).member.voter = false);
-    assert_says(&probes, 0, &["The cluster cannot lose a node: that"]);
+    (1..=3).for_each(|observer| node_seen_by(&mut probes, 3, observer).member.voter = false);
+    assert_report(&probes, 0, &["The cluster cannot lose a node: that"]);
 }
 
 #[test]
-fn a_broken_link_makes_the_third_node_indispensable() {
+fn status_names_the_node_that_a_broken_link_makes_indispensable() {
     let mut probes = healthy(3);
-    seen(&mut probes, 3, 2).role = Role::Unreachable;
+    node_seen_by(&mut probes, 3, 2).role = Role::Unreachable;
     let needs = "The cluster cannot lose a node now: it needs node 1.";
     let one_way =
         "critical: node 2: cannot reach node 3 at n3:7101, though the other direction works";
-    assert_says(&probes, 1, &[one_way, needs]);
-    seen(&mut probes, 2, 3).role = Role::Unreachable;
+    assert_report(&probes, 1, &[one_way, needs]);
+    node_seen_by(&mut probes, 2, 3).role = Role::Unreachable;
     let lines = [
         "critical: node 3: cannot reach node 2 at n2:7101: check",
         "critical: node 2: cannot reach node 3 at n3:7101: check",
         needs,
     ];
-    assert_says(&probes, 1, &lines);
+    assert_report(&probes, 1, &lines);
 }
 
 #[test]
 fn a_broken_link_is_found_through_the_only_node_that_responds() {
     let mut probes = healthy(3);
     probes.truncate(1);
-    seen(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
-    seen(&mut probes, 3, 1).reaches = Some(vec![1, 2]);
-    assert_says(&probes, 0, &[CAN]);
-    seen(&mut probes, 2, 1).reaches = Some(vec![1]);
+    node_seen_by(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
+    node_seen_by(&mut probes, 3, 1).reaches = Some(vec![1, 2]);
+    assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
+    node_seen_by(&mut probes, 2, 1).reaches = Some(vec![1]);
     let needs = "The cluster cannot lose a node now: it needs node 1.";
-    assert_says(&probes, 1, &["critical: node 2: cannot reach node 3", needs]);
+    assert_report(&probes, 1, &["critical: node 2: cannot reach node 3", needs]);
 }
 
 #[test]
-fn the_findings_of_the_nodes_are_merged() {
+fn status_merges_the_findings_of_all_nodes() {
     let mut probes = healthy(3);
-    for by in 1..=3 {
-        report(&mut probes, by, FindingKind::QuotaNear, None, "near");
-        report(&mut probes, by, FindingKind::ClockSkew, Some(by as u64), "off");
+    for observer in 1..=3 {
+        report(&mut probes, observer, FindingKind::QuotaNear, None, "near");
+        report(&mut probes, observer, FindingKind::ClockSkew, Some(observer as u64), "off");
     }
     let warnings = ["warning: near: find the client", "warning: nodes 1, 2, 3: off: "];
-    assert_says(&probes, 0, &[warnings[0], warnings[1], CAN]);
+    assert_report(&probes, 0, &[warnings[0], warnings[1], CAN_LOSE_A_NODE]);
     report(&mut probes, 1, FindingKind::ArchiveFails, Some(1), "fails");
-    assert_says(&probes, 1, &["critical: node 1: fails: check", warnings[0], warnings[1], CAN]);
+    assert_report(
+        &probes,
+        1,
+        &["critical: node 1: fails: check", warnings[0], warnings[1], CAN_LOSE_A_NODE],
+    );
 }
 
 #[test]
-fn a_peer_speaks_only_for_a_node_that_has_not_responded() {
+fn findings_from_peers_are_shown_only_for_nodes_that_did_not_respond() {
     let mut probes = healthy(3);
     report(&mut probes, 1, FindingKind::DiskFilling, Some(3), "filling");
-    assert_says(&probes, 0, &[CAN]);
+    assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
     probes.truncate(2);
-    assert_says(&probes, 0, &["warning: node 3: filling", CAN]);
+    assert_report(&probes, 0, &["warning: node 3: filling", CAN_LOSE_A_NODE]);
 }
 
 #[test]
 fn a_member_that_only_its_peers_reach_is_not_down() {
     let mut probes = healthy(3);
     fail(&mut probes[2], refused());
-    assert_says(&probes, 1, &["critical: node 3: other nodes reach it", CAN]);
+    assert_report(&probes, 1, &["critical: node 3: other nodes reach it", CAN_LOSE_A_NODE]);
     probes[2].discovered = Some(3);
-    assert_says(&probes, 0, &["warning: node 3: other nodes reach it", CAN]);
+    assert_report(&probes, 0, &["warning: node 3: other nodes reach it", CAN_LOSE_A_NODE]);
     fail(&mut probes[2], Failure::Withheld);
-    assert_says(&probes, 0, &["warning: node 3: not queried", CAN]);
+    assert_report(&probes, 0, &["warning: node 3: not queried", CAN_LOSE_A_NODE]);
     fail(&mut probes[2], Failure::Tls(TlsRejection::Expired, String::new()));
-    assert_says(&probes, 1, &["critical: node 3: the certificate has expired", CAN]);
+    assert_report(&probes, 1, &["critical: node 3: the certificate has expired", CAN_LOSE_A_NODE]);
 }
 
 #[test]
-fn an_endpoint_that_gives_no_view_gets_its_reason() {
+fn status_explains_why_an_endpoint_could_not_be_queried() {
     let tls = |rejection| Failure::Tls(rejection, "why".into());
     for (failure, code, message) in [
         (refused(), 3, "no node responds (refused)"),
@@ -208,12 +218,12 @@ fn an_endpoint_that_gives_no_view_gets_its_reason() {
         let mut probes = healthy(2);
         probes.iter_mut().for_each(|probe| fail(probe, failure.clone()));
         let line = format!("critical: https://n1:7001, https://n2:7001: {message}");
-        assert_says(&probes, code, &[&line, UNKNOWN]);
+        assert_report(&probes, code, &[&line, UNKNOWN]);
     }
 }
 
 #[test]
-fn the_newest_list_of_members_counts() {
+fn status_uses_the_newest_membership() {
     let mut probes = healthy(5);
     for id in 1..=3 {
         let view = &mut cluster(&mut probes, id).view;
@@ -224,13 +234,13 @@ fn the_newest_list_of_members_counts() {
     let lines = [
         "warning: https://n4:7001: this node is not a member: unless it is joining, stop it",
         "warning: https://n5:7001: no response (refused), but all members respond",
-        CAN,
+        CAN_LOSE_A_NODE,
     ];
-    assert_says(&probes, 0, &lines);
+    assert_report(&probes, 0, &lines);
 }
 
 #[test]
-fn waiting_needs_no_token_and_ignores_other_problems() {
+fn waiting_for_readiness_needs_no_token_and_ignores_other_problems() {
     let waiting = Context { is_waiting: true, ..CONTEXT };
     let mut probes = healthy(3);
     stop(&mut probes, 3, refused());
@@ -245,19 +255,23 @@ fn waiting_needs_no_token_and_ignores_other_problems() {
 }
 
 #[test]
-fn a_disk_without_its_reserve_is_no_redundancy() {
+fn a_node_with_a_low_disk_does_not_count_towards_redundancy() {
     let mut probes = healthy(3);
-    seen(&mut probes, 1, 1).disk = Some(Disk::Filling);
-    assert_says(&probes, 0, &[CAN]);
-    seen(&mut probes, 2, 2).disk = Some(Disk::Low);
-    assert_says(&probes, 0, &["The cluster cannot lose a node now: it needs nodes 1, 3."]);
-    seen(&mut probes, 3, 3).disk = Some(Disk::Low);
+    node_seen_by(&mut probes, 1, 1).disk = Some(Disk::Filling);
+    assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
+    node_seen_by(&mut probes, 2, 2).disk = Some(Disk::Low);
+    assert_report(&probes, 0, &["The cluster cannot lose a node now: it needs nodes 1, 3."]);
+    node_seen_by(&mut probes, 3, 3).disk = Some(Disk::Low);
     let low = "critical: no majority of the voters has enough disk space, so audit entries";
-    assert_says(&probes, 1, &[low, "The cluster cannot lose a node: it has no healthy majority."]);
+    assert_report(
+        &probes,
+        1,
+        &[low, "The cluster cannot lose a node: it has no healthy majority."],
+    );
 }
 
 #[test]
-fn the_clock_of_this_machine_is_compared_with_the_nodes() {
+fn status_reports_skew_between_the_local_clock_and_the_nodes() {
     let report = diagnose(&healthy(3), Context { now_ms: NOW_MS - 7_201_000, ..CONTEXT });
     assert!(
         report.findings[0]
@@ -267,18 +281,18 @@ fn the_clock_of_this_machine_is_compared_with_the_nodes() {
 }
 
 #[test]
-fn it_is_enough_that_one_node_schedules_backups() {
+fn status_warns_only_if_no_node_schedules_backups() {
     let mut probes = healthy(3);
     (1..=2).for_each(|id| cluster(&mut probes, id).backups = None);
-    assert_says(&probes, 0, &[CAN]);
+    assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
     cluster(&mut probes, 3).backups = None;
-    assert_says(&probes, 0, &["warning: no backups are scheduled", CAN]);
+    assert_report(&probes, 0, &["warning: no backups are scheduled", CAN_LOSE_A_NODE]);
 }
 
 #[test]
-fn mixed_releases_name_their_nodes() {
+fn status_lists_the_nodes_of_each_release_in_a_mixed_cluster() {
     let mut probes = healthy(3);
     cluster(&mut probes, 1).release = "0.2.0".into();
     let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";
-    assert_says(&probes, 0, &[line, CAN]);
+    assert_report(&probes, 0, &[line, CAN_LOSE_A_NODE]);
 }

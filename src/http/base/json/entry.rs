@@ -99,7 +99,7 @@ mod tests {
     }
 
     /// Returns the stored form of an entry's fields other than `type`, `action` and `details`.
-    fn kept(rest: impl AsRef<[u8]>) -> String {
+    fn stored_form(rest: impl AsRef<[u8]>) -> String {
         let body = [br#"{"type":"t","action":"a","details":{},"#, rest.as_ref(), b"}"].concat();
         let members = members(&body);
         let rest = members.strip_prefix(r#""type":"t","action":"a","#).unwrap();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_come_in_their_places_and_as_they_were_written() {
+    fn entry_fields_are_stored_in_canonical_order_with_their_original_text() {
         let body = r#" { "details" : { "n" : 9007199254740993 , "t" : "\n \u0007", "f":1.0 } ,
             "z" : [ 1 , {"é":2} ], "ip":"::1", "timestamp" : 17.50, "action":"a\/b", "id":{"a": 1},
             "\u0061" : null, "userId":"", "type":"wix" , "err":{"stack":"TypeError\n  at"}} "#;
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_type_is_taken_whatever_else_is_so_called() {
+    fn the_valid_one_of_several_type_fields_is_used_and_the_others_are_renamed() {
         assert_eq!(
             members(br#"{"type":"","action":"a","type":"t","type":null}"#),
             r##""type":"t","action":"a","details":{},"type#2":"","type#3":null,"altered":[{"path":"/type#2","how":"renamed"},{"path":"/type#3","how":"renamed"}]"##
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn optional_fields_may_be_missing_or_null() {
+    fn optional_entry_fields_may_be_missing_or_null() {
         let expected = r#""type":"t","action":"a","details":{}"#;
         for body in [
             r#"{"type":"t","action":"a"}"#,
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn only_programming_errors_are_rejected() {
+    fn an_entry_is_rejected_only_for_malformed_json_or_an_invalid_type_or_action() {
         let cases = [
             ("", "malformed_json", "EOF"),
             ("[]", "malformed_json", "a JSON object"),
@@ -171,9 +171,9 @@ mod tests {
         );
     }
 
-    /// Each rule of docs/reference/api.md once.
+    /// Exercises the alteration rules that docs/reference/api.md describes.
     #[test]
-    fn what_cannot_be_kept_is_changed_and_listed() {
+    fn unstorable_entry_values_are_altered_and_the_alterations_are_listed() {
         let deep = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
         for (sent, expected) in [
             (
@@ -215,9 +215,9 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(kept(&sent), expected, "{sent}");
+            assert_eq!(stored_form(&sent), expected, "{sent}");
         }
-        let latin1 = kept(b"\"userId\":\"M\xfcller\",\"x\":{\"\xe9\":\"\xc3\xa9\"}");
+        let latin1 = stored_form(b"\"userId\":\"M\xfcller\",\"x\":{\"\xe9\":\"\xc3\xa9\"}");
         assert_eq!(
             latin1,
             r#""userId":"Müller","x":{"é":"é"},"altered":[{"path":"/userId","how":"latin1"},{"path":"/x/é","how":"latin1"}]"#
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_keeps_its_beginning_and_its_hash() {
+    fn a_long_indexed_field_is_truncated_to_a_prefix_and_its_hash() {
         let sha256 = "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
         let (long, short) = ("m".repeat(600), "m".repeat(256));
         for name in ["type", "action", "userId", "ip"] {
@@ -246,68 +246,68 @@ mod tests {
             let entry = parse_log_body(sent.to_string().as_bytes()).unwrap();
             let members: serde_json::Value =
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
-            let kept = format!("{short}...sha256:{sha256}");
-            assert_eq!(members[name], kept);
-            assert!(entry.terms.contains(&Some(kept.as_str().into())));
+            let stored_form = format!("{short}...sha256:{sha256}");
+            assert_eq!(members[name], stored_form);
+            assert!(entry.terms.contains(&Some(stored_form.as_str().into())));
             let path = format!("/{name}");
             let cut =
                 serde_json::json!([{"path": path, "how": "cut", "bytes": 600, "sha256": sha256}]);
             assert_eq!(members["altered"], cut);
         }
-        // A cut does not split a character.
+        // Truncation does not split a multi-byte character.
         assert!(
-            kept(format!(r#""ip":"x{}""#, "é".repeat(300)))
+            stored_form(format!(r#""ip":"x{}""#, "é".repeat(300)))
                 .contains(&format!(r#""x{}...sha256:"#, "é".repeat(127)))
         );
     }
 
     #[test]
-    fn a_tenant_survives_when_an_entry_is_cut() {
+    fn the_tenant_field_survives_truncation_of_an_entry() {
         for count in [200_000, 300_000] {
             let many = r#""":0,"#.repeat(count);
             let body = format!(r#"{{{many}"type":"t","action":"a","tenant":"acme"}}"#);
-            assert_eq!(read(&body)["tenant"], "acme");
+            assert_eq!(stored_entry(&body)["tenant"], "acme");
         }
     }
 
     /// Parses an entry, and returns its stored fields as a JSON object.
-    fn read(body: &str) -> serde_json::Value {
+    fn stored_entry(body: &str) -> serde_json::Value {
         serde_json::from_str(&format!("{{{}}}", members(body.as_bytes()))).unwrap()
     }
 
     #[test]
-    fn of_long_details_the_largest_fields_are_cut() {
+    fn oversized_details_have_their_largest_fields_truncated() {
         let body = |length: usize| {
             let text = "x".repeat(length - r#"{"a":"","b":"x"}"#.len());
             format!(r#"{{"type":"t","action":"a","details":{{ "a" : "{text}", "b":"x" }} }}"#)
         };
-        assert!(read(&body(DETAILS_BYTES_MAX)).get("altered").is_none());
-        let entry = read(&body(DETAILS_BYTES_MAX + 1));
+        assert!(stored_entry(&body(DETAILS_BYTES_MAX)).get("altered").is_none());
+        let entry = stored_entry(&body(DETAILS_BYTES_MAX + 1));
         assert_eq!(entry["details"]["b"], "x");
         let text = entry["details"]["a"].as_str().unwrap();
         assert!(text.starts_with(&("x".repeat(256) + "...sha256:")), "{text}");
         assert_eq!(entry["altered"][0]["path"], "/details/a");
         assert_eq!(entry["altered"][0]["bytes"], DETAILS_BYTES_MAX + 1 - 16);
 
-        // So many small members that cutting the largest does not help.
+        // The details have so many small fields that truncating the largest is not enough.
         let many: Vec<_> = (0..60_000).map(|number| format!(r#""{number}":0"#)).collect();
         let body = format!(r#"{{"type":"t","action":"a","details":{{{}}}}}"#, many.join(","));
-        let entry = read(&body);
+        let entry = stored_entry(&body);
         let value = entry["details"]["value"].as_str().unwrap();
         assert!(value.starts_with(r#"{"0":0,"1":0,"#), "{value}");
         assert_eq!(entry["altered"][0]["path"], "/details/value");
     }
 
     #[test]
-    fn of_a_long_entry_the_largest_further_fields_are_cut() {
+    fn an_oversized_entry_has_its_largest_extra_fields_truncated() {
         let start = r#"{"type":"t","action":"a","small":1,"more":""#;
         let body = format!("{start}{}\"}}", "\\\\".repeat((BODY_BYTES_MAX - 50) / 2));
-        let entry = read(&body);
+        let entry = stored_entry(&body);
         assert_eq!((&entry["small"], &entry["type"]), (&1.into(), &"t".into()));
         assert_eq!(entry["altered"][0]["path"], "/more");
 
         let many = r#""":0,"#.repeat(200_000);
-        let entry = read(&format!(r#"{{{many}"type":"t","action":"a","userId":"u"}}"#));
+        let entry = stored_entry(&format!(r#"{{{many}"type":"t","action":"a","userId":"u"}}"#));
         assert_eq!((&entry["userId"], &entry["details"]), (&"u".into(), &serde_json::json!({})));
         assert!(entry["value"].as_str().unwrap().starts_with(r##"{"":0,"#2":0,"##));
     }
@@ -361,10 +361,12 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         /// Whatever values an attacker chooses, the entry is logged, can be found by those values, and can be imported
         /// as it was exported.
         #[test]
-        fn no_client_can_stay_out_of_the_log(
+        fn arbitrary_entry_values_can_be_logged_queried_and_imported(
             [user_id, _] in json(),
             [ip, _] in json(),
             [details, _] in json(),
@@ -381,18 +383,18 @@ mod tests {
             let is_object = texts.details.get().starts_with('{');
             prop_assert!(is_object);
 
-            for (name, value, term, kept) in
+            for (name, value, term, stored_form) in
                 [("userId", &user_id, &terms[2], texts.user_id), ("ip", &ip, &terms[3], texts.ip)]
             {
-                prop_assert_eq!(kept.as_deref(), term.as_deref());
-                let Some(kept) = kept else { continue };
+                prop_assert_eq!(stored_form.as_deref(), term.as_deref());
+                let Some(stored_form) = stored_form else { continue };
                 // Filters take only strings and numbers. Other values are found by their stored text.
-                let stored = serde_json::to_vec(&kept).unwrap();
+                let stored = serde_json::to_vec(&stored_form).unwrap();
                 let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
                 let filter = super::super::parse_query_body(&query).unwrap().filter;
                 let searched = filter.texts.into_values().flatten().next();
-                prop_assert_eq!(searched, Some(kept));
+                prop_assert_eq!(searched, Some(stored_form));
             }
 
             let exported = [&br#"{"id":"a","timestamp":1,"#[..], &members, b"}"].concat();
@@ -401,13 +403,13 @@ mod tests {
 
         /// If `altered` lists nothing, only white space was changed.
         #[test]
-        fn what_is_changed_is_listed([spaced, tight] in json()) {
+        fn every_alteration_of_an_entry_is_listed([spaced, tight] in json()) {
             let sent = [&br#"{"type":"t","action":"a","more":"#[..], &spaced, b"}"].concat();
-            let kept = parse_log_body(&sent).unwrap().members;
+            let stored_form = parse_log_body(&sent).unwrap().members;
             let head = &br#""type":"t","action":"a","details":{},"more":"#[..];
-            let is_same = kept[..] == [head, &tight].concat();
-            let is_listed = kept.ends_with(b"}]") && !kept.ends_with(&tight);
-            prop_assert!(is_same != is_listed, "{}", String::from_utf8_lossy(&kept));
+            let is_same = stored_form[..] == [head, &tight].concat();
+            let is_listed = stored_form.ends_with(b"}]") && !stored_form.ends_with(&tight);
+            prop_assert!(is_same != is_listed, "{}", String::from_utf8_lossy(&stored_form));
         }
     }
 

@@ -66,7 +66,7 @@ mod tests {
     const DIGITS: &str = "0123456789abcdef0123456789ABCDEF";
 
     #[test]
-    fn what_was_exported_comes_out_as_it_was() {
+    fn importing_an_exported_entry_preserves_its_text() {
         for text in [
             format!(r#"{{"id":"{UUID}","timestamp":17,"type":"t","action":"a\/b","details":{{}}}}"#),
             format!(r#"{{"id":"{DIGITS}","timestamp":0,"type":"t","userId":null,"action":"a"}}"#),
@@ -83,9 +83,9 @@ mod tests {
         assert_eq!(entry.terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
-    /// An entry that this log has altered stays as it is. An entry of another log is altered now.
+    /// An entry that was altered when it was logged is not altered again. Other entries are altered on import.
     #[test]
-    fn an_import_changes_what_logging_would() {
+    fn import_applies_the_same_alterations_as_logging() {
         let head = format!(r#"{{"id":"{UUID}","timestamp":1,"type":"t","action":"a""#);
         let listed = r#""altered":[{"path":"/userId","how":"escaped"}]}"#;
         let logged = format!(r#"{head},"userId":"a\\u000a","details":{{}},{listed}"#);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_entries_are_rejected_with_a_reason() {
+    fn invalid_imported_entries_are_rejected_with_a_reason() {
         let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
         let long = "x".repeat(ENTRY_ID_BYTES_MAX + 1);
         for (body, code, part) in [

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_gets_what_it_lacks() {
+    fn a_mapping_fills_in_the_missing_fields_of_an_event() {
         let query = "type=github&action=/action&userId=/sender/login&ip=/from/1";
         assert_eq!(
             mapped(
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_cannot_choose_another_tenant_than_the_url() {
+    fn an_event_cannot_override_the_tenant_in_the_url() {
         let event = r#"{"type":"t","action":"a","tenant":"rival","org":"acme"}"#;
         for query in ["tenant=acme", "tenant=/org", "type=t&tenant=acme"] {
             assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
@@ -235,7 +235,7 @@ mod tests {
 
     /// Each sample event contains the fields that the documented URL for its program refers to.
     #[test]
-    fn the_addresses_of_docs_sources_find_their_values() {
+    fn documented_source_urls_extract_the_expected_fields() {
         let page = include_str!("../../../../docs/guide/sources.md");
         for (program, event, found) in [
             (
@@ -270,14 +270,14 @@ mod tests {
             ),
         ] {
             let row = page.lines().find(|line| line.starts_with(&format!("| {program} |")));
-            let (_, query) = row.and_then(|row| row.rsplit_once('?')).expect("its address");
+            let (_, query) = row.and_then(|row| row.rsplit_once('?')).expect("a documented URL");
             let members = mapped(query.trim_end_matches("` |"), event);
             assert!(members.starts_with(found), "{program}: {members}");
         }
     }
 
     #[test]
-    fn an_invalid_mapping_is_rejected() {
+    fn an_invalid_field_mapping_is_rejected() {
         for query in [
             "typ=a",
             "type=",

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_item_that_is_not_utf_8_spoils_no_other() {
+    fn invalid_utf8_in_one_batch_item_does_not_affect_the_others() {
         let checks =
             |body| split_items(body, |text| Ok(parse_strict::<CheckBatch<'_>>(text)?.checks.0));
         let body = b"{\"checks\":[\"\xc3\xa9\xff\",7]}";

@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_is_there_and_the_defaults() {
-        let nothing = parse_query_body(b"{}").unwrap();
-        assert_eq!(nothing, QueryBody { filter: Filter::default(), limit: 100, cursor: None });
+    fn a_query_body_is_parsed_with_defaults_for_missing_fields() {
+        let defaults = parse_query_body(b"{}").unwrap();
+        assert_eq!(defaults, QueryBody { filter: Filter::default(), limit: 100, cursor: None });
         let nulls = br#"{"limit":null,"cursor":null,"order":null}"#;
-        assert_eq!(parse_query_body(nulls).unwrap(), nothing);
+        assert_eq!(parse_query_body(nulls).unwrap(), defaults);
         let body = br#"{"startTime":0,"endTime":253402300799999,"type":"wix","action":"a",
             "userId":"","ip":"::1","limit":10000,"cursor":"c","order":"asc"}"#;
         let filter = Filter {
@@ -128,7 +128,7 @@ mod tests {
 
     /// A filter finds an entry by the text that was sent, and by the text that is stored.
     #[test]
-    fn filters_become_what_entries_texts_have_become() {
+    fn query_filters_are_normalized_like_entry_fields() {
         let long = format!("{{\"userId\":\"{}\"}}", "m".repeat(600));
         let cases: [(&[u8], &str); 6] = [
             (br#"{"userId":"mallory\n"}"#, r"mallory\u000a"),
@@ -136,17 +136,18 @@ mod tests {
             (br#"{"userId":"a\\b\\ud83d"}"#, r"a\b\ud83d"),
             (br#"{"userId":[ 1.0 ]}"#, "1.0"),
             (b"{\"userId\":\"M\xfcller\"}", "Müller"),
-            (long.as_bytes(), &format!("{}...sha256:{M600}", "m".repeat(256))),
+            (long.as_bytes(), &format!("{}...sha256:{LONG_USER_ID_SHA256}", "m".repeat(256))),
         ];
-        for (body, kept) in cases {
-            let expected = Filter::default().with(Field::UserId, kept);
+        for (body, stored) in cases {
+            let expected = Filter::default().with(Field::UserId, stored);
             assert_eq!(parse_query_body(body).unwrap().filter, expected);
-            let again = serde_json::json!({"userId": kept}).to_string();
+            let again = serde_json::json!({"userId": stored}).to_string();
             assert_eq!(parse_query_body(again.as_bytes()).unwrap().filter, expected);
         }
     }
 
-    const M600: &str = "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
+    const LONG_USER_ID_SHA256: &str =
+        "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
 
     #[test]
     fn invalid_queries_are_rejected_with_a_reason() {

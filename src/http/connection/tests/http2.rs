@@ -4,11 +4,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::{Duration, LONG, ServerOptions, bounds, start, start_as};
+use super::{Duration, LONG, ServerOptions, options, start, start_with};
 use crate::bounds::CLIENT_HEAD_BYTES_MAX;
 
 /// The client's connection preface, with default settings.
-const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -45,7 +45,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The next frame, or `None` at the end of the connection.
+/// Reads the next frame, or returns `None` at the end of the connection.
 async fn read_frame(client: &mut TcpStream) -> Option<Frame> {
     let mut head = [0; 9];
     client.read_exact(&mut head).await.ok()?;
@@ -56,7 +56,7 @@ async fn read_frame(client: &mut TcpStream) -> Option<Frame> {
     Some(Frame { kind: head[3], flags: head[4], stream, payload })
 }
 
-/// The next frame of this kind.
+/// Returns the next frame of this kind, skipping all others.
 async fn next_frame(client: &mut TcpStream, kind: u8) -> Option<Frame> {
     loop {
         let frame = read_frame(client).await?;
@@ -66,16 +66,16 @@ async fn next_frame(client: &mut TcpStream, kind: u8) -> Option<Frame> {
     }
 }
 
-/// A GET as literals and entries of a table (RFC 7541): `:method GET`, `:scheme http`, `:path`, `:authority`.
+/// Encodes the headers of a GET request with HPACK (RFC 7541): `:method GET`, `:scheme http`, `:path`, `:authority`.
 fn get(path: &str) -> Vec<u8> {
     let length = u8::try_from(path.len()).unwrap();
     [b"\x82\x86\x04", &[length][..], path.as_bytes(), b"\x01\x01x"].concat()
 }
 
-/// `GET /now` with about this many bytes of further headers, in as many frames as they need.
-fn get_now(stream: u32, further_bytes: usize) -> Vec<u8> {
+/// Encodes `GET /now` with about `extra_bytes` of additional headers, in as many frames as they need.
+fn get_now(stream: u32, extra_bytes: usize) -> Vec<u8> {
     let mut fields = get("/now");
-    for _ in 0..further_bytes.div_ceil(100) {
+    for _ in 0..extra_bytes.div_ceil(100) {
         fields.extend([&b"\0\x01x\x63"[..], &[b'x'; 99]].concat());
     }
     let pieces: Vec<&[u8]> = fields.chunks(16 * 1024).collect();
@@ -93,11 +93,11 @@ fn get_now(stream: u32, further_bytes: usize) -> Vec<u8> {
 async fn an_unread_body_does_not_cause_a_stream_reset() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    // A POST would be refused at once. A GET may have a body too, and this route can be held.
-    let ask = frame(HEADERS, END_HEADERS, 1, &get("/slow"));
-    client.write_all(&[HELLO, &ask].concat()).await.unwrap();
-    running.asked.notified().await;
-    running.let_go.notify_one();
+    // A POST would be rejected at once, so the test sends a body with a GET whose response it can delay.
+    let request = frame(HEADERS, END_HEADERS, 1, &get("/slow"));
+    client.write_all(&[PREFACE, &request].concat()).await.unwrap();
+    running.requested.notified().await;
+    running.release.notify_one();
     client.write_all(&frame(DATA, END_STREAM, 1, b"{}")).await.unwrap();
     loop {
         let frame = read_frame(&mut client).await.unwrap();
@@ -106,7 +106,7 @@ async fn an_unread_body_does_not_cause_a_stream_reset() {
             break;
         }
     }
-    // A reset after the answer would arrive before the reply to this ping.
+    // A reset after the response would arrive before the reply to this ping.
     client.write_all(&frame(PING, 0, 0, b"pingping")).await.unwrap();
     loop {
         let frame = read_frame(&mut client).await.unwrap();
@@ -121,50 +121,53 @@ async fn an_unread_body_does_not_cause_a_stream_reset() {
 }
 
 #[tokio::test]
-async fn a_head_is_bounded() {
+async fn oversized_http2_headers_are_rejected_without_closing_the_connection() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(HELLO).await.unwrap();
+    client.write_all(PREFACE).await.unwrap();
     // HTTP/2 counts each of the headers as 132 bytes.
-    let most = CLIENT_HEAD_BYTES_MAX as usize;
-    // The last request shows that the connection survives. The refused one gets a 431.
-    for (stream, further_bytes, is_taken) in [(1, most / 2, true), (3, most, false), (5, 0, true)] {
-        client.write_all(&get_now(stream, further_bytes)).await.unwrap();
+    let max_bytes = CLIENT_HEAD_BYTES_MAX as usize;
+    // The last request shows that the connection survives. The oversized one gets a 431.
+    for (stream, extra_bytes, is_accepted) in
+        [(1, max_bytes / 2, true), (3, max_bytes, false), (5, 0, true)]
+    {
+        client.write_all(&get_now(stream, extra_bytes)).await.unwrap();
         let response = next_frame(&mut client, HEADERS).await.unwrap();
-        assert_eq!((response.stream, response.payload[0] == OK), (stream, is_taken));
+        assert_eq!((response.stream, response.payload[0] == OK), (stream, is_accepted));
     }
 }
 
-/// A client that reads nothing is cut off although it answers pings, and so is one that does not acknowledge the
+/// A client that reads nothing is disconnected even if it acks pings, and so is one that does not acknowledge the
 /// shutdown.
 #[tokio::test]
-async fn a_client_that_takes_nothing_is_not_kept() {
+async fn an_http2_client_that_stops_reading_is_disconnected() {
     let moment = Duration::from_millis(50);
-    let running = start_as(ServerOptions { idle: moment, stall: moment, ..bounds(10) }, None).await;
+    let running =
+        start_with(ServerOptions { idle: moment, stall: moment, ..options(10) }, None).await;
     // `SETTINGS_INITIAL_WINDOW_SIZE` is 0: the server may not send the body.
-    let no_window = [HELLO, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
-    for (hello, is_taken) in [(HELLO, true), (&no_window, false)] {
+    let no_window = [PREFACE, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
+    for (preface, reads_body) in [(PREFACE, true), (&no_window, false)] {
         let mut client = TcpStream::connect(running.address).await.unwrap();
-        client.write_all(&[hello, &get_now(1, 0)].concat()).await.unwrap();
+        client.write_all(&[preface, &get_now(1, 0)].concat()).await.unwrap();
         let (mut got_goaway, mut data) = (false, false);
         while let Some(frame) = read_frame(&mut client).await {
             got_goaway |= frame.kind == GOAWAY;
             data |= frame.kind == DATA;
-            if frame.kind == PING && !is_taken {
+            if frame.kind == PING && !reads_body {
                 // The server may just have closed the connection.
                 let _ = client.write_all(&self::frame(PING, ACK, 0, &frame.payload)).await;
             }
         }
-        assert_eq!((got_goaway, data), (true, is_taken));
+        assert_eq!((got_goaway, data), (true, reads_body));
     }
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_closed_and_says_so() {
+async fn an_idle_http2_connection_is_closed_with_goaway() {
     let idle = Duration::from_millis(50);
-    let running = start_as(ServerOptions { idle, ..bounds(10) }, None).await;
+    let running = start_with(ServerOptions { idle, ..options(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(&[HELLO, &get_now(1, 0)].concat()).await.unwrap();
+    client.write_all(&[PREFACE, &get_now(1, 0)].concat()).await.unwrap();
     let response = next_frame(&mut client, HEADERS).await.unwrap();
     assert_eq!((response.stream, response.payload[0]), (1, OK));
     assert!(next_frame(&mut client, GOAWAY).await.is_some());
@@ -177,10 +180,10 @@ async fn an_idle_connection_is_closed_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_drain_is_announced_at_its_start() {
+async fn draining_sends_goaway_immediately() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(&[HELLO, &get_now(1, 0)].concat()).await.unwrap();
+    client.write_all(&[PREFACE, &get_now(1, 0)].concat()).await.unwrap();
     next_frame(&mut client, HEADERS).await.unwrap();
     running.stop.send(LONG).unwrap();
     assert!(next_frame(&mut client, GOAWAY).await.is_some());
@@ -189,13 +192,13 @@ async fn a_drain_is_announced_at_its_start() {
 #[tokio::test]
 async fn a_connection_with_a_pending_request_is_not_idle() {
     let idle = Duration::from_millis(50);
-    let running = start_as(ServerOptions { idle, stall: idle, ..bounds(10) }, None).await;
+    let running = start_with(ServerOptions { idle, stall: idle, ..options(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     let slow = frame(HEADERS, END_STREAM | END_HEADERS, 1, &get("/slow"));
-    client.write_all(&[HELLO, &slow].concat()).await.unwrap();
-    running.asked.notified().await;
+    client.write_all(&[PREFACE, &slow].concat()).await.unwrap();
+    running.requested.notified().await;
     sleep(10 * idle).await;
-    running.let_go.notify_one();
-    let response = next_frame(&mut client, HEADERS).await.expect("the connection is still there");
+    running.release.notify_one();
+    let response = next_frame(&mut client, HEADERS).await.expect("the connection is still open");
     assert_eq!((response.stream, response.payload[0]), (1, OK));
 }

@@ -187,7 +187,7 @@ mod tests {
     use crate::tests::text;
 
     #[tokio::test]
-    async fn a_page_is_the_entries_their_number_and_perhaps_a_cursor() {
+    async fn a_page_response_contains_entries_a_count_and_an_optional_cursor() {
         let entries = [r#"{"id":"a"}"#, r#"{"id":"b"}"#].map(Into::into).into();
         let more = Page { entries, cursor: Some("next".into()) };
         let body = r#"{"entries":[{"id":"a"},{"id":"b"}],"count":2,"cursor":"next"}"#;
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_page_comes_whole() {
+    async fn a_large_page_response_is_complete_and_has_the_announced_length() {
         let entry = Bytes::from(format!("{:?}", "x".repeat(EXPORT_CHUNK_BYTES / 3)));
         let response = page_response(Page { entries: vec![entry; 10], cursor: None }, None);
         let announced = response.body().size_hint().exact().unwrap();

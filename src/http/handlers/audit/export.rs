@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn json_is_one_object_with_its_count_last() {
+    async fn a_json_export_is_one_object_that_ends_with_the_count() {
         let whole = export_text(Format::Json, chunks()).await.unwrap();
         assert_eq!(whole, r#"{"entries":[{"a":1},{"b":2},{"c":3}],"count":3}"#);
         let empty = export_text(Format::Json, vec![]).await.unwrap();
@@ -248,14 +248,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ndjson_is_one_entry_a_line() {
+    async fn an_ndjson_export_has_one_entry_per_line() {
         let whole = export_text(Format::Ndjson, chunks()).await.unwrap();
         assert_eq!(whole, "{\"a\":1}\n{\"b\":2}\n{\"c\":3}\n");
         assert_eq!(export_text(Format::Ndjson, vec![]).await.unwrap(), "");
     }
 
     #[tokio::test]
-    async fn csv_begins_with_its_header() {
+    async fn a_csv_export_begins_with_its_header_row() {
         let format = Format::Csv { escape: true, bom: false };
         let header = "id,timestamp,type,action,userId,ip,details,other\r\n";
         assert_eq!(export_text(format, vec![]).await.unwrap(), header);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_export_comes_whole_through_the_short_queue() {
+    async fn an_export_larger_than_the_stream_queue_is_complete() {
         let entry = Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES]);
         let many = 3 * STREAM_QUEUE_MAX;
         let chunks = (0..many).map(|_| Ok(vec![entry.clone()])).collect();
@@ -275,14 +275,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_export_that_fails_on_its_way_does_not_end_cleanly() {
+    async fn an_export_that_fails_midway_aborts_the_response_body() {
         let mut chunks = chunks();
         chunks.push(Err(io::Error::other("disk")));
         assert!(export_text(Format::Ndjson, chunks).await.is_err());
     }
 
     #[tokio::test]
-    async fn an_export_ends_when_its_client_is_gone() {
+    async fn an_export_stops_when_its_client_disconnects() {
         for found in [vec![], vec![Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES])]] {
             let (ended, end) = oneshot::channel();
             let endless = move || Ok(Some(found.clone()));
@@ -296,11 +296,11 @@ mod tests {
     }
 
     /// Returns the response for a client that accepts gzip. The export succeeds, or fails at its end.
-    async fn gzip_response(ends_well: bool) -> Response {
+    async fn gzip_response(succeeds: bool) -> Response {
         let export = get(move || async move {
             let body = stream::spawn_body(move |pieces| {
                 let mut chunks = chunks().into_iter().map(Some);
-                let end = if ends_well { Ok(None) } else { Err(io::Error::other("disk")) };
+                let end = if succeeds { Ok(None) } else { Err(io::Error::other("disk")) };
                 let mut end = Some(end);
                 let next = || chunks.next().map_or_else(|| end.take().unwrap(), Option::transpose);
                 write_export(Format::Ndjson, next, pieces);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn gzip_is_given_to_those_who_take_it_and_hides_no_failure() {
+    async fn an_export_is_gzipped_on_request_and_still_reports_failures() {
         let whole = gzip_response(true).await;
         assert_eq!(header(&whole, "content-encoding"), "gzip");
         assert_eq!(header(&whole, "content-type"), "application/x-ndjson");
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_name_the_format_and_the_escape() {
+    fn export_headers_state_the_format_and_csv_escaping() {
         let csv = |escape| export_response(Format::Csv { escape, bom: false }, Body::empty());
         assert_eq!(header(&csv(true), "content-type"), "text/csv; charset=utf-8; header=present");
         assert_eq!(header(&csv(true), "x-csv-escape"), "apostrophe-v1");

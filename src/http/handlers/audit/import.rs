@@ -134,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_entry_has_its_status() {
-        for (placed, status, code) in [
+    fn each_import_outcome_maps_to_its_http_status_and_code() {
+        for (outcome, status, code) in [
             (ImportStatus::Added, 200, Value::Null),
             (ImportStatus::Present, 200, Value::Null),
             (ImportStatus::Rejected(Rejection::ImportOrder), 409, "import_order".into()),
@@ -145,7 +145,7 @@ mod tests {
             (ImportStatus::Rejected(Rejection::ObjectFull), 507, "object_full".into()),
             (ImportStatus::Rejected(Rejection::ObjectsFull), 507, "objects_full".into()),
         ] {
-            let result = json!(to_import_result(placed));
+            let result = json!(to_import_result(outcome));
             assert_eq!((&result["status"], &result["code"]), (&json!(status), &code));
         }
         assert_eq!(

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_of_ours_has_its_time() {
+    fn a_timestamp_is_extracted_only_from_a_version_7_uuid() {
         assert_eq!(uuid_time_ms("01a295da-17b2-7000-8000-6b0a1ff946ed"), Some(0x01a2_95da_17b2));
         for other in ["01a295da-17b2-4000-8000-6b0a1ff946ed", "17", ""] {
             assert_eq!(uuid_time_ms(other), None, "{other}");

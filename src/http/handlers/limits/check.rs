@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_denied_check_is_a_429_with_whole_seconds_rounded_up() {
+    async fn a_denied_check_returns_429_with_retry_after_rounded_up() {
         let denied = Decision { limit_decision: denial(), ..ALLOWED };
         let response = decision_response(None, &denied, true).unwrap();
         assert_eq!(response.status(), 429);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_denial_that_waiting_cannot_end_has_no_retry_time() {
+    async fn a_permanent_denial_has_no_retry_time() {
         let limit_decision = LimitDecision { retry_ms: LimitDecision::NEVER_MS, ..denial() };
         let denied = Decision { limit_decision, ..ALLOWED };
         let response = decision_response(None, &denied, false).unwrap();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn several_limits_are_shown_by_name() {
+    async fn a_decision_lists_each_of_several_limits_by_name() {
         let limits = vec![(None, ALLOWED.limit_decision), (Some("day".to_owned()), denial())];
         let decision = Decision { limit_decision: denial(), limits, ..ALLOWED };
         let body = json!({

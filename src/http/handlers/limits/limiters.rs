@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_says_when_the_window_ends_and_what_is_left() {
+    fn limiter_status_derives_reset_time_and_remaining_requests_from_the_policy() {
         let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
         let counters = Counters(vec![LimitCounter { limit, is_guide: false, counter }]);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_is_what_stands_before_the_identifier() {
+    fn the_policy_type_is_the_object_name_without_the_identifier() {
         let namespace = tallykeep_machine::Namespace::new("n");
         let type_from_name = |name, identifier| namespace.object(name).policy_type(identifier);
         assert_eq!(type_from_name("wix:u", "u").as_deref(), Some("wix"));

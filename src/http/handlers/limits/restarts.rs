@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_policy_lists_what_cannot_go_on_with_a_count() {
+    fn a_first_policy_lists_the_limits_whose_counts_start_from_zero() {
         let limits = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
         assert_eq!(first_policy_response("web/path", &limits).from_zero, ["a=5/1h,metered"]);
         assert_eq!(
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn every_loss_of_a_count_has_to_be_confirmed() {
+    fn a_limit_change_that_discards_a_count_requires_confirmation() {
         let limits = |text: &str| -> Vec<Limit> {
             text.split_whitespace().map(|limit| limit.parse().unwrap()).collect()
         };
@@ -70,10 +70,10 @@ mod tests {
             ("1/day", "1/day,timezone=Asia/Tokyo", "1/day,timezone=Asia/Tokyo", true),
             ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket", true),
         ] {
-            let judged =
+            let check_change =
                 |is_confirmed| check_limits_change(&limits(before), &limits(after), is_confirmed);
-            assert_eq!(judged(true).unwrap().from_zero.join(" "), from_zero);
-            assert_eq!(judged(false).is_err(), needs_confirmation, "{before} to {after}");
+            assert_eq!(check_change(true).unwrap().from_zero.join(" "), from_zero);
+            assert_eq!(check_change(false).is_err(), needs_confirmation, "{before} to {after}");
         }
     }
 }

@@ -95,30 +95,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_is_over_when_it_is_revoked_or_expires() {
+    async fn a_token_becomes_invalid_when_it_is_revoked_or_expires() {
         let now = AtomicU64::new(1_000);
         let now_ms = || now.load(Ordering::Relaxed);
         let hour = Duration::from_secs(3600);
-        let (endless, ending) = (bearer(None), bearer(Some(2_000)));
-        for token in [&endless, &ending] {
+        let (endless, expiring) = (bearer(None), bearer(Some(2_000)));
+        for token in [&endless, &expiring] {
             assert!(timeout(hour, wait_until_invalid(token, now_ms)).await.is_err());
         }
         now.store(2_000, Ordering::Relaxed);
         assert!(timeout(hour, wait_until_invalid(&endless, now_ms)).await.is_err());
-        timeout(hour, wait_until_invalid(&ending, now_ms)).await.unwrap();
+        timeout(hour, wait_until_invalid(&expiring, now_ms)).await.unwrap();
         endless.revoked.cancel();
         timeout(hour, wait_until_invalid(&endless, now_ms)).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_body_keeps_its_trailers() {
+    async fn an_abortable_body_keeps_its_trailers() {
         let body = Body::from("message").with_trailers(async { Some(Ok(Default::default())) });
         let received = abort_when(Body::new(body), pending()).collect().await.unwrap();
         assert!(received.trailers().is_some());
     }
 
     #[tokio::test]
-    async fn a_body_is_whole_or_ends_in_an_error() {
+    async fn an_abortable_body_is_either_complete_or_ends_in_an_error() {
         let body = || Body::from_stream(stream::iter([Ok::<_, axum::Error>("some"), Ok("thing")]));
         let whole = to_bytes(abort_when(body(), pending()), usize::MAX).await.unwrap();
         assert_eq!(whole, "something");

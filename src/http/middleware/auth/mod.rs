@@ -545,10 +545,10 @@ mod tests {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        passes(guard, &request.body(()).unwrap()).err().map(|error| error.code.as_str())
+        authorize_request(guard, &request.body(()).unwrap()).err().map(|error| error.code.as_str())
     }
 
-    fn passes(guard: &Guard, request: &Request<()>) -> Result<Admitted> {
+    fn authorize_request(guard: &Guard, request: &Request<()>) -> Result<Admitted> {
         let target = ROUTER.find(request.method(), request.uri().path());
         guard.authorize(request, &target, SOURCE, &RequestId::new())
     }
@@ -558,20 +558,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let operator = Secret::generate(OPERATOR).unwrap();
         let guard = guard(dir.path(), Some(&[operator.sha256()])).await;
-        let some = Secret::generate("0011223344556677").unwrap();
+        let unknown = Secret::generate("0011223344556677").unwrap();
         let wrong = Secret::generate(OPERATOR).unwrap();
         for path in ["/check", "/admin/tokens", "/metrics", "/nothing", "/openapi.json"] {
             let get = |token| admit(&guard, Method::GET, path, token);
             assert_eq!(get(None), Some("unauthenticated"), "{path}");
             assert_eq!(get(Some(operator.text())), None, "{path}");
             // This node may not know the token yet.
-            assert_eq!(get(Some(some.text())), Some("no_leader"), "{path}");
+            assert_eq!(get(Some(unknown.text())), Some("no_leader"), "{path}");
             assert_eq!(get(Some(wrong.text())), Some("no_leader"), "{path}");
         }
         assert_eq!(admit(&guard, Method::GET, "/readyz", None), None);
         assert_eq!(admit(&guard, Method::GET, "/healthz", Some("anything")), None);
         assert_eq!(guard.check_ready().unwrap_err().code, Code::NoLeader);
-        // It was ready, and has lost contact since.
+        // Simulate a node that was ready, and has since lost contact with the leader.
         guard.is_current.store(true, Ordering::Relaxed);
         assert_eq!(guard.check_ready(), Ok(()));
         let known = Secret::generate("8899aabbccddeeff").unwrap();
@@ -581,7 +581,7 @@ mod tests {
         let read = || Ok::<_, ()>(vec![StoredToken { id, record }]);
         guard.table.as_ref().unwrap().replace(read).unwrap();
         for (token, read, changed) in
-            [(&known, None, Some("no_leader")), (&some, Some("no_leader"), Some("no_leader"))]
+            [(&known, None, Some("no_leader")), (&unknown, Some("no_leader"), Some("no_leader"))]
         {
             assert_eq!(admit(&guard, Method::GET, "/metrics", Some(token.text())), read);
             assert_eq!(admit(&guard, Method::POST, "/check", Some(token.text())), changed);
@@ -595,7 +595,7 @@ mod tests {
         assert_eq!(guard.check_ready(), Ok(()));
         let admit = |method: Method, path: &str| {
             let request = Request::builder().method(method).uri(path).body(()).unwrap();
-            passes(&guard, &request).unwrap().action
+            authorize_request(&guard, &request).unwrap().action
         };
         assert!(admit(Method::POST, "/check").is_none());
         assert!(admit(Method::GET, "/admin/cluster").is_none());
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_route_takes_a_restricted_token_to_the_admin_audit_log() {
+    async fn a_restricted_token_cannot_access_the_admin_audit_log() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let namespace = &guard.bindings.default_binding(Class::AuditLogger).unwrap().namespace;
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn metrics_and_backup_open_one_route_each() {
+    async fn the_metrics_and_backup_scopes_each_allow_exactly_one_route() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         for (scope, path) in [(Scopes::METRICS, "/metrics"), (Scopes::BACKUP, "/admin/backup")] {

@@ -51,40 +51,41 @@ mod tests {
 
     use super::*;
 
-    /// How many of `tries` requests are accepted at `now`.
-    fn taken(pace: &TokenLimiter, now: Instant, tries: usize) -> usize {
-        (0..tries).filter(|_| pace.try_acquire(now)).count()
+    /// Returns how many of `tries` requests are accepted at `now`.
+    fn count_accepted(limiter: &TokenLimiter, now: Instant, tries: usize) -> usize {
+        (0..tries).filter(|_| limiter.try_acquire(now)).count()
     }
 
     #[tokio::test]
-    async fn a_second_s_worth_at_once_and_then_the_rate() {
+    async fn the_token_limiter_allows_a_one_second_burst_and_then_a_steady_rate() {
         for rate in [1, 3, 50, 999, 1_000_000] {
-            let pace = TokenLimiter::new(rate);
-            let began = pace.began;
+            let limiter = TokenLimiter::new(rate);
+            let began = limiter.began;
             let rate = usize::try_from(rate).unwrap();
-            assert_eq!(taken(&pace, began, rate + 10), rate);
+            assert_eq!(count_accepted(&limiter, began, rate + 10), rate);
             // Rejected requests do not count.
             let later = began + Duration::from_secs(1);
-            assert_eq!(taken(&pace, later, rate + 10), rate, "{rate}");
+            assert_eq!(count_accepted(&limiter, later, rate + 10), rate, "{rate}");
             // Even after a long pause, only one second's worth is accepted at once.
             let later = later + Duration::from_secs(3600);
-            assert_eq!(taken(&pace, later, rate + 10), rate, "{rate}");
+            assert_eq!(count_accepted(&limiter, later, rate + 10), rate, "{rate}");
         }
-        let pace = TokenLimiter::new(10);
-        assert_eq!(taken(&pace, pace.began, 99), 10);
+        let limiter = TokenLimiter::new(10);
+        assert_eq!(count_accepted(&limiter, limiter.began, 99), 10);
         for tenth in 1..20 {
-            let then = pace.began + Duration::from_millis(100 * tenth);
-            assert_eq!(taken(&pace, then - Duration::from_millis(1), 9), 0);
-            assert_eq!(taken(&pace, then, 9), 1);
+            let then = limiter.began + Duration::from_millis(100 * tenth);
+            assert_eq!(count_accepted(&limiter, then - Duration::from_millis(1), 9), 0);
+            assert_eq!(count_accepted(&limiter, then, 9), 1);
         }
     }
 
     #[tokio::test]
-    async fn threads_share_what_there_is() {
-        let pace = TokenLimiter::new(1000);
-        let now = pace.began;
+    async fn concurrent_threads_share_one_token_rate_limit() {
+        let limiter = TokenLimiter::new(1000);
+        let now = limiter.began;
         let total: usize = std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| taken(&pace, now, 1000))).collect();
+            let threads: Vec<_> =
+                (0..4).map(|_| scope.spawn(|| count_accepted(&limiter, now, 1000))).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         });
         assert_eq!(total, 1000);

@@ -169,39 +169,39 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_comes_to_few_entries_and_hides_no_token() {
+    fn a_flood_of_rejected_logins_is_aggregated_without_hiding_known_tokens() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, None));
         reject(&logins, 2000, label(1));
-        let seen = logins.take();
-        assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 2);
-        assert_eq!(seen.iter().map(|(_, counts)| counts.invalid).sum::<u64>(), 1001);
+        let entries = logins.take();
+        assert_eq!(entries.len(), REJECTED_LOGINS_SOURCES_MAX + 2);
+        assert_eq!(entries.iter().map(|(_, counts)| counts.invalid).sum::<u64>(), 1001);
         let once = Counts { invalid: 1, ..Counts::default() };
-        assert!(seen.contains(&((label(1), Some(ip(2000))), once)));
+        assert!(entries.contains(&((label(1), Some(ip(2000))), once)));
         assert!(logins.take().is_empty());
     }
 
     #[test]
-    fn guessing_the_operators_id_gets_only_the_share_of_strangers() {
+    fn guessed_operator_tokens_are_aggregated_like_anonymous_logins() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, Some((OPERATOR.to_owned(), None))));
         let operator = Some((OPERATOR.to_owned(), Some("operator-00".to_owned())));
         reject(&logins, 2000, label(1));
         reject(&logins, 2000, operator.clone());
-        let seen = Vec::from_iter(logins.take().into_iter().map(|(subject, _)| subject));
+        let entries = Vec::from_iter(logins.take().into_iter().map(|(subject, _)| subject));
         let last = [Some((OPERATOR.to_owned(), None)), label(1), operator];
         let last = Vec::from_iter(last.into_iter().zip([None, Some(ip(2000)), Some(ip(2000))]));
-        assert_eq!(seen[REJECTED_LOGINS_SOURCES_MAX..], last[..]);
+        assert_eq!(entries[REJECTED_LOGINS_SOURCES_MAX..], last[..]);
     }
 
     #[test]
-    fn many_tokens_take_turns_and_nothing_is_lost() {
+    fn rejected_logins_of_many_tokens_are_all_logged_eventually() {
         let (logins, tokens) = (RejectedLogins::default(), 3 * REJECTED_LOGINS_ENTRIES_MAX);
         let mut written = vec![0; tokens];
         let mut write = || {
-            let seen = logins.take();
-            assert!(seen.len() <= REJECTED_LOGINS_ENTRIES_MAX);
-            for ((token, _), counts) in seen {
+            let entries = logins.take();
+            assert!(entries.len() <= REJECTED_LOGINS_ENTRIES_MAX);
+            for ((token, _), counts) in entries {
                 written[token.unwrap().0.parse::<usize>().unwrap()] += counts.invalid;
             }
             written.clone()
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_says_who_how_often_and_from_where() {
+    fn a_rejected_login_entry_contains_the_token_counts_and_address() {
         let logins = RejectedLogins::default();
         let token = Some(("00ff".to_owned(), Some("ci".to_owned())));
         for (status, items, failure) in [

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_own_hosts_are_taken() {
+    fn requests_for_a_foreign_host_are_rejected() {
         for own in [
             "127.0.0.1:7001",
             "10.1.2.3",
@@ -201,7 +201,7 @@ mod tests {
         ] {
             let rejected = Some("host_not_allowed");
             assert_eq!(rejection("/check", &[("host", foreign)]), rejected, "{foreign}");
-            // HTTP/2 has the host in the URI. A foreign one is rejected whatever `Host` says.
+            // HTTP/2 has the host in the URI. A foreign host there is rejected regardless of the `Host` header.
             let uri = format!("http://{foreign}/check");
             if !foreign.starts_with('[') {
                 assert_eq!(rejection(&uri, &[("host", "localhost")]), rejected, "{foreign}");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn with_tokens_only_posts_without_a_preflight_are_rejected() {
+    fn with_tokens_only_cross_origin_posts_without_a_preflight_are_rejected() {
         let (evil, cross) = (("origin", "https://evil.example"), ("sec-fetch-site", "cross-site"));
         let (plain, json) = (("content-type", "text/plain"), ("content-type", "application/json"));
         let cases: [(_, &[_], _); 9] = [
@@ -226,7 +226,7 @@ mod tests {
             ("GET", &[evil, cross], true),
             ("POST", &[plain], true),
             ("POST", &[("origin", "http://node:7001"), plain], true),
-            // Behind a proxy that does not pass `Host` on.
+            // The node is behind a proxy that does not forward `Host`.
             (
                 "POST",
                 &[("origin", "https://proxy.example"), ("sec-fetch-site", "same-origin")],
@@ -243,26 +243,26 @@ mod tests {
     }
 
     #[test]
-    fn only_own_pages_may_ask() {
+    fn cross_origin_browser_requests_are_rejected() {
         let host = ("host", "127.0.0.1:7001");
         let cases: [(&[(&str, &str)], bool); 14] = [
             (&[("origin", "http://127.0.0.1:7001"), ("sec-fetch-site", "same-origin")], true),
             (&[("origin", "http://127.0.0.1:7001")], true),
-            // Typed into the address bar.
+            // The user typed the URL into the address bar.
             (&[("sec-fetch-site", "none")], true),
-            // Behind a proxy that does not pass `Host` on.
+            // The node is behind a proxy that does not forward `Host`.
             (&[("origin", "https://tally.example"), ("sec-fetch-site", "same-origin")], true),
             (&[("origin", "https://evil.example"), ("sec-fetch-site", "cross-site")], false),
             (&[("origin", "https://evil.example")], false),
-            // A page that was loaded from the proxy by a foreign name.
+            // The page was loaded through the proxy under a foreign host name.
             (&[("origin", "http://evil.example"), ("sec-fetch-site", "same-origin")], false),
             (&[("origin", "null")], false),
             (&[("origin", "http://127.0.0.1:3000")], false),
             (&[("origin", "http://127.0.0.1")], false),
             (&[("origin", "http://10.0.0.1:7001")], false),
-            // Another program's page on a node's machine.
+            // The page is served by another program on a node's machine.
             (&[("origin", "http://one.example:3000")], false),
-            // An image, or another program's page on this machine.
+            // The request comes from an image tag, or from another program's page on this machine.
             (&[("sec-fetch-site", "cross-site")], false),
             (&[("sec-fetch-site", "same-site")], false),
         ];
@@ -270,7 +270,7 @@ mod tests {
             let rejected = rejection("/check", &[&[host], headers].concat());
             assert_eq!(rejected, (!passes).then_some("cross_origin"), "{headers:?}");
         }
-        // Default ports.
+        // An origin may omit the default port of its scheme.
         for origin in ["http://10.0.0.1", "https://10.0.0.1"] {
             assert_eq!(rejection("/check", &[("host", "10.0.0.1"), ("origin", origin)]), None);
         }

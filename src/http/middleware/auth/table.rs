@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_known_by_its_hash_until_it_is_over_or_gone() {
+    fn a_token_authenticates_until_it_expires_or_is_revoked() {
         let operator = Secret::generate(secret::OPERATOR).unwrap();
         let table = TokenTable::new(&[[0; 32], operator.sha256()]);
         let secret = Secret::generate(&hex::encode([1; 8])).unwrap();
@@ -264,7 +264,7 @@ mod tests {
         replace(vec![stored([1; 8], &secret, Some(100)), stored([2; 8], &operator, None)]);
         assert_eq!(find(secret.text(), 99).unwrap(), "0101010101010101");
         assert_eq!(find(secret.text(), 100), Err(AuthFailure::Expired));
-        // Another secret with the same id, then the right secret with other ids.
+        // A wrong secret with the right id is rejected, and so is the right secret with a wrong id.
         let other = Secret::generate(&hex::encode([1; 8])).unwrap();
         assert_eq!(find(other.text(), 0), Err(AuthFailure::Invalid));
         let digits = secret.text().rsplit_once('_').unwrap().1;
@@ -281,7 +281,10 @@ mod tests {
         let header = headers(&[&format!("Bearer {}", secret.text())]);
         let found = table.find(&header, || 0).unwrap();
         replace(vec![stored([1; 8], &secret, Some(100))]);
-        assert!(found.revoked.cancelled().now_or_never().is_none(), "another one went");
+        assert!(
+            found.revoked.cancelled().now_or_never().is_none(),
+            "only another token was revoked"
+        );
         replace(Vec::new());
         assert!(found.revoked.cancelled().now_or_never().is_some());
         assert_eq!(find(secret.text(), 0), Err(AuthFailure::Invalid));
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_token_has_taken_outlives_changes_of_others() {
+    fn the_rate_limit_state_of_a_token_survives_changes_to_other_tokens() {
         let table = TokenTable::new(&[]);
         let secret = Secret::generate(&hex::encode([1; 8])).unwrap();
         let header = headers(&[&format!("Bearer {}", secret.text())]);
@@ -304,9 +307,13 @@ mod tests {
         assert_eq!(take(), Ok(()));
         let other = Secret::generate(&hex::encode([2; 8])).unwrap();
         replace(vec![limited(Some(1)), stored([2; 8], &other, None)]);
-        assert_eq!(take(), Err(1), "the same token");
+        assert_eq!(take(), Err(1), "an unchanged token keeps its limiter");
         replace(vec![limited(Some(2))]);
-        assert_eq!((take(), take(), take()), (Ok(()), Ok(()), Err(2)), "another rate");
+        assert_eq!(
+            (take(), take(), take()),
+            (Ok(()), Ok(()), Err(2)),
+            "a new rate resets the limiter"
+        );
         replace(vec![limited(None)]);
         for _ in 0..100 {
             assert_eq!(take(), Ok(()));
@@ -314,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_use_is_due_once_a_day_until_it_is_recorded() {
+    fn token_usage_is_reported_once_a_day_and_retried_until_recorded() {
         let (table, id) = (TokenTable::new(&[]), TokenId([1; 8]));
         let secret = Secret::generate(&hex::encode(id.0)).unwrap();
         let all = vec![stored(id.0, &secret, None), stored([2; 8], &secret, None)];
@@ -335,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_ids_of_present_and_former_tokens_are_known() {
+    fn only_current_and_removed_token_ids_get_a_login_label() {
         let table = TokenTable::new(&[]);
         let secret = Secret::generate(&hex::encode([0xaa; 8])).unwrap();
         table.replace(|| Ok::<_, Infallible>(vec![stored([0xaa; 8], &secret, None)])).unwrap();
@@ -350,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_in_one_header_of_its_form() {
+    fn authentication_requires_exactly_one_well_formed_bearer_header() {
         let operator = Secret::generate(secret::OPERATOR).unwrap();
         let table = TokenTable::new(&[operator.sha256()]);
         let find = |values: &[&str]| id(table.find(&headers(values), || 0));

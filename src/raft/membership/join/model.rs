@@ -1,11 +1,11 @@
-//! Three nodes with the real [`Join`] and a small Raft, in every order of their steps and faults, for the model checker
+//! Checks three nodes that run the real [`Join`] and a simplified Raft, in every order of steps and faults, with
 //! [Stateright](https://www.stateright.rs).
 //!
-//! Any peer may be silent in any round, and a founding node gets its replies at different moments. A vote or an
+//! Any peer may fail to reply in any round, and a founding node gets its replies at different moments. A vote or an
 //! acknowledgement reaches the candidate or the leader immediately, but is counted in a later step, so its sender may
 //! have lost its disk by then.
 //!
-//! Not in the model: second processes, backups (see `tests.rs`), changes of the members, and snapshots.
+//! The model omits duplicate processes and backups (see `tests.rs`), membership changes, and snapshots.
 
 use std::sync::LazyLock;
 
@@ -20,36 +20,36 @@ static MEMBERS: LazyLock<Members> = LazyLock::new(|| {
     Members::all_voters(&NODES.map(|id| (id as u64, NodeAddress::default())).into())
 });
 
-/// The first state, and the bounds of a search.
+/// The initial state and the bounds of a model-checking run.
 #[derive(Clone, Copy, Default)]
 struct Scenario {
     /// Whether all data directories are initially empty. Otherwise node 0 leads in term 1.
     is_new: bool,
-    /// What may happen to one disk, once.
+    /// The fault that may affect one node's disk, at most once.
     fault: DiskFault,
     crashes_max: u8,
     terms_max: u8,
     /// Maximum number of entries in a log.
     entries_max: usize,
-    planted: Option<Planted>,
+    planted: Option<PlantedBug>,
 }
 
 #[derive(Clone, Copy, Default)]
 enum DiskFault {
     #[default]
     Wiped,
-    /// It is as it was in the first state, and the peers remember more: see "Best effort" in the protocol's page.
+    /// The disk reverts to its initial state, while the peers remember a later watermark for it.
     OldCopy,
 }
 
-/// Mistakes that the search must find.
+/// Deliberate bugs that the model checker must find.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Planted {
-    /// A leader grants without a round with a majority.
+enum PlantedBug {
+    /// A leader grants a rejoin without confirming its leadership with a majority.
     GrantWithoutMajority,
-    /// A grant has the leader's commit index, and not its last one.
+    /// A grant contains the leader's commit index instead of its last log index.
     GrantOfCommitIndex,
-    /// Peers remember nothing.
+    /// Peers do not record the faulty node's watermark.
     NoMemory,
 }
 
@@ -69,7 +69,7 @@ struct Node {
     disk: Disk,
     join: Join,
     /// The first peer's reply, in the middle of a round.
-    asked: Option<PeerReply>,
+    early_reply: Option<PeerReply>,
     role: Role,
     committed: usize,
 }
@@ -80,7 +80,7 @@ enum Role {
     Candidate {
         has_majority: bool,
     },
-    /// With the length of the longest log that a follower has acknowledged.
+    /// `acknowledged` is the length of the longest log that a follower has acknowledged.
     Leader {
         acknowledged: usize,
     },
@@ -93,7 +93,7 @@ struct World {
     /// The node whose disk has had the fault.
     faulty: Option<usize>,
     /// The terms that have had a leader, as bits.
-    led: u8,
+    terms_with_leader: u8,
     /// The cluster that has had a leader.
     cluster: Option<Incarnation>,
     committed: Vec<u8>,
@@ -105,12 +105,12 @@ enum Step {
     Crash(usize),
     DiskFault(usize),
     /// A founding node gets its first peer's reply ahead of the rest of the round.
-    AskFirst(usize),
-    Ask {
+    QueryFirstPeer(usize),
+    QueryPeers {
         node: usize,
         replying: [bool; 2],
     },
-    AskLeader {
+    RequestGrant {
         node: usize,
         leader: Option<usize>,
     },
@@ -149,10 +149,10 @@ impl Disk {
 impl Node {
     fn start(id: usize, disk: Disk) -> Self {
         let join = Join::new(id as u64, disk.record.clone(), disk.watermark());
-        Self { disk, join, asked: None, role: Role::Follower, committed: 0 }
+        Self { disk, join, early_reply: None, role: Role::Follower, committed: 0 }
     }
 
-    /// As `Gate::step`.
+    /// Applies an event and persists the resulting record, like `Gate::step`.
     fn step(&mut self, event: Event) {
         (self.join, _) = self.join.step(event);
         self.disk.record = self.join.record.clone();
@@ -172,7 +172,7 @@ impl Node {
         matches!(self.role, Role::Leader { .. })
     }
 
-    /// Whether it would acknowledge a heartbeat of `leader`.
+    /// Returns whether this node would acknowledge a heartbeat of `leader`.
     fn follows(&self, leader: &Node) -> bool {
         let term = leader.disk.term;
         self.reaches(leader) && self.join.may_follow(term.into()) && self.disk.term <= term
@@ -203,13 +203,13 @@ impl World {
 }
 
 impl Scenario {
-    fn first(&self) -> World {
+    fn initial_state(&self) -> World {
         let nodes = NODES.map(|id| Node::start(id, Disk::empty(1 << id)));
         let mut world = World {
             nodes,
             crashes: 0,
             faulty: None,
-            led: 0,
+            terms_with_leader: 0,
             cluster: None,
             committed: Vec::new(),
             violation: None,
@@ -220,16 +220,16 @@ impl Scenario {
         world
     }
 
-    /// Lets the nodes go on without faults. Returns whether all of them then vote, and have the leader's log.
+    /// Runs the nodes without faults. Returns whether all of them then vote, and have the leader's log.
     fn heal(&self, world: &mut World) -> bool {
-        // The terms of this run are not part of the search.
+        // Recovery may need more terms and entries than the bounds of the search allow.
         let unbounded = Self { terms_max: 7, entries_max: usize::MAX, ..*self };
         let take = |world: &mut World, step| unbounded.take(world, step).is_some();
         for _ in 0..12 {
             for node in NODES {
                 let leader = NODES.into_iter().find(|id| world.nodes[*id].is_leader());
-                let ask = Step::Ask { node, replying: [true; 2] };
-                for step in [ask, Step::AskLeader { node, leader }, Step::CatchUp(node)] {
+                let query = Step::QueryPeers { node, replying: [true; 2] };
+                for step in [query, Step::RequestGrant { node, leader }, Step::CatchUp(node)] {
                     take(world, step);
                 }
             }
@@ -257,18 +257,19 @@ impl Scenario {
                 take(world, Step::Replicate { leader, follower, is_whole: true });
                 take(world, Step::Commit(leader));
             }
-            let is_level = |node: &Node| node.join.may_vote() && node.disk.log == world.committed;
-            if !world.committed.is_empty() && world.nodes.iter().all(is_level) {
+            let is_up_to_date =
+                |node: &Node| node.join.may_vote() && node.disk.log == world.committed;
+            if !world.committed.is_empty() && world.nodes.iter().all(is_up_to_date) {
                 return true;
             }
         }
         false
     }
 
-    /// Makes a step. Returns `None`, and changes nothing, if it is not possible.
+    /// Applies a step. Returns `None`, and changes nothing, if it is not possible.
     fn take(&self, world: &mut World, step: Step) -> Option<()> {
         let nodes = &mut world.nodes;
-        let only_if = |is_so: bool| is_so.then_some(());
+        let only_if = |condition: bool| condition.then_some(());
         match step {
             Step::Crash(node) => {
                 only_if(world.crashes < self.crashes_max)?;
@@ -276,37 +277,39 @@ impl Scenario {
                 nodes[node] = Node::start(node, nodes[node].disk.clone());
             }
             Step::DiskFault(node) => {
-                // Nodes 1 and 2 are alike at first.
+                // Nodes 1 and 2 are initially symmetric, so faults of node 2 need not be explored.
                 only_if(world.faulty.is_none() && node < 2)?;
                 let disk = match self.fault {
                     DiskFault::Wiped => Disk::empty(1 << NODES.len()),
-                    DiskFault::OldCopy => self.first().nodes[node].disk.clone(),
+                    DiskFault::OldCopy => self.initial_state().nodes[node].disk.clone(),
                 };
-                let had = nodes[node].disk.watermark();
+                let previous = nodes[node].disk.watermark();
                 if let DiskFault::OldCopy = self.fault {
-                    only_if(had.is_ahead_of(&disk.watermark()))?;
-                    if self.planted != Some(Planted::NoMemory) {
-                        peers(node).into_iter().for_each(|peer| nodes[peer].disk.memory = had);
+                    only_if(previous.is_ahead_of(&disk.watermark()))?;
+                    if self.planted != Some(PlantedBug::NoMemory) {
+                        peers(node).into_iter().for_each(|peer| nodes[peer].disk.memory = previous);
                     }
                 }
                 world.faulty = Some(node);
                 nodes[node] = Node::start(node, disk);
             }
-            Step::AskFirst(node) => {
+            Step::QueryFirstPeer(node) => {
                 let is_founding = matches!(nodes[node].join.phase, Phase::Founding { .. });
-                only_if(is_founding && nodes[node].asked.is_none())?;
-                world.nodes[node].asked = Some(world.reply(node, peers(node)[0])?);
+                only_if(is_founding && nodes[node].early_reply.is_none())?;
+                world.nodes[node].early_reply = Some(world.reply(node, peers(node)[0])?);
             }
-            Step::Ask { node, replying } => {
+            Step::QueryPeers { node, replying } => {
                 only_if(nodes[node].join.next_action() == Action::QueryPeers)?;
-                let earlier = nodes[node].asked.take();
-                let asked = peers(node).into_iter().zip(replying).filter(|(_, replies)| *replies);
-                let replies = asked.filter_map(|(id, _)| Some((id as u64, world.reply(node, id)?)));
+                let earlier = nodes[node].early_reply.take();
+                let responders =
+                    peers(node).into_iter().zip(replying).filter(|(_, replies)| *replies);
+                let replies =
+                    responders.filter_map(|(id, _)| Some((id as u64, world.reply(node, id)?)));
                 let mut replies: BTreeMap<u64, PeerReply> = replies.collect();
                 replies.extend(earlier.map(|reply| (peers(node)[0] as u64, reply)));
                 world.nodes[node].on_replies(&replies);
             }
-            Step::AskLeader { node, leader } => {
+            Step::RequestGrant { node, leader } => {
                 only_if(nodes[node].join.next_action() == Action::RequestGrant)?;
                 let grant = leader.and_then(|leader| self.grant(nodes, leader));
                 nodes[node].step(Event::Granted(grant));
@@ -346,10 +349,11 @@ impl Scenario {
                 node.disk.log.push(term);
                 if world.cluster.is_some() && world.cluster != incarnation {
                     world.violation = Some(ONE_CLUSTER);
-                } else if world.led & 1 << term != 0 {
+                } else if world.terms_with_leader & 1 << term != 0 {
                     world.violation = Some(ONE_LEADER);
                 }
-                (world.cluster, world.led) = (incarnation, world.led | 1 << term);
+                (world.cluster, world.terms_with_leader) =
+                    (incarnation, world.terms_with_leader | 1 << term);
             }
             Step::Propose(node) => {
                 let node = &mut nodes[node];
@@ -386,13 +390,13 @@ impl Scenario {
         Some(())
     }
 
-    /// As `Inner::grant_rejoin`.
+    /// Returns the rejoin grant that node `id` would issue, like `Inner::grant_rejoin`.
     fn grant(&self, nodes: &[Node; 3], id: usize) -> Option<Grant> {
         let leader = &nodes[id];
         let has_majority = peers(id).into_iter().any(|peer| nodes[peer].follows(leader))
-            || self.planted == Some(Planted::GrantWithoutMajority);
+            || self.planted == Some(PlantedBug::GrantWithoutMajority);
         let index = match self.planted {
-            Some(Planted::GrantOfCommitIndex) => leader.committed,
+            Some(PlantedBug::GrantOfCommitIndex) => leader.committed,
             _ => leader.disk.log.len(),
         };
         (leader.is_leader() && has_majority).then(|| Grant {
@@ -407,27 +411,27 @@ const ONE_CLUSTER: &str = "only one cluster ever has a leader";
 const ONE_LEADER: &str = "a term has one leader";
 const NOTHING_LOST: &str = "a committed entry is never replaced";
 const HEALS: &str = "without further faults, all nodes vote again and have all entries";
-const REJOINS: &str = "the node with the faulty disk comes to lead";
+const REJOINS: &str = "the node with the faulty disk becomes the leader";
 
 impl Model for Scenario {
     type State = World;
     type Action = Step;
 
     fn init_states(&self) -> Vec<World> {
-        vec![self.first()]
+        vec![self.initial_state()]
     }
 
     fn actions(&self, _: &World, steps: &mut Vec<Step>) {
         for node in NODES {
             steps.extend([Step::Crash(node), Step::DiskFault(node), Step::CatchUp(node)]);
             let replying = [[true, true], [true, false], [false, true], [false, false]];
-            steps.extend(replying.map(|replying| Step::Ask { node, replying }));
-            steps.push(Step::AskFirst(node));
+            steps.extend(replying.map(|replying| Step::QueryPeers { node, replying }));
+            steps.push(Step::QueryFirstPeer(node));
             steps.extend(
                 [Step::Campaign, Step::Lead, Step::Propose, Step::Commit].map(|it| it(node)),
             );
             for peer in peers(node) {
-                steps.push(Step::AskLeader { node, leader: Some(peer) });
+                steps.push(Step::RequestGrant { node, leader: Some(peer) });
                 steps.push(Step::Vote { candidate: node, voter: peer });
                 let replicate =
                     |is_whole| Step::Replicate { leader: node, follower: peer, is_whole };
@@ -475,20 +479,20 @@ fn running() -> Scenario {
 }
 
 #[test]
-fn a_lost_disk_in_a_running_cluster() {
+fn rejoining_with_a_wiped_disk_preserves_raft_safety() {
     check(running());
     check(Scenario { crashes_max: 1, terms_max: 2, ..running() });
 }
 
 #[test]
-fn an_old_disk_in_a_running_cluster() {
+fn rejoining_with_a_stale_disk_preserves_raft_safety() {
     let old = Scenario { fault: DiskFault::OldCopy, ..running() };
     check(old);
     check(Scenario { crashes_max: 1, terms_max: 2, ..old });
 }
 
 #[test]
-fn a_lost_disk_while_a_cluster_begins() {
+fn losing_a_disk_during_bootstrap_preserves_raft_safety() {
     check(Scenario {
         is_new: true,
         crashes_max: 1,
@@ -499,11 +503,11 @@ fn a_lost_disk_while_a_cluster_begins() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn the_model_checker_finds_planted_join_bugs() {
     for (planted, fault) in [
-        (Planted::GrantWithoutMajority, DiskFault::Wiped),
-        (Planted::GrantOfCommitIndex, DiskFault::Wiped),
-        (Planted::NoMemory, DiskFault::OldCopy),
+        (PlantedBug::GrantWithoutMajority, DiskFault::Wiped),
+        (PlantedBug::GrantOfCommitIndex, DiskFault::Wiped),
+        (PlantedBug::NoMemory, DiskFault::OldCopy),
     ] {
         let scenario = Scenario { planted: Some(planted), fault, ..running() };
         let found = HasDiscoveries::AnyOf([ONE_LEADER, NOTHING_LOST].into());

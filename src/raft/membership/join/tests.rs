@@ -1,4 +1,4 @@
-//! The transitions that `model.rs` does not reach: backups, other lists of nodes, and second processes.
+//! Tests the transitions that `model.rs` does not reach: restores, mismatched member lists, and duplicate processes.
 
 use super::*;
 use crate::types::NodeAddress;
@@ -7,7 +7,7 @@ fn members(ids: &[u64]) -> Members {
     Members::all_voters(&ids.iter().map(|id| (*id, NodeAddress::default())).collect())
 }
 
-/// Node 1 at its start.
+/// Returns the join state of node 1 just after startup.
 fn node(state: JoinState, restored: Option<&str>) -> Join {
     let restored = restored.map(str::to_owned);
     let record =
@@ -22,24 +22,25 @@ fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, PeerReply) {
 }
 
 /// Returns the state after `rounds` rounds with these replies, and the last notice.
-fn after(join: &Join, rounds: usize, replies: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
+fn run_rounds(join: &Join, rounds: usize, replies: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
     let (members, replies) = (&members(&[1, 2, 3]), &replies.iter().cloned().collect());
     let round = Event::Replied(Round { members, listed: members, replies });
     (0..rounds).fold((join.clone(), None), |(join, _), _| join.step(round))
 }
 
 fn member() -> Join {
-    let (join, _) = after(&node(JoinState::Member, None), 4, &[peer(2, JoinState::Member, None)]);
+    let (join, _) =
+        run_rounds(&node(JoinState::Member, None), 4, &[peer(2, JoinState::Member, None)]);
     assert!(join.may_vote());
     join
 }
 
 #[test]
-fn a_restored_cluster_begins_when_all_are_of_one_backup_and_one_list() {
+fn a_restored_cluster_forms_only_if_all_nodes_share_the_backup_and_member_list() {
     let own = node(JoinState::New, Some("a"));
     let same = |id| peer(id, JoinState::New, Some("a"));
-    assert_eq!(after(&own, 2, &[same(2), same(3)]).1, Some(Notice::Founded));
-    assert_eq!(after(&own, 9, &[same(2)]), (own.clone(), Some(Notice::WaitsForAll)));
+    assert_eq!(run_rounds(&own, 2, &[same(2), same(3)]).1, Some(Notice::Founded));
+    assert_eq!(run_rounds(&own, 9, &[same(2)]), (own.clone(), Some(Notice::WaitsForAll)));
     let other_list = (3, PeerReply { has_same_members: false, ..same(3).1 });
     for (third, why) in [
         (peer(3, JoinState::New, None), Mismatch::NotRestored),
@@ -48,26 +49,26 @@ fn a_restored_cluster_begins_when_all_are_of_one_backup_and_one_list() {
         (other_list, Mismatch::OtherMembers),
     ] {
         let waits = Some(Notice::WaitsForPeer { peer: 3, why });
-        assert_eq!(after(&own, 9, &[same(2), third]), (own.clone(), waits));
+        assert_eq!(run_rounds(&own, 9, &[same(2), third]), (own.clone(), waits));
     }
     let waits = Some(Notice::WaitsForPeer { peer: 2, why: Mismatch::Restored });
-    assert_eq!(after(&node(JoinState::New, None), 9, &[same(2), same(3)]).1, waits);
+    assert_eq!(run_rounds(&node(JoinState::New, None), 9, &[same(2), same(3)]).1, waits);
 }
 
 #[test]
 fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
     let (own, begun) = (node(JoinState::New, Some("a")), peer(2, JoinState::Member, Some("a")));
-    let (late, _) = after(&own, 1, std::slice::from_ref(&begun));
+    let (late, _) = run_rounds(&own, 1, std::slice::from_ref(&begun));
     assert_eq!(late.record.state, JoinState::Rejoining);
     for backup in [None, Some("b")] {
-        let (join, _) = after(&own, 1, &[begun.clone(), peer(3, JoinState::Member, backup)]);
+        let (join, _) = run_rounds(&own, 1, &[begun.clone(), peer(3, JoinState::Member, backup)]);
         assert_eq!(join.next_action(), Action::Exit(ExitReason::OtherCluster { peer: 3 }));
         assert_eq!(join.record, own.record);
     }
 }
 
 #[test]
-fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alone() {
+fn a_sole_voter_waits_for_the_configured_nodes_unless_an_operator_removed_them() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
     let (listed, replies) = (&Members::all_voters(&members.nodes), &BTreeMap::new());
     let round = Event::Replied(Round { members, listed, replies });
@@ -78,42 +79,42 @@ fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alo
 }
 
 #[test]
-fn a_peer_with_another_history_is_neither_believed_nor_counted() {
+fn a_diverged_peer_is_ignored_for_stale_data_detection_and_quorum() {
     let watermark = DurableWatermark { starts: 7, term: 9, committed: 99 };
     let memory = PeerRecord { watermark, start: 7, ..PeerRecord::default() };
     let other = (3, PeerReply { memory, differs: true, ..peer(3, JoinState::Member, None).1 });
     let own = node(JoinState::Member, None);
-    assert_eq!(after(&own, 9, std::slice::from_ref(&other)).1, Some(Notice::WaitsForMajority));
-    let (join, _) = after(&own, 9, &[peer(2, JoinState::Member, None), other]);
+    assert_eq!(run_rounds(&own, 9, std::slice::from_ref(&other)).1, Some(Notice::WaitsForMajority));
+    let (join, _) = run_rounds(&own, 9, &[peer(2, JoinState::Member, None), other]);
     assert!(join.may_vote());
-    assert_eq!(join.start, Some(8), "that peer would refuse a smaller number");
+    assert_eq!(join.start, Some(8), "that peer would reject a lower start count");
 }
 
 #[test]
-fn a_process_waits_while_an_earlier_one_may_run_and_catches_up_if_it_did() {
+fn a_process_waits_while_its_predecessor_may_run_and_rejoins_if_it_did() {
     let with = |memory| [(2, PeerReply { memory, ..peer(2, JoinState::Member, None).1 })];
     let own = node(JoinState::Member, None);
     let unsure = with(PeerRecord { may_run_twice: true, ..PeerRecord::default() });
-    assert_eq!(after(&own, 9, &unsure).0, own);
+    assert_eq!(run_rounds(&own, 9, &unsure).0, own);
     let (join, _) =
-        after(&own, 1, &with(PeerRecord { displaced: Some(4), ..PeerRecord::default() }));
+        run_rounds(&own, 1, &with(PeerRecord { displaced: Some(4), ..PeerRecord::default() }));
     assert_eq!(join.record.state, JoinState::Rejoining);
     assert!(
-        after(&own, 9, &with(PeerRecord { displaced: Some(3), ..PeerRecord::default() }))
+        run_rounds(&own, 9, &with(PeerRecord { displaced: Some(3), ..PeerRecord::default() }))
             .0
             .may_vote()
     );
 }
 
 #[test]
-fn only_a_second_running_process_needs_a_person() {
+fn a_rejected_process_is_superseded_only_if_a_later_one_is_running() {
     let rejected = |join: &Join, is_running, has_majority| {
         join.step(Event::Rejected { start: 8, is_running, has_majority }).0
     };
     let superseded = rejected(&member(), true, true);
     assert_eq!(superseded.next_action(), Action::Exit(ExitReason::Superseded));
     assert_eq!(superseded.record.state, JoinState::Rejoining);
-    assert_eq!(superseded.step(Event::CaughtUp).0, superseded, "it does not come back");
+    assert_eq!(superseded.step(Event::CaughtUp).0, superseded, "the exit is final");
 
     let outdated = rejected(&member(), false, false);
     assert_eq!(outdated.next_action(), Action::Exit(ExitReason::Outdated));
@@ -124,7 +125,7 @@ fn only_a_second_running_process_needs_a_person() {
     assert_eq!((current.start, current.record.starts), (Some(9), 9));
 
     let (claimed, _) =
-        after(&node(JoinState::Member, None), 3, &[peer(2, JoinState::Member, None)]);
+        run_rounds(&node(JoinState::Member, None), 3, &[peer(2, JoinState::Member, None)]);
     let old = rejected(&claimed, false, false);
     assert_eq!((old.record.state, old.start), (JoinState::Rejoining, Some(9)));
     assert_eq!(old.next_action(), Action::QueryPeers);

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn data_of_an_earlier_start_or_with_less_of_the_same_is_old() {
+    fn stale_watermark_is_detected() {
         let known = watermark(3, 7, 100);
         for old in [watermark(2, 9, 900), watermark(3, 6, 100), watermark(3, 7, 99)] {
             assert!(known.is_ahead_of(&old), "{old:?}");
@@ -151,13 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_never_shrinks_within_a_start() {
+    fn a_merged_watermark_never_decreases_within_one_process_start() {
         let mut known = watermark(3, 7, 100);
         known.merge(&watermark(3, 8, 50));
         assert_eq!(known, watermark(3, 8, 100));
         known.merge(&watermark(2, 9, 900));
-        assert_eq!(known, watermark(3, 8, 100), "an old copy says nothing new");
+        assert_eq!(known, watermark(3, 8, 100), "an earlier start is ignored");
         known.merge(&watermark(4, 8, 60));
-        assert_eq!(known, watermark(4, 8, 60), "it began anew");
+        assert_eq!(known, watermark(4, 8, 60), "a later start replaces the watermark");
     }
 }

@@ -13,7 +13,7 @@ use tallykeep_tls::Expiry;
 use super::*;
 
 const DAY_MS: u64 = 86_400_000;
-/// 2027-01-01
+/// The current time in these tests: 2027-01-01T00:00:00Z.
 const NOW_MS: u64 = 1_798_761_600_000;
 
 /// Everything that node 1, the leader of three, has observed.
@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A healthy cluster. Each value is at its threshold.
+    /// Returns a healthy cluster in which each value is just within its warning threshold.
     fn healthy() -> Self {
         let node = |id: u64| {
             json!({"id": id, "voter": true, "http": "", "peer": format!("n{id}:7101"), "ready": true,
@@ -93,7 +93,7 @@ impl Fixture {
 
 type Cause = fn(&mut Fixture);
 
-/// A cause, and the one finding that follows: its kind, its node, and a part of its message.
+/// Each case has a fault to inject, and the kind, node and message fragment of the expected finding.
 #[rustfmt::skip]
 const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.own.not_ready = Some("why".into()), NotReady, Some(1), "(why)"),
@@ -138,13 +138,13 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
 ];
 
 #[test]
-fn each_cause_has_exactly_one_finding() {
-    // It never comes alone, and has its own test.
+fn each_fault_produces_exactly_one_health_finding() {
+    // `NoLeader` always occurs together with another finding, so it has a separate test.
     let mut tested = BTreeSet::from([NoLeader.code()]);
     for (cause, kind, node, part) in CASES {
-        let mut seen = Fixture::healthy();
-        cause(&mut seen);
-        let findings = rules::evaluate(&seen.cluster, &seen.own);
+        let mut fixture = Fixture::healthy();
+        cause(&mut fixture);
+        let findings = rules::evaluate(&fixture.cluster, &fixture.own);
         let [finding] = &findings[..] else { panic!("{kind:?}: {findings:?}") };
         assert_eq!((finding.kind.as_str(), finding.node), (kind.code(), *node));
         assert!(finding.message.contains(part), "{finding:?}");
@@ -154,29 +154,29 @@ fn each_cause_has_exactly_one_finding() {
 }
 
 #[test]
-fn routine_events_have_no_finding() {
-    let mut seen = Fixture::healthy();
-    seen.cluster.view.leader = None;
-    seen.backups().newest_time = None;
-    // Another node reaches the witness.
-    seen.fail_witness(WitnessFailure::Unavailable);
-    assert_eq!(seen.kinds(), [""; 0]);
+fn routine_events_produce_no_health_finding() {
+    let mut fixture = Fixture::healthy();
+    fixture.cluster.view.leader = None;
+    fixture.backups().newest_time = None;
+    // This node cannot reach the witness, but another node can.
+    fixture.fail_witness(WitnessFailure::Unavailable);
+    assert_eq!(fixture.kinds(), [""; 0]);
 }
 
 #[test]
-fn a_node_that_is_cut_off_reports_nothing_from_its_old_state() {
-    let mut seen = Fixture::healthy();
-    (seen.own.not_ready, seen.own.reaches_majority) = (Some("why".into()), false);
-    seen.own.clock.majority_time = None;
-    seen.own.witnesses[0].1 *= 2;
-    assert_eq!(seen.kinds(), ["no_leader", "not_ready"]);
-    seen.cluster.view.removed = true;
-    assert_eq!(seen.kinds(), ["not_ready"]);
+fn a_partitioned_node_reports_no_findings_from_stale_state() {
+    let mut fixture = Fixture::healthy();
+    (fixture.own.not_ready, fixture.own.reaches_majority) = (Some("why".into()), false);
+    fixture.own.clock.majority_time = None;
+    fixture.own.witnesses[0].1 *= 2;
+    assert_eq!(fixture.kinds(), ["no_leader", "not_ready"]);
+    fixture.cluster.view.removed = true;
+    assert_eq!(fixture.kinds(), ["not_ready"]);
 }
 
 #[test]
-fn a_failing_first_backup_is_a_problem() {
-    let mut seen = Fixture::healthy();
-    (seen.backups().newest_time, seen.backups().error) = (None, Some("why".into()));
-    assert_eq!(seen.kinds(), ["backup_old", "backup_fails"]);
+fn a_failing_first_backup_is_reported_as_overdue_and_failing() {
+    let mut fixture = Fixture::healthy();
+    (fixture.backups().newest_time, fixture.backups().error) = (None, Some("why".into()));
+    assert_eq!(fixture.kinds(), ["backup_old", "backup_fails"]);
 }

@@ -128,8 +128,8 @@ mod tests {
     }
 
     #[test]
-    fn patterns_have_stars() {
-        for (pattern, text, is_so) in [
+    fn a_star_in_a_glob_matches_any_substring() {
+        for (pattern, text, expected) in [
             ("wix:*", "wix:u", true),
             ("wix:*", "wix:", true),
             ("wix:*", "gamma:wix:", false),
@@ -143,15 +143,15 @@ mod tests {
             ("*é*", "日é本", true),
             ("*:1", "::1", true),
         ] {
-            assert_eq!(matches_glob(pattern, text), is_so, "{pattern} {text}");
+            assert_eq!(matches_glob(pattern, text), expected, "{pattern} {text}");
         }
     }
 
     #[test]
-    fn all_conditions_must_match() {
-        let takes = |query: &str, event: &TailedRequest| parse(query).unwrap().accepts(event);
+    fn a_tail_filter_requires_all_its_conditions_to_match() {
+        let matches = |query: &str, event: &TailedRequest| parse(query).unwrap().accepts(event);
         let denied = event("B", Some("wix:u"), 429);
-        for (query, is_so) in [
+        for (query, expected) in [
             ("", true),
             ("binding=B&name=wix:*&status=429&endpoint=/check", true),
             ("status=200,4xx", true),
@@ -161,11 +161,11 @@ mod tests {
             ("endpoint=/log", false),
             ("wouldDeny=true", false),
         ] {
-            assert_eq!(takes(query, &denied), is_so, "{query}");
+            assert_eq!(matches(query, &denied), expected, "{query}");
         }
         let trial = TailedRequest { would_deny: true, ..event("B", None, 200) };
-        assert!(takes("wouldDeny=true", &trial) && takes("", &trial));
-        assert!(!takes("name=*", &event("B", None, 200)), "without a name");
+        assert!(matches("wouldDeny=true", &trial) && matches("", &trial));
+        assert!(!matches("name=*", &event("B", None, 200)), "an unnamed object matches no pattern");
         for query in [
             "status=abc",
             "status=600",
@@ -184,11 +184,11 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_is_spread_evenly() {
+    fn tail_sampling_selects_requests_at_even_intervals() {
         let mut filter = parse("sample=0.25").unwrap();
         let event = event("B", None, 200);
-        let taken: Vec<bool> = (0..12).map(|_| filter.accepts(&event)).collect();
-        assert_eq!(taken.iter().filter(|taken| **taken).count(), 3);
-        assert!(taken.chunks(4).all(|four| four.iter().filter(|taken| **taken).count() == 1));
+        let sampled: Vec<bool> = (0..12).map(|_| filter.accepts(&event)).collect();
+        assert_eq!(sampled.iter().filter(|sampled| **sampled).count(), 3);
+        assert!(sampled.chunks(4).all(|four| four.iter().filter(|sampled| **sampled).count() == 1));
     }
 }

@@ -14,14 +14,14 @@ fn descriptor(entries: &[(&str, &str)]) -> Descriptor {
     Descriptor { entries: entries.iter().map(entry).collect(), ..Descriptor::default() }
 }
 
-/// A message as gRPC frames it: not compressed, with its length.
+/// Encodes a message as an uncompressed, length-prefixed gRPC frame.
 fn grpc_frame(message: &impl Message) -> Vec<u8> {
     let length = u32::try_from(message.encoded_len()).unwrap();
     [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()].concat()
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_rejected() {
+async fn envoy_service_is_unavailable_without_a_leader_and_rejects_malformed_messages() {
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
     let limit = Limit { requests_per_unit: 1, unit: Unit::Second as i32, name: String::new() };
     let limited = Descriptor { limit: Some(limit.clone()), ..descriptor(&[("a", "b")]) };
@@ -36,7 +36,7 @@ async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_rejected(
         (grpc_frame(&RateLimitRequest::default()), "3"),
         (vec![0, 0, 0, 0, 1, 0xff], "13"),
     ];
-    // Side by side, because some wait for a leader until their deadline.
+    // The requests run concurrently, because some wait for a leader until their deadline.
     let responses = cases.map(|(body, status)| async move {
         (send_request(Method::POST, path, body).await, status)
     });
