@@ -14,7 +14,7 @@ use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
 use regex_lite::Regex;
 use tempfile::TempDir;
 
-use crate::support::Ports;
+use crate::support::{Ports, small_log_variable};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The ports that `cluster/node*.toml` configures.
@@ -190,6 +190,7 @@ impl GuideShell {
             // A binary that links RocksDB dynamically needs `LD_LIBRARY_PATH`.
             .envs(env::vars().filter(|(name, _)| name == "PATH" || name == "LD_LIBRARY_PATH"))
             .env("HOME", self.home.path())
+            .envs([small_log_variable()])
             .env("TALLYKEEP_BIN", env!("CARGO_BIN_EXE_tallykeep"))
             .output()
             .expect("bash starts")

@@ -19,6 +19,8 @@ program=${TALLYKEEP_BIN:-$(dirname "$0")/../../target/debug/tallykeep}
 dir=$(realpath "$1")
 unset TALLYKEEP_URL TALLYKEEP_ENDPOINT TALLYKEEP_TOKEN
 export TALLYKEEP_CA=$dir/ca.crt TALLYKEEP_TOKEN_FILE=$dir/operator.token
+# With the production default, a node would preallocate 145 MiB of write-ahead logs at each start.
+export TALLYKEEP__SNAPSHOT_LOG_BYTES=${TALLYKEEP__SNAPSHOT_LOG_BYTES:-1048576}
 
 wait_until() {
   local deadline_s=$((SECONDS + 60))
@@ -41,9 +43,9 @@ install_machine() {
 
 create() {
   local id=1 address token
-  # The port is below the range of ephemeral ports, and the addresses are practically unique.
-  echo "127.$((RANDOM % 254 + 1)).$((RANDOM % 256)) $((RANDOM % 5000 + 10000))" >"$dir/network"
-  # The nodes are daemons, which would outlive a test that crashes. Job control detaches this from the test's signals.
+  # The ports are below both the ephemeral range and that of tests/cluster. Random addresses keep parallel clusters apart.
+  echo "127.$((RANDOM % 254 + 1)).$((RANDOM % 256)) $((RANDOM % 1999 + 10000))" >"$dir/network"
+  # The nodes are daemons, which would outlive a test that crashes. Job control shields this watchdog from the test's signals.
   set -m
   (while kill -0 "$PPID" && [ -d "$dir" ]; do sleep 1; done && destroy) </dev/null &>/dev/null &
   set +m

@@ -18,46 +18,61 @@ use tallykeep_tlog::{
     Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload_hash, redacted_text,
 };
 
-use crate::resilience::corruption::is_rebuilt;
+use crate::resilience::corruption::wait_rebuilt;
 use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
 
-/// Who finds an alteration, as its line in the log says.
+/// How an alteration is expected to be detected.
 #[derive(Clone, Copy)]
-enum By {
-    /// The node itself, when it has started, with this error.
-    Itself(&'static str),
-    /// The comparison of histories, when the log is written the next time.
-    Histories,
+enum Detection {
+    /// The altered node logs this error when it verifies its audit logs at startup.
+    AtStartup(&'static str),
+    /// The nodes find that their histories differ at the next write to the audit log.
+    HistoryComparison,
 }
 
-/// An alteration of the log with the same name.
+/// One way to tamper with an audit log. `name` is also the name of the log that it is applied to.
 struct Alteration {
     name: &'static str,
     alter: fn(&mut Log) -> Vec<Write>,
-    by: By,
+    detection: Detection,
 }
 
-const CHANGED: By = By::Itself("an audit entry was changed after it was logged");
-const OTHER_TREE: By = By::Itself("do not match its tree");
-const SIGNED: By = By::Itself("the audit log has changed since this node signed it");
-const OTHERS: By = By::Itself("a majority of the nodes has different entries");
+const ENTRY_CHANGED: Detection =
+    Detection::AtStartup("an audit entry was changed after it was logged");
+const TREE_MISMATCH: Detection = Detection::AtStartup("do not match its tree");
+const CHANGED_SINCE_SIGNING: Detection =
+    Detection::AtStartup("the audit log has changed since this node signed it");
+const MAJORITY_DIFFERS: Detection =
+    Detection::AtStartup("a majority of the nodes has different entries");
 
 const ALTERATIONS: &[Alteration] = &[
-    Alteration { name: "a-packed-text", alter: |log| log.flip(Table::Text, 0), by: CHANGED },
-    Alteration { name: "a-summary", alter: |log| log.flip(Table::Summary, 0), by: CHANGED },
+    Alteration {
+        name: "a-packed-text",
+        alter: |log| log.flip_bit(Table::Text, 0),
+        detection: ENTRY_CHANGED,
+    },
+    Alteration {
+        name: "a-summary",
+        alter: |log| log.flip_bit(Table::Summary, 0),
+        detection: ENTRY_CHANGED,
+    },
     Alteration {
         name: "a-value-filter",
-        alter: |log| log.flip(Table::Filter, 0),
-        by: By::Itself("a value filter was changed"),
+        alter: |log| log.flip_bit(Table::Filter, 0),
+        detection: Detection::AtStartup("a value filter was changed"),
     },
-    Alteration { name: "an-unpacked-entry", alter: |log| log.flip(Table::Entry, 270), by: CHANGED },
+    Alteration {
+        name: "an-unpacked-entry",
+        alter: |log| log.flip_bit(Table::Entry, 270),
+        detection: ENTRY_CHANGED,
+    },
     Alteration {
         name: "an-entry-with-its-checksum",
         alter: |log| {
             log.rewrite(17);
             log.store()
         },
-        by: OTHER_TREE,
+        detection: TREE_MISMATCH,
     },
     Alteration {
         name: "two-entries-swapped",
@@ -65,12 +80,12 @@ const ALTERATIONS: &[Alteration] = &[
             log.entries.swap(17, 18);
             log.store()
         },
-        by: OTHER_TREE,
+        detection: TREE_MISMATCH,
     },
     Alteration {
         name: "a-block-dropped",
         alter: |log| vec![delete(Table::Text, &log.key(0))],
-        by: By::Itself("missing"),
+        detection: Detection::AtStartup("missing"),
     },
     Alteration {
         name: "an-entry-hidden-from-queries",
@@ -78,7 +93,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.entries[17] = EntryRecord { terms: [None; 6], ..log.entry(17) }.encode();
             log.store()
         },
-        by: By::Itself("indexed under other values"),
+        detection: Detection::AtStartup("indexed under other values"),
     },
     Alteration {
         name: "an-entry-hidden-as-redacted",
@@ -90,7 +105,7 @@ const ALTERATIONS: &[Alteration] = &[
                 EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes()).encode();
             log.store()
         },
-        by: By::Itself("the ledger has no event for it"),
+        detection: Detection::AtStartup("the ledger has no event for it"),
     },
     Alteration {
         name: "entries-hidden-as-expired",
@@ -100,7 +115,7 @@ const ALTERATIONS: &[Alteration] = &[
             let leaves = (0..17).map(|at| put(Table::Tree, key(at), log.entry(at).leaf()));
             leaves.chain([log.record()]).collect()
         },
-        by: By::Itself("entries are marked as expired"),
+        detection: Detection::AtStartup("entries are marked as expired"),
     },
     Alteration {
         name: "entries-hidden-without-their-hashes",
@@ -108,16 +123,16 @@ const ALTERATIONS: &[Alteration] = &[
             log.shard_mut().first_sequence = 17;
             vec![log.record()]
         },
-        by: By::Itself("missing"),
+        detection: Detection::AtStartup("missing"),
     },
     Alteration {
-        // As a day, it is in the index of days.
+        // A log that is named after a date is listed in the day index.
         name: "2026-01-15",
         alter: |log| {
             let day = log.shard().day.expect("a day");
             vec![delete(Table::Day, &keys::day_key(log.object.namespace, day))]
         },
-        by: By::Itself("so queries miss it"),
+        detection: Detection::AtStartup("so queries miss it"),
     },
     Alteration {
         name: "2026-01-16",
@@ -125,7 +140,7 @@ const ALTERATIONS: &[Alteration] = &[
             let day = log.shard_mut().day.take().expect("a day");
             vec![log.record(), delete(Table::Day, &keys::day_key(log.object.namespace, day))]
         },
-        by: By::Itself("so queries miss it"),
+        detection: Detection::AtStartup("so queries miss it"),
     },
     Alteration {
         name: "entries-hidden-from-later-times",
@@ -133,7 +148,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.shard_mut().last_ms = 0;
             vec![log.record()]
         },
-        by: By::Itself("so queries miss some"),
+        detection: Detection::AtStartup("so queries miss some"),
     },
     Alteration {
         name: "a-log-in-another-place",
@@ -144,14 +159,14 @@ const ALTERATIONS: &[Alteration] = &[
             let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &object);
             [removed, vec![log.record(), put(Table::Alarm, alarm, Vec::new())]].concat()
         },
-        by: By::Itself("the ledger has no record of this log"),
+        detection: Detection::AtStartup("the ledger has no record of this log"),
     },
     Alteration {
         name: "a-hash-of-the-tree",
         alter: |log| {
             vec![put(Table::Tree, keys::tree_node_key(log.shard().number, 1, 0), vec![7; 32])]
         },
-        by: SIGNED,
+        detection: CHANGED_SINCE_SIGNING,
     },
     Alteration {
         name: "the-last-entry-and-all-hashes",
@@ -159,7 +174,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.entries.pop();
             [log.rebuild(), vec![delete(Table::Entry, &log.key(299))]].concat()
         },
-        by: SIGNED,
+        detection: CHANGED_SINCE_SIGNING,
     },
     Alteration {
         name: "an-entry-and-all-hashes",
@@ -167,25 +182,25 @@ const ALTERATIONS: &[Alteration] = &[
             log.rewrite(17);
             log.rebuild()
         },
-        by: SIGNED,
+        detection: CHANGED_SINCE_SIGNING,
     },
     Alteration {
         name: "an-entry-all-hashes-and-what-was-signed",
         alter: |log| {
             log.rewrite(17);
-            log.is_signed = true;
+            log.forges_signed_head = true;
             log.rebuild()
         },
-        by: OTHERS,
+        detection: MAJORITY_DIFFERS,
     },
     Alteration {
         name: "the-last-entry-all-hashes-and-what-was-signed",
         alter: |log| {
             log.entries.pop();
-            log.is_signed = true;
+            log.forges_signed_head = true;
             [log.rebuild(), vec![delete(Table::Entry, &log.key(299))]].concat()
         },
-        by: By::Histories,
+        detection: Detection::HistoryComparison,
     },
     Alteration {
         name: "an-entry-added-with-all-hashes",
@@ -193,7 +208,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.entries.push(log.entries[299].clone());
             log.rebuild()
         },
-        by: OTHERS,
+        detection: MAJORITY_DIFFERS,
     },
     Alteration {
         name: "the-whole-log",
@@ -203,7 +218,7 @@ const ALTERATIONS: &[Alteration] = &[
             removed.push(Write::DeleteRange { table: Table::Entry, from, to });
             removed
         },
-        by: By::Itself("which are missing on this node"),
+        detection: Detection::AtStartup("which are missing on this node"),
     },
 ];
 
@@ -221,8 +236,8 @@ struct Log {
     record: ObjectRecord,
     /// The encoded record of each entry.
     entries: Vec<Vec<u8>>,
-    /// Whether the node's note of what it has signed is altered alike.
-    is_signed: bool,
+    /// Whether the node's record of the last tree that it signed is forged to match the altered entries.
+    forges_signed_head: bool,
 }
 
 impl Log {
@@ -230,7 +245,7 @@ impl Log {
         let object = Namespace::new(&format!("{CLUSTER}-AuditLogger")).object(name);
         let record = state.get(Table::Object, &keys::object(&object)).unwrap().expect("the log");
         let record: ObjectRecord = codec::decode(&record).unwrap();
-        let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
+        let mut log = Self { object, record, entries: Vec::new(), forges_signed_head: false };
         let mut reader = EntryReader::new(log.shard().number);
         log.entries =
             log.shard().sequences().map(|at| reader.get(state, at).unwrap().encode()).collect();
@@ -259,7 +274,7 @@ impl Log {
         }
     }
 
-    /// The log's record.
+    /// Returns the write that stores the log's object record.
     fn record(&self) -> Write {
         put(Table::Object, keys::object(&self.object), codec::encode(&self.record))
     }
@@ -283,7 +298,7 @@ impl Log {
     }
 
     /// Flips a bit in a row, without updating its checksum.
-    fn flip(&self, table: Table, sequence: u64) -> Vec<Write> {
+    fn flip_bit(&self, table: Table, sequence: u64) -> Vec<Write> {
         let mut rows = Memory::default();
         rows.apply(&Effects { writes: self.store(), events: Vec::new() });
         let mut value = rows.get(table, &self.key(sequence)).unwrap().unwrap();
@@ -300,7 +315,7 @@ impl Log {
         self.entries[at] = new;
     }
 
-    /// All rows of a log with these entries, as if it had never had others.
+    /// Recomputes the Merkle tree from the altered entries, and returns the rows of a self-consistent log.
     fn rebuild(&mut self) -> Vec<Write> {
         let (number, mut tree) = (self.shard().number, Frontier::default());
         let mut writes = self.store();
@@ -322,14 +337,14 @@ impl Log {
     }
 }
 
-/// The incarnation in the names of a cluster's logs.
+/// Returns the cluster's incarnation, which is part of the origin of each checkpoint.
 async fn incarnation(cluster: &TestCluster) -> String {
     let checkpoint = cluster.api().get(1, "/ledger/tlog/checkpoint").await.text();
     let origin = checkpoint.lines().next().and_then(Origin::parse);
     origin.expect("a checkpoint").incarnation.to_owned()
 }
 
-/// Opens the stores of a node that does not run.
+/// Opens the stores of a stopped node.
 fn open_stores(data: &Path) -> (StateStore, LogStore) {
     let options = StateOptions {
         block_cache_bytes: 8 << 20,
@@ -348,14 +363,14 @@ fn signed_meta(incarnation: &str, name: &str, shard: &Shard) -> Meta {
     Meta::Signed(Sha256::digest(origin.to_string()).into())
 }
 
-/// Alters logs on the disk of a node that does not run.
+/// Alters logs on the disk of a stopped node.
 fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
     let (state, log_store) = open_stores(data);
     let mut writes = Vec::new();
     for Alteration { name, alter, .. } in alterations {
         let mut log = Log::read(&state, name);
         writes.extend(alter(&mut log));
-        if log.is_signed {
+        if log.forges_signed_head {
             let shard = log.shard();
             let meta = signed_meta(incarnation, name, shard);
             assert!(log_store.get_meta(meta).unwrap().is_some(), "the node has signed the log");
@@ -363,14 +378,14 @@ fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
             log_store.put_meta(meta, &codec::encode_versioned(1, &signed)).unwrap();
         }
     }
-    let marks = state.position();
-    let (index, applied) = marks.index.zip(marks.applied).expect("a state with entries");
+    let position = state.position();
+    let (index, applied) = position.index.zip(position.applied).expect("a state with entries");
     state.commit(Effects { writes, events: Vec::new() }, index, applied, None).unwrap();
     log_store.close().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_alteration_of_a_nodes_disk_is_found() {
+async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is corrupt");
@@ -391,18 +406,19 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             if signatures.len() == 4 {
                 return Ok(());
             }
-            // A node that was late signs the next one.
+            // A slow node may have missed this checkpoint. Another entry gives it a new one to sign.
             log(name, 1).await;
             Err(format!("{} signatures", signatures.len()))
         })
         .await;
     };
 
-    let altered = cluster.a_follower().await;
-    // A node stops for either kind, so each has a round of its own.
-    let (by_histories, by_itself): (Vec<_>, Vec<_>) =
-        ALTERATIONS.iter().partition(|one| matches!(one.by, By::Histories));
-    for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "CORRUPT")] {
+    let altered = cluster.follower().await;
+    // Either kind of detection stops the node, so the two kinds are tested in separate rounds.
+    let (by_histories, at_startup): (Vec<_>, Vec<_>) = ALTERATIONS
+        .iter()
+        .partition(|alteration| matches!(alteration.detection, Detection::HistoryComparison));
+    for (alterations, reason) in [(by_histories, "DIVERGED"), (at_startup, "CORRUPT")] {
         for Alteration { name, .. } in &alterations {
             log_and_sign(name).await;
         }
@@ -411,13 +427,13 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
         cluster.restart(altered);
         cluster.wait_ready_one(altered).await;
 
-        for Alteration { name, by, .. } in alterations {
-            let (log_name, error) = match by {
-                By::Itself("which are missing on this node") => {
+        for Alteration { name, detection, .. } in alterations {
+            let (log_name, error) = match detection {
+                Detection::AtStartup("which are missing on this node") => {
                     ("ledger", "which are missing on this node")
                 }
-                By::Itself(error) => (*name, *error),
-                By::Histories => {
+                Detection::AtStartup(error) => (*name, *error),
+                Detection::HistoryComparison => {
                     log(name, 1).await;
                     ("", "has diverged from the cluster's")
                 }
@@ -425,22 +441,24 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             wait_until(&format!("node {altered} reports {name}"), async || {
                 let log = cluster.log(altered);
                 let is_found = |line: &str| line.contains(log_name) && line.contains(error);
-                // The node's own comparison with the others may come before that of the histories.
-                let is_first = |line: &str| line.contains(name) && line.contains("was changed");
-                let is_first = matches!(by, By::Histories) && log.lines().any(is_first);
-                let is_reported = is_first || log.lines().any(is_found);
+                // The node's startup verification may detect the alteration before the history comparison does.
+                let is_self_detected =
+                    |line: &str| line.contains(name) && line.contains("was changed");
+                let is_self_detected = matches!(detection, Detection::HistoryComparison)
+                    && log.lines().any(is_self_detected);
+                let is_reported = is_self_detected || log.lines().any(is_found);
                 if is_reported { Ok(()) } else { Err("not found yet".to_owned()) }
             })
             .await;
         }
         let copy = cluster.data(altered).join("quarantine/1");
-        wait_until(&format!("node {altered} has set its data aside"), async || {
-            let is_there = [reason, "CORRUPT"].iter().any(|file| copy.join(file).exists());
-            if is_there { Ok(()) } else { Err(cluster.log(altered)) }
+        wait_until(&format!("node {altered} has quarantined its data"), async || {
+            let is_quarantined = [reason, "CORRUPT"].iter().any(|file| copy.join(file).exists());
+            if is_quarantined { Ok(()) } else { Err(cluster.log(altered)) }
         })
         .await;
         cluster.wait_ready().await;
-        std::fs::remove_dir_all(copy).expect("a directory of ours");
+        std::fs::remove_dir_all(copy).expect("the test directory is writable");
     }
     cluster.assert_equal_state().await;
 }
@@ -448,9 +466,11 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
 /// The altered node's entries match its hashes, and no client has requested a signature. The nodes compare their logs
 /// automatically. The altered node does not blame the others, and rebuilds itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alteration_of_an_unverified_log_is_detected() {
-    let alterations: Vec<_> =
-        ALTERATIONS.iter().filter(|one| one.name == "an-entry-and-all-hashes").collect();
+async fn audit_log_tampering_is_detected_without_a_client_request() {
+    let alterations: Vec<_> = ALTERATIONS
+        .iter()
+        .filter(|alteration| alteration.name == "an-entry-and-all-hashes")
+        .collect();
     let name = alterations[0].name;
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
@@ -463,7 +483,7 @@ async fn an_alteration_of_an_unverified_log_is_detected() {
     let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
     assert_eq!(api.post(1, &path, body).await.status, 200);
 
-    let altered = cluster.a_follower().await;
+    let altered = cluster.follower().await;
     cluster.terminate(altered).await;
     alter_disk(&cluster.data(altered), &incarnation, &alterations);
     cluster.restart(altered);
@@ -474,17 +494,17 @@ async fn an_alteration_of_an_unverified_log_is_detected() {
     })
     .await;
 
-    is_rebuilt(&mut cluster, altered).await;
+    wait_rebuilt(&mut cluster, altered).await;
     cluster.assert_equal_state().await;
     for node in cluster.ids() {
         let log = cluster.log(node);
-        let mut blames = log.lines().filter(|line| line.contains("a node's audit log differs"));
-        assert!(blames.all(|line| line.contains(&format!("node={altered} "))), "{log}");
+        let mut reports = log.lines().filter(|line| line.contains("a node's audit log differs"));
+        assert!(reports.all(|line| line.contains(&format!("node={altered} "))), "{log}");
         assert_eq!(log.contains("was altered"), node == altered, "{log}");
     }
 }
 
-/// The verification fails with invalid data, which is not corruption.
+/// A record with an unknown version makes the verification fail, but must not be treated as corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
     let (name, failure) = ("payments", "cannot verify an audit log");
@@ -513,8 +533,8 @@ async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
     assert!(!cluster.log(1).contains("was altered") && !cluster.data(1).join("CORRUPT").exists());
 }
 
-/// Waits until a node has verified so many entries since its start.
-async fn has_verified(api: &Api, id: u64, entries: u64) {
+/// Waits until a node has verified at least `entries` entries since it started.
+async fn wait_verified(api: &Api, id: u64, entries: u64) {
     wait_until(&format!("node {id} has verified {entries} entries"), async || {
         let verified = api.metric(id, "tallykeep_audit_verified_entries_total").await;
         if verified >= Some(entries as f64) { Ok(()) } else { Err(format!("{verified:?}")) }
@@ -522,9 +542,9 @@ async fn has_verified(api: &Api, id: u64, entries: u64) {
     .await;
 }
 
-/// The thief of one node can pose as the leader, and send a snapshot. Here two altered nodes stand in for him.
+/// An attacker who controls one node can impersonate the leader and send a snapshot. Two altered nodes simulate that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
+async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     let name = "payments";
     let alter = |log: &mut Log| {
         log.rewrite(17);
@@ -536,18 +556,19 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
         writes.extend([log.record(), put(Table::Alarm, alarm, Vec::new())]);
         writes
     };
-    let alterations = [&Alteration { name, alter, by: SIGNED }];
+    let alterations = [&Alteration { name, alter, detection: CHANGED_SINCE_SIGNING }];
     let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is corrupt");
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
-    // A node verifies and signs all logs when it has started. That must be over, so it needs the ledger to count.
+    // A node verifies and signs all logs at startup, which must finish before the test creates its log. After a
+    // restart, the ledger has entries to verify, so the metric shows the progress.
     for id in cluster.ids() {
         cluster.terminate(id).await;
         cluster.restart(id);
         cluster.wait_ready().await;
-        has_verified(&api, id, 1).await;
+        wait_verified(&api, id, 1).await;
     }
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
@@ -563,14 +584,15 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
         alter_disk(&cluster.data(id), &incarnation, &alterations);
         cluster.restart(id);
     }
-    // Otherwise their own verification may ask node 3 about the log before the decoy.
+    // Wait for the startup verification of nodes 1 and 2. It could otherwise make node 3 check the altered log before
+    // the decoy.
     for id in [1, 2] {
         cluster.wait_ready_one(id).await;
-        has_verified(&api, id, 600).await;
+        wait_verified(&api, id, 600).await;
     }
     let load = Load::start(&api, &[1, 2], 4);
     for id in [1, 2] {
-        cluster.wait_log_cut(id).await;
+        cluster.wait_log_truncated(id).await;
     }
     load.stop().await;
 

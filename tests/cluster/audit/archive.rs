@@ -13,19 +13,19 @@ use tempfile::TempDir;
 
 use crate::audit::evidence::contains;
 use crate::operations::backup::restore;
-use crate::resilience::crash_points::{Traces, borrowed};
+use crate::resilience::crash_points::{Traces, borrow_environment};
 use crate::resilience::directories::copy;
 use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The text of each finished file below a directory. It is empty if the file cannot be decompressed.
-fn files(folder: &Path) -> BTreeMap<PathBuf, String> {
+fn read_archive(directory: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
-    for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
+    for path in fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {
-            all.extend(files(&path));
-        } else if path.extension().is_some_and(|end| end == "gz")
+            all.extend(read_archive(&path));
+        } else if path.extension().is_some_and(|extension| extension == "gz")
             && let Ok(bytes) = fs::read(&path)
         {
             let mut text = String::new();
@@ -37,26 +37,34 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 /// The files below a directory that contain a text.
-pub fn having(folder: &Path, text: &str) -> Vec<PathBuf> {
-    files(folder).into_iter().filter(|(_, all)| all.contains(text)).map(|(path, _)| path).collect()
+pub fn files_containing(directory: &Path, text: &str) -> Vec<PathBuf> {
+    read_archive(directory)
+        .into_iter()
+        .filter(|(_, all)| all.contains(text))
+        .map(|(path, _)| path)
+        .collect()
 }
 
 /// Waits until at least `count` files contain a text.
-pub async fn wait_having(folder: &Path, text: &str, count: usize) -> Vec<PathBuf> {
-    wait_until(&format!("{count} files have {text}"), async || {
-        let found = having(folder, text);
-        if found.len() >= count { Ok(found) } else { Err(format!("{:?}", files(folder).keys())) }
+pub async fn wait_files_containing(directory: &Path, text: &str, count: usize) -> Vec<PathBuf> {
+    wait_until(&format!("{count} files contain {text}"), async || {
+        let found = files_containing(directory, text);
+        if found.len() >= count {
+            Ok(found)
+        } else {
+            Err(format!("{:?}", read_archive(directory).keys()))
+        }
     })
     .await
 }
 
 /// Runs a command. Returns its standard error.
-async fn command(api: &Api, line: &str) -> String {
+async fn run_command(api: &Api, line: &str) -> String {
     let mut arguments: Vec<_> = line.split(' ').collect();
     arguments.extend(["--endpoint", api.url(1)]);
-    let (code, _, said) = run(&arguments).output().await;
-    assert_eq!(code, Some(0), "{line}: {said}");
-    said
+    let (code, _, stderr) = run(&arguments).output().await;
+    assert_eq!(code, Some(0), "{line}: {stderr}");
+    stderr
 }
 
 /// The start of a past day, in ms.
@@ -64,7 +72,7 @@ fn midnight_ms(days_ago: u64) -> u64 {
     (now_ms() / DAY_MS - days_ago) * DAY_MS
 }
 
-/// Imports an entry whose text has `secret-ID`, and so many more bytes.
+/// Imports an entry that contains the text `secret-{id}` and `bytes` bytes of padding.
 async fn import(api: &Api, id: &str, at_ms: u64, bytes: usize) {
     let details = json!({"note": format!("secret-{id}"), "more": "x".repeat(bytes)});
     let entry =
@@ -77,16 +85,17 @@ async fn redact(api: &Api, id: &str, at_ms: u64) {
     let day = &iso(at_ms)[..10];
     let line =
         format!("redact {day} --binding AUDIT_LOGGER --entry {id} --time {at_ms} --reason r");
-    command(api, &line).await;
+    run_command(api, &line).await;
 }
 
 /// Redacts by filters, and checks the exit code and parts of the output.
-async fn erase(cluster: &TestCluster, filters: &str, code: i32, expected: &[&str]) {
-    let (found, out, err) = cluster.command(&format!("redact --reason r {filters}")).await;
-    let said = out + &err;
+async fn assert_redaction(cluster: &TestCluster, filters: &str, code: i32, expected: &[&str]) {
+    let (actual_code, stdout, stderr) =
+        cluster.command(&format!("redact --reason r {filters}")).await;
+    let output = stdout + &stderr;
     assert!(
-        found == Some(code) && expected.iter().all(|it| said.contains(it)),
-        "{filters}: {said}"
+        actual_code == Some(code) && expected.iter().all(|text| output.contains(text)),
+        "{filters}: {output}"
     );
 }
 
@@ -100,49 +109,52 @@ async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
     .await
 }
 
-/// A directory, and the clusters that archive there.
+/// A temporary archive directory, which several clusters can share.
 struct Archive(TempDir);
 
 impl Archive {
     fn new() -> Self {
         let archive = Self(tempfile::tempdir().unwrap());
-        fs::create_dir(archive.folder()).unwrap();
+        fs::create_dir(archive.directory()).unwrap();
         archive
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         self.0.path().join("archive")
     }
 
-    fn setup(&self, nodes: u64, more: &str) -> Setup {
-        let settings = format!("{more}\narchive.url = \"file://{}\"", self.folder().display());
+    fn setup(&self, nodes: u64, extra_settings: &str) -> Setup {
+        let settings =
+            format!("{extra_settings}\narchive.url = \"file://{}\"", self.directory().display());
         Setup { nodes, ..Setup::with(&settings) }
     }
 
-    /// Waits until the directory alone verifies, with the keys of this cluster. It may not while the leader writes.
+    /// Waits until the archive passes verification under the cluster's trust policy. Verification may fail while the
+    /// leader is writing files.
     async fn verify(&self, api: &Api) {
-        let (policy, folder) = (self.0.path().join("policy"), self.folder());
+        let (policy, directory) = (self.0.path().join("policy"), self.directory());
         fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
-        let [policy, folder] = [&policy, &folder].map(|path| path.to_str().unwrap());
-        wait_until("the archive is proven", async || {
-            let (code, _, said) = run(&["verify", "--trust-policy", policy, folder]).output().await;
-            if code == Some(0) { Ok(()) } else { Err(said) }
+        let [policy, directory] = [&policy, &directory].map(|path| path.to_str().unwrap());
+        wait_until("the archive passes verification", async || {
+            let (code, _, stderr) =
+                run(&["verify", "--trust-policy", policy, directory]).output().await;
+            if code == Some(0) { Ok(()) } else { Err(stderr) }
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_log_expires_into_the_archive_and_queries_say_so() {
+async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
     let archive = Archive::new();
-    // Random letters, so that compression leaves them as they are.
+    // The user name is incompressible, so that a search can find it in compressed files.
     let user = "gX8vQpL2mZr7TkWd";
     let backups = archive.0.path().join("backups");
     let mut cluster = TestCluster::prepare(archive.setup(3, "retention = \"2s\""));
     let url = format!("file://{}", backups.display());
-    let more =
+    let extra_settings =
         format!("backups = {{ url = \"{url}\", interval = \"30d\", keep = 2 }}\narchive.url");
-    cluster.reconfigure(3, "archive.url", &more);
+    cluster.reconfigure(3, "archive.url", &extra_settings);
     for id in cluster.ids() {
         cluster.restart(id);
     }
@@ -158,11 +170,11 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
         let entry = json!({"type": "t", "action": "a", "userId": user});
         api.log_at(1, &format!("{log}/log"), entry.to_string()).await;
     }
-    command(api, "legal-hold put by-an-admin --reason r --since 1 --until 2").await;
+    run_command(api, "legal-hold put by-an-admin --reason r --since 1 --until 2").await;
 
     for (log, id) in logs.iter().zip(&ids) {
         let until_ms = wait_expired(api, log, "t").await["archivedUntil"].as_u64().expect("a time");
-        assert_ne!(having(&archive.folder(), id), [] as [PathBuf; 0], "{log:?}");
+        assert_ne!(files_containing(&archive.directory(), id), [] as [PathBuf; 0], "{log:?}");
         let export = api.get(2, &format!("{log}/export?startTime={until_ms}")).await;
         assert!(export.header("x-archived-until").parse::<u64>().unwrap() >= until_ms);
         let proof = api.get(3, &format!("{log}/proof?id={id}")).await;
@@ -174,16 +186,17 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     let future = api.query_at(1, &(named("2099-01-01") + "/query"), &json!({})).await;
     assert_eq!(future, json!({"entries": [], "count": 0}));
     for line in ["query --since 1d", "export --binding AUDIT_LOGGER --object acme"] {
-        assert!(command(api, line).await.contains("may be only in the archive"), "{line}");
+        assert!(run_command(api, line).await.contains("may be only in the archive"), "{line}");
     }
     wait_until("the admin audit log is archived", async || {
-        let found = having(&archive.folder(), "by-an-admin");
-        let is_there = found.iter().any(|path| path.to_str().unwrap().contains("tallykeep.system"));
-        if is_there { Ok(()) } else { Err(format!("{found:?}")) }
+        let found = files_containing(&archive.directory(), "by-an-admin");
+        let is_archived =
+            found.iter().any(|path| path.to_str().unwrap().contains("tallykeep.system"));
+        if is_archived { Ok(()) } else { Err(format!("{found:?}")) }
     })
     .await;
 
-    // Erasure reaches the expired entries, but not the admin audit log.
+    // Redaction applies to expired entries in the archive, but not to the admin audit log.
     for (filters, count) in [
         ("--type t", 8),
         ("acme --type t", 2),
@@ -191,8 +204,13 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
         ("--type t --cursor 99-0", 0),
         ("--type admin", 0),
     ] {
-        erase(&cluster, &format!("{filters} --dry-run"), 0, &[&format!("{count} entries would")])
-            .await;
+        assert_redaction(
+            &cluster,
+            &format!("{filters} --dry-run"),
+            0,
+            &[&format!("{count} entries would")],
+        )
+        .await;
     }
     let backup = wait_until("node 3 has a backup", async || {
         let status = cluster.report(3).await?;
@@ -201,134 +219,161 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     let rotation_ms = (backup.await / (30 * DAY_MS) + 2) * 30 * DAY_MS;
     let rotation =
         format!("node3.tar may contain the text until it is rotated out at {}", iso(rotation_ms));
-    erase(&cluster, &format!("--user {user} --yes"), 0, &["4 entries were", &url, &rotation]).await;
+    assert_redaction(
+        &cluster,
+        &format!("--user {user} --yes"),
+        0,
+        &["4 entries were", &url, &rotation],
+    )
+    .await;
     assert!(api.get(1, "/admin/redactions").await.text().contains(&url));
-    assert_eq!(having(&archive.folder(), user), [] as [PathBuf; 0]);
+    assert_eq!(files_containing(&archive.directory(), user), [] as [PathBuf; 0]);
     assert!((1..=3).all(|node| !contains(&cluster.data(node), user)));
-    erase(&cluster, "--type t --dry-run", 0, &["4 entries would"]).await;
+    assert_redaction(&cluster, "--type t --dry-run", 0, &["4 entries would"]).await;
     archive.verify(api).await;
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_and_corrupt_files_are_written_again_before_entries_expire() {
+async fn missing_and_corrupt_archive_files_are_rewritten_before_entries_expire() {
     let archive = Archive::new();
     let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
     cluster.expect("a file of the archive is corrupt");
-    let (api, folder, first_ms) = (cluster.api().clone(), archive.folder(), midnight_ms(9));
+    let (api, directory, first_ms) = (cluster.api().clone(), archive.directory(), midnight_ms(9));
     let ids = ["lost", "cut", "changed"];
     for (day, id) in (0..).zip(ids) {
         import(&api, id, first_ms + day * DAY_MS, 0).await;
     }
-    // More than is read at once.
+    // These entries are too large for the archiver to read in one chunk.
     for id in ["large1", "large2", "large3"] {
         import(&api, id, first_ms + 3 * DAY_MS, 600_000).await;
     }
     for id in ids.into_iter().chain(["large3"]) {
-        wait_having(&folder, &format!("secret-{id}"), 1).await;
+        wait_files_containing(&directory, &format!("secret-{id}"), 1).await;
     }
     archive.verify(&api).await;
 
     cluster.terminate(1).await;
-    let [lost, cut, changed] = ids.map(|id| having(&folder, &format!("secret-{id}")).remove(0));
-    // What a crash leaves of a file.
+    let [lost, truncated, changed] =
+        ids.map(|id| files_containing(&directory, &format!("secret-{id}")).remove(0));
+    // Simulate a crash that leaves the file under its temporary name.
     fs::rename(&lost, format!("{}#1", lost.display())).unwrap();
-    for path in [cut, having(&folder, r#""action":"log_key""#).remove(0)] {
+    for path in [truncated, files_containing(&directory, r#""action":"log_key""#).remove(0)] {
         let bytes = fs::read(&path).unwrap();
         fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
     }
     let mut forged = GzEncoder::new(Vec::new(), Compression::fast());
-    forged.write_all(files(&folder)[&changed].replace("secret", "public").as_bytes()).unwrap();
+    forged
+        .write_all(read_archive(&directory)[&changed].replace("secret", "public").as_bytes())
+        .unwrap();
     fs::write(changed, forged.finish().unwrap()).unwrap();
     cluster.start_node(1).await;
 
-    command(&api, "settings set --retention 2d --yes").await;
+    run_command(&api, "settings set --retention 2d --yes").await;
     wait_expired(&api, "", "old").await;
     for text in ["secret-lost", "secret-cut", "secret-changed", "secret-large1", r#""log_key""#] {
-        assert!(!having(&folder, text).is_empty(), "{text}");
+        assert!(!files_containing(&directory, text).is_empty(), "{text}");
     }
-    assert!(files(&folder).values().all(|text| !text.is_empty() && !text.contains("public-")));
+    assert!(
+        read_archive(&directory).values().all(|text| !text.is_empty() && !text.contains("public-"))
+    );
 
     // Erasure continues past a legal hold and an unreadable file, and a second run completes it.
-    let cut = having(&folder, "secret-cut").remove(0);
-    let bytes = fs::read(&cut).unwrap();
-    fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
-    erase(&cluster, "--type none --dry-run", 1, &[cut.to_str().unwrap()]).await;
-    command(&api, &format!("legal-hold put case --reason r --since {first_ms} --until {first_ms}"))
-        .await;
-    let expected = ["4 entries were redacted. Legal holds keep 1 more", cut.to_str().unwrap()];
-    erase(&cluster, "--type old --yes", 1, &expected).await;
-    assert_eq!(having(&folder, "secret-"), wait_having(&folder, "secret-lost", 1).await);
-    fs::write(&cut, bytes).unwrap();
+    let truncated = files_containing(&directory, "secret-cut").remove(0);
+    let bytes = fs::read(&truncated).unwrap();
+    fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
+    assert_redaction(&cluster, "--type none --dry-run", 1, &[truncated.to_str().unwrap()]).await;
+    run_command(
+        &api,
+        &format!("legal-hold put case --reason r --since {first_ms} --until {first_ms}"),
+    )
+    .await;
+    let expected =
+        ["4 entries were redacted. Legal holds keep 1 more", truncated.to_str().unwrap()];
+    assert_redaction(&cluster, "--type old --yes", 1, &expected).await;
+    assert_eq!(
+        files_containing(&directory, "secret-"),
+        wait_files_containing(&directory, "secret-lost", 1).await
+    );
+    fs::write(&truncated, bytes).unwrap();
     assert_eq!(api.delete(1, "/admin/legal-holds/case").await.status, 200);
     for _ in 0..2 {
         redact(&api, "lost", first_ms).await;
     }
-    erase(&cluster, "--type old --yes", 0, &["1 entries were"]).await;
-    assert_eq!(having(&folder, "secret-"), [] as [PathBuf; 0]);
+    assert_redaction(&cluster, "--type old --yes", 0, &["1 entries were"]).await;
+    assert_eq!(files_containing(&directory, "secret-"), [] as [PathBuf; 0]);
     archive.verify(&api).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restore() {
+async fn redaction_erases_text_from_older_archive_files_and_survives_a_restore() {
     let archive = Archive::new();
-    let (folder, at_ms) = (archive.folder(), midnight_ms(3));
+    let (directory, at_ms) = (archive.directory(), midnight_ms(3));
     let mut old = TestCluster::start_as(archive.setup(1, "")).await;
     for id in ["a", "b"] {
         import(old.api(), id, at_ms, 0).await;
     }
-    wait_having(&folder, "secret-b", 1).await;
+    wait_files_containing(&directory, "secret-b", 1).await;
     let backup = archive.0.path().join("backup.tar").display().to_string();
-    command(old.api(), &format!("backup {backup}")).await;
+    run_command(old.api(), &format!("backup {backup}")).await;
     import(old.api(), "late", at_ms + 1, 0).await;
     import(old.api(), "lost", at_ms + 2, 0).await;
     import(old.api(), "day", at_ms + DAY_MS, 0).await;
-    wait_having(&folder, "secret-lost", 1).await;
-    let lost_day = wait_having(&folder, "secret-day", 1).await;
+    wait_files_containing(&directory, "secret-lost", 1).await;
+    let lost_day = wait_files_containing(&directory, "secret-day", 1).await;
     for (id, at_ms) in [("a", at_ms), ("late", at_ms + 1)] {
         redact(old.api(), id, at_ms).await;
-        assert_eq!(having(&folder, &format!("secret-{id}")), [] as [PathBuf; 0]);
+        assert_eq!(files_containing(&directory, &format!("secret-{id}")), [] as [PathBuf; 0]);
     }
     archive.verify(old.api()).await;
     old.terminate(1).await;
 
-    // A drill has the same state on all nodes, and neither writes to the archive nor erases there.
-    let (before, mut drill) = (files(&folder), TestCluster::prepare(Setup::default()));
+    // A cluster that is restored with `--drill` has the same state on all nodes, and never modifies the archive.
+    let (before, mut drill) = (read_archive(&directory), TestCluster::prepare(Setup::default()));
     for node in drill.ids() {
-        let (code, told, said) = restore(&mut drill, node, backup.as_ref(), &["--drill"]).await;
-        assert!(code == Some(0) && told.contains("changed     archive: from"), "{told}{said}");
-        assert!(!told.contains("redact") && !told.contains("endorse"), "{told}");
+        let (code, stdout, stderr) = restore(&mut drill, node, backup.as_ref(), &["--drill"]).await;
+        assert!(
+            code == Some(0) && stdout.contains("changed     archive: from"),
+            "{stdout}{stderr}"
+        );
+        assert!(!stdout.contains("redact") && !stdout.contains("endorse"), "{stdout}");
     }
     drill.start_all().await;
     assert_eq!(drill.api().get(1, "/admin/settings").await.json()["archiveUrl"], json!(null));
     redact(drill.api(), "b", at_ms).await;
     drill.assert_equal_state().await;
     drop(drill);
-    assert_eq!(files(&folder), before);
+    assert_eq!(read_archive(&directory), before);
 
     let mut restored = TestCluster::prepare(archive.setup(1, ""));
-    let (code, told, said) = restore(&mut restored, 1, backup.as_ref(), &[]).await;
-    assert!(code == Some(0) && told.contains("archive     file://"), "{told}{said}");
+    let (code, stdout, stderr) = restore(&mut restored, 1, backup.as_ref(), &[]).await;
+    assert!(code == Some(0) && stdout.contains("archive     file://"), "{stdout}{stderr}");
     restored.start_node(1).await;
     let api = restored.api();
-    // It has the index of `late`.
+    // This entry gets the index that the redacted entry `late` had before the restore.
     import(api, "other", at_ms + 1, 0).await;
-    wait_having(&folder, "secret-other", 1).await;
-    assert_eq!(having(&folder, "secret-b").len(), 2);
-    assert_eq!(having(&folder, "secret-a"), [] as [PathBuf; 0]);
+    wait_files_containing(&directory, "secret-other", 1).await;
+    assert_eq!(files_containing(&directory, "secret-b").len(), 2);
+    assert_eq!(files_containing(&directory, "secret-a"), [] as [PathBuf; 0]);
     let all = api.query(1, &json!({"startTime": 0})).await.to_string();
     assert!(!all.contains("secret-a") && all.contains("secret-other"), "{all}");
 
-    // `b` counts once. `lost` is only in the old incarnation, and the ledger cannot name the log of `day`.
-    erase(&restored, "--type old --yes", 1, &["3 entries were", lost_day[0].to_str().unwrap()])
-        .await;
-    assert_eq!(having(&folder, "secret-"), lost_day);
+    // `b` is in two files, but is counted once. `lost` exists only in the old incarnation. `day` cannot be redacted,
+    // because the restored ledger has no record of its log.
+    assert_redaction(
+        &restored,
+        "--type old --yes",
+        1,
+        &["3 entries were", lost_day[0].to_str().unwrap()],
+    )
+    .await;
+    assert_eq!(files_containing(&directory, "secret-"), lost_day);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_overwrites_no_history_and_brings_no_text_back() {
+async fn rolled_back_node_neither_overwrites_the_archive_nor_restores_redacted_text() {
     let archive = Archive::new();
-    let (folder, at_ms) = (archive.folder(), midnight_ms(3));
+    let (directory, at_ms) = (archive.directory(), midnight_ms(3));
     let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
     cluster.expect("a different history of the ledger");
     let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
@@ -341,27 +386,31 @@ async fn an_old_disk_overwrites_no_history_and_brings_no_text_back() {
         copy(&old, &cluster.data(1));
         cluster.start_node(1).await;
         import(&api, id, at_ms + 1, 0).await;
-        wait_having(&folder, &format!("secret-{id}"), 1).await;
+        wait_files_containing(&directory, &format!("secret-{id}"), 1).await;
         redact(&api, if id == "one" { "a" } else { "b" }, at_ms).await;
         cluster.terminate(1).await;
     }
     for (id, is_kept) in [("one", true), ("other", true), ("a", false), ("b", false)] {
-        assert_eq!(!having(&folder, &format!("secret-{id}")).is_empty(), is_kept, "{id}");
+        assert_eq!(
+            !files_containing(&directory, &format!("secret-{id}")).is_empty(),
+            is_kept,
+            "{id}"
+        );
     }
 }
 
-/// Otherwise a power failure could take it from the archive, after it has expired in the cluster.
+/// Without the syncs, a power failure could lose an archive file after its entries have expired in the cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_archived_file_is_on_the_disk() {
+async fn archive_file_is_synced_before_and_after_its_rename() {
     let archive = Archive::new();
     let (shim, traces) =
-        (Shim::compile("resilience/crash_points/steps.c"), Traces::of(&archive.folder()));
+        (Shim::compile("resilience/crash_points/steps.c"), Traces::new(&archive.directory()));
     traces.clear();
     let mut cluster = TestCluster::prepare(archive.setup(1, ""));
-    cluster.restart_with(1, &borrowed(&traces.environment(&shim, None)));
+    cluster.restart_with(1, &borrow_environment(&traces.environment(&shim, None)));
     cluster.wait_ready().await;
     import(cluster.api(), "a", midnight_ms(3), 0).await;
-    wait_having(&archive.folder(), r#""action":"archived""#, 1).await;
+    wait_files_containing(&archive.directory(), r#""action":"archived""#, 1).await;
     let steps = traces.steps();
     let calls: Vec<_> = steps.iter().map(|step| step.split(' ').next().unwrap()).collect();
     let is_day = |step: &String| step.starts_with("rename") && !step.contains("ledger");

@@ -1,4 +1,4 @@
-//! What the log contains can be proved, by the signatures of the nodes and without them.
+//! Inclusion proofs, signed checkpoints and the ledger, which let an auditor verify the contents of a log.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -14,19 +14,19 @@ use tallykeep_tlog::{
     TILE_WIDTH, Tile, Tree, TrustPolicy, leaf_hash, to_base64, verify_consistency,
 };
 
-use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
+use crate::support::{Api, Setup, TestCluster, run, wait_until};
 
 const TENANT: &str = "/do/AUDIT_LOGGER/name/tenant";
 
-/// The proof of an entry by a node, right after it was logged.
-async fn prove(api: &Api, node: u64, log: &str, id: &str) -> Proof {
+/// Fetches the inclusion proof of an entry from a node, without retrying.
+async fn fetch_proof(api: &Api, node: u64, log: &str, id: &str) -> Proof {
     let response = api.get(node, &format!("{log}/proof?id={id}")).await;
     assert_eq!(response.status, 200, "{}", response.text());
     Proof::parse(&response.text()).expect("a proof")
 }
 
-/// Checks a proof as a stranger would, and returns the entry.
-fn check(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
+/// Verifies a proof using only the trust policy, as an auditor would, and returns the entry.
+fn verify_proof(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
     let entry = ReceiptPayload::parse(&proof.extra).expect("an entry").entry;
@@ -34,20 +34,20 @@ fn check(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     serde_json::from_slice(&entry.text).unwrap()
 }
 
-async fn file(api: &Api, node: u64, shard: &str, path: &str) -> Vec<u8> {
+async fn fetch_file(api: &Api, node: u64, shard: &str, path: &str) -> Vec<u8> {
     let path = format!("/do/AUDIT_LOGGER/name/{shard}/tlog/{path}");
     let response = api.get(node, &path).await;
     assert_eq!(response.status, 200, "{path}: {}", response.text());
     response.body
 }
 
-async fn policy(api: &Api, node: u64, shard: &str) -> TrustPolicy {
-    let text = String::from_utf8(file(api, node, shard, "policy").await).unwrap();
+async fn fetch_policy(api: &Api, node: u64, shard: &str) -> TrustPolicy {
+    let text = String::from_utf8(fetch_file(api, node, shard, "policy").await).unwrap();
     TrustPolicy::parse(&text).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
+async fn nodes_serve_valid_inclusion_proofs_before_and_after_failover() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let path = "/do/AUDIT_LOGGER/name/tenant/log";
@@ -58,28 +58,28 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
             let id = api
                 .log_at(node, path, json!({"type": "t", "action": number.to_string()}).to_string())
                 .await;
-            let proof = prove(&api, node % 3 + 1, TENANT, &id).await;
-            let policy = policy(&api, node, "tenant").await;
-            assert_eq!(check(&policy, &proof)["id"], id.as_str());
+            let proof = fetch_proof(&api, node % 3 + 1, TENANT, &id).await;
+            let policy = fetch_policy(&api, node, "tenant").await;
+            assert_eq!(verify_proof(&policy, &proof)["id"], id.as_str());
             assert_eq!(proof.index, ids.len() as u64);
             ids.push(id);
             last = Some((proof.signed, policy));
         }
     }
-    let (before, policy_before) = last.expect("some");
+    let (before, policy_before) = last.expect("at least one proof");
     let leader = cluster.leader().await;
     cluster.kill(leader);
     let node = leader % 3 + 1;
     let id = api.log(node, r#"{"type":"after","action":"kill"}"#).await;
-    let proof = prove(&api, node, "", &id).await;
-    let day = chrono::DateTime::from_timestamp_millis(check_time(&proof)).unwrap();
+    let proof = fetch_proof(&api, node, "", &id).await;
+    let day = chrono::DateTime::from_timestamp_millis(entry_time_ms(&proof)).unwrap();
     let today = day.format("%Y-%m-%d").to_string();
-    check(&policy(&api, node, &today).await, &proof);
+    verify_proof(&fetch_policy(&api, node, &today).await, &proof);
 
     // The keys are the same, and the log has only grown.
     let id = api.log_at(node, path, r#"{"type":"t","action":"later"}"#).await;
-    let later = prove(&api, node, TENANT, &id).await;
-    check(&policy_before, &later);
+    let later = fetch_proof(&api, node, TENANT, &id).await;
+    verify_proof(&policy_before, &later);
     let (old, new) = (&before.checkpoint, &later.signed.checkpoint);
     let tiles = fetch_tiles(&api, node, "tenant", &[&format!("0/000.p/{}", new.size)]).await;
     let consistency = Tree::new(tiles, new.size).consistency_proof(old.size).unwrap();
@@ -87,7 +87,7 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
     cluster.assert_equal_state().await;
 }
 
-fn check_time(proof: &Proof) -> i64 {
+fn entry_time_ms(proof: &Proof) -> i64 {
     let entry: serde_json::Value = serde_json::from_slice(&proof.extra[SALT_BYTES..]).unwrap();
     entry["timestamp"].as_i64().unwrap()
 }
@@ -105,7 +105,7 @@ async fn fetch_tiles(api: &Api, node: u64, shard: &str, paths: &[&str]) -> Tiles
     let mut tiles = BTreeMap::new();
     for path in paths {
         let tile = Tile::parse(path).unwrap();
-        let hashes = file(api, node, shard, &format!("tile/{path}")).await;
+        let hashes = fetch_file(api, node, shard, &format!("tile/{path}")).await;
         assert_eq!(hashes.len() as u64, 32 * tile.width);
         tiles.insert((tile.level.unwrap(), tile.index), hashes.as_chunks::<32>().0.to_vec());
     }
@@ -113,7 +113,7 @@ async fn fetch_tiles(api: &Api, node: u64, shard: &str, paths: &[&str]) -> Tiles
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_can_be_verified_from_its_files_alone() {
+async fn audit_log_can_be_verified_from_its_checkpoint_and_tiles() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let entries: Vec<_> =
@@ -122,18 +122,18 @@ async fn a_log_can_be_verified_from_its_files_alone() {
         .post(1, "/do/AUDIT_LOGGER/name/big/log/batch", json!({"entries": entries}).to_string())
         .await;
     assert_eq!(response.status, 200);
-    let text = String::from_utf8(file(api, 2, "big", "checkpoint").await).unwrap();
+    let text = String::from_utf8(fetch_file(api, 2, "big", "checkpoint").await).unwrap();
     let signed = SignedCheckpoint::parse(&text).unwrap();
-    policy(api, 3, "big").await.check(&signed).unwrap();
+    fetch_policy(api, 3, "big").await.check(&signed).unwrap();
     let Checkpoint { size, root, .. } = signed.checkpoint;
     assert_eq!(size, 300);
     let tiles = fetch_tiles(api, 3, "big", &["0/000", "0/001.p/44", "1/000.p/1"]).await;
     assert_eq!(Tree::new(tiles, size).root().unwrap(), root);
 
-    // The leaves are those of the tree.
+    // The leaves in the entry tiles hash to the signed root.
     let (mut leaves, mut index) = (Frontier::default(), 0);
     for path in ["entries/000", "entries/001.p/44"] {
-        let entries = file(api, 2, "big", &format!("tile/{path}")).await;
+        let entries = fetch_file(api, 2, "big", &format!("tile/{path}")).await;
         let mut rest = &entries[..];
         while let Some((length, after)) = rest.split_first_chunk::<2>() {
             let (leaf, after) = after.split_at(u16::from_be_bytes(*length).into());
@@ -143,11 +143,14 @@ async fn a_log_can_be_verified_from_its_files_alone() {
     }
     assert_eq!((index, leaves.root()), (size, root));
 
-    // A complete tile never changes.
-    for (path, is_kept) in [("0/000", true), ("entries/000", true), ("0/001.p/44", false)] {
+    // A complete tile never changes, so clients may cache it.
+    for (path, is_immutable) in [("0/000", true), ("entries/000", true), ("0/001.p/44", false)] {
         let tile = api.get(1, &format!("/do/AUDIT_LOGGER/name/big/tlog/tile/{path}")).await;
         let cached = tile.header("cache-control");
-        assert_eq!(cached.starts_with("max-age=259") && cached.ends_with("immutable"), is_kept);
+        assert_eq!(
+            cached.starts_with("max-age=259") && cached.ends_with("immutable"),
+            is_immutable
+        );
     }
 
     for (path, status) in [
@@ -162,33 +165,36 @@ async fn a_log_can_be_verified_from_its_files_alone() {
     }
 }
 
-/// The ledger's entries, as text.
-async fn ledger(api: &Api, node: u64) -> Vec<serde_json::Value> {
+/// Fetches and parses all events of the ledger.
+async fn fetch_ledger(api: &Api, node: u64) -> Vec<serde_json::Value> {
     let text = api.get(node, "/ledger").await.text();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_ledger_says_what_has_expired() {
-    let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
+async fn ledger_records_the_size_and_root_of_an_expired_log() {
+    let cluster = TestCluster::start().await;
     let api = cluster.api();
     api.log_at(1, "/do/AUDIT_LOGGER/name/old/log", r#"{"type":"t","action":"a"}"#).await;
-    let text = String::from_utf8(file(api, 2, "old", "checkpoint").await).unwrap();
+    let text = String::from_utf8(fetch_file(api, 2, "old", "checkpoint").await).unwrap();
     let Checkpoint { origin, size, root } = SignedCheckpoint::parse(&text).unwrap().checkpoint;
     let number: u64 = origin.rsplit_once('/').unwrap().1.parse().unwrap();
 
-    let is_of = |action: &str, entry: &serde_json::Value| {
+    // Shorten the retention only now, so that the log cannot expire before its checkpoint has been read.
+    cluster.command_ok("settings set --retention 1s --yes").await;
+    let is_shard_event = |action: &str, entry: &serde_json::Value| {
         entry["action"] == action && entry["details"]["shard"] == number
     };
     let expired = wait_until("the shard has expired", async || {
-        let expired = ledger(api, 3).await.into_iter().find(|entry| is_of("expired", entry));
+        let expired =
+            fetch_ledger(api, 3).await.into_iter().find(|entry| is_shard_event("expired", entry));
         expired.ok_or_else(|| "no such entry in the ledger".to_owned())
     });
     let expired = expired.await;
     assert_eq!(expired["details"]["size"], size);
     assert_eq!(expired["details"]["root"], to_base64(&root));
-    let all = ledger(api, 1).await;
-    assert_eq!(all.iter().filter(|entry| is_of("opened", entry)).count(), 1);
+    let all = fetch_ledger(api, 1).await;
+    assert_eq!(all.iter().filter(|entry| is_shard_event("opened", entry)).count(), 1);
     for (action, count) in [("cluster", 1), ("node_key", 3), ("log_key", 1)] {
         let found = all.iter().filter(|entry| entry["action"] == action).count();
         assert_eq!(found, count, "{action}: {all:?}");
@@ -204,30 +210,37 @@ async fn the_ledger_says_what_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_legal_hold_is_put_into_force_and_ended() {
-    let cluster = TestCluster::start_as(Setup::single("retention = \"4s\"")).await;
+async fn legal_hold_prevents_expiry_and_can_be_released() {
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api().clone();
     api.log_at(1, "/do/AUDIT_LOGGER/name/held/log", r#"{"type":"t","action":"a"}"#).await;
-    let until = format!("--until {}", now_ms());
-    let out =
+    let held = api.query_at(1, "/do/AUDIT_LOGGER/name/held/query", &json!({})).await;
+    let until = format!("--until {}", held["entries"][0]["timestamp"]);
+    let stdout =
         cluster.command_ok(&format!("legal-hold put case-17 --reason subpoena {until}")).await;
-    assert!(out.contains("case-17  1970-01-01T00:00:00.000Z") && out.contains("subpoena"), "{out}");
+    assert!(
+        stdout.contains("case-17  1970-01-01T00:00:00.000Z") && stdout.contains("subpoena"),
+        "{stdout}"
+    );
 
-    // Another log has no entry of that time, and expires.
+    // This entry is logged after the held time range, so its log expires.
     api.log_at(1, "/do/AUDIT_LOGGER/name/free/log", r#"{"type":"t","action":"a"}"#).await;
+    // Shorten the retention only now, so that nothing can expire before the hold exists.
+    cluster.command_ok("settings set --retention 1s --yes").await;
     api.wait_status(1, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
     assert_eq!(api.get(1, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
 
     assert_eq!(cluster.command("legal-hold release case-17").await.0, Some(0));
     assert_eq!(cluster.command("legal-hold release case-17").await.0, Some(4));
-    let actions: Vec<_> = ledger(&api, 1).await.iter().map(|one| one["action"].clone()).collect();
+    let actions: Vec<_> =
+        fetch_ledger(&api, 1).await.iter().map(|event| event["action"].clone()).collect();
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }
 
 /// Whether a file in this directory or below it contains this text.
-pub fn contains(folder: &Path, text: &str) -> bool {
+pub fn contains(directory: &Path, text: &str) -> bool {
     // A snapshot's directory may be renamed or removed meanwhile.
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
         true => contains(&path, text),
         // The database deletes old files in the background.
@@ -248,7 +261,7 @@ fn file_contains(file: &[u8], text: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
+async fn redacted_entry_is_erased_from_all_disks_and_keeps_a_valid_proof() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let path = "/do/AUDIT_LOGGER/name/tenant/log";
@@ -256,19 +269,19 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     let entry = json!({"type": "login", "action": "failed", "userId": secret, "details": {}});
     let id = api.log_at(1, path, entry.to_string()).await;
     api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
-    let policy = policy(&api, 1, "tenant").await;
-    let before = prove(&api, 1, TENANT, &id).await;
+    let policy = fetch_policy(&api, 1, "tenant").await;
+    let before = fetch_proof(&api, 1, TENANT, &id).await;
     assert!((1..=3).all(|node| contains(&cluster.data(node), secret)));
 
-    // A node that does not run still has the text.
-    let stopped = cluster.a_follower().await;
+    // A stopped node cannot erase the text, so the redaction remains pending for it.
+    let stopped = cluster.follower().await;
     cluster.kill(stopped);
     let node = stopped % 3 + 1;
     let redact = async |entry: &str| {
         let body = json!({"id": entry, "reason": "request 17"}).to_string();
         api.post(node, "/admin/redactions/AUDIT_LOGGER/name/tenant", body).await
     };
-    let pending = async |expected: &[u64]| {
+    let wait_pending = async |expected: &[u64]| {
         wait_until(&format!("{expected:?} still have the text"), async || {
             let response = redact(&id).await;
             assert_eq!(response.status, 200, "{}", response.text());
@@ -277,47 +290,49 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
         })
         .await;
     };
-    pending(&[stopped]).await;
+    wait_pending(&[stopped]).await;
     cluster.restart(stopped);
-    pending(&[]).await;
+    wait_pending(&[]).await;
     for node in 1..=3 {
         assert!(!contains(&cluster.data(node), secret), "node {node}");
     }
 
-    // Its place in the log is proven as before.
-    let after = prove(&api, stopped, TENANT, &id).await;
-    let shown = check(&policy, &after);
-    assert_eq!((&shown["id"], &shown["type"]), (&json!(id), &json!("redacted")));
+    // The redacted entry still has a valid inclusion proof, at the same index.
+    let after = fetch_proof(&api, stopped, TENANT, &id).await;
+    let redacted = verify_proof(&policy, &after);
+    assert_eq!((&redacted["id"], &redacted["type"]), (&json!(id), &json!("redacted")));
     assert_eq!(after.index, before.index);
-    check(&policy, &before);
-    let event = &ledger(&api, 2).await[shown["details"]["ledger"].as_u64().unwrap() as usize];
+    verify_proof(&policy, &before);
+    let event =
+        &fetch_ledger(&api, 2).await[redacted["details"]["ledger"].as_u64().unwrap() as usize];
     assert_eq!(event["details"]["entries"], json!([{"index": 0, "id": id}]));
 
     let unknown = redact("01a295da-17b2-7000-8000-6b0a1ff946ed").await;
     assert_eq!((unknown.status, unknown.json()["code"].as_str()), (404, Some("unknown_entry")));
     let hold = ["legal-hold", "put", "case", "--reason", "subpoena", "--endpoint", api.url(node)];
     assert_eq!(run(&hold).output().await.0, Some(0));
-    let (code, _, said) = run(&[&hold[..], &["--since", "1h"]].concat()).output().await;
-    assert!(code != Some(0) && said.contains("would release"), "{said}");
+    let (code, _, stderr) = run(&[&hold[..], &["--since", "1h"]].concat()).output().await;
+    assert!(code != Some(0) && stderr.contains("would release"), "{stderr}");
     let other = api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
     assert_eq!(redact(&other).await.json()["code"], "under_legal_hold");
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
+async fn wiped_node_signs_checkpoints_with_a_new_key() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let path = "/do/AUDIT_LOGGER/name/tenant/log";
     let entry = r#"{"type":"t","action":"a"}"#;
     let prove_at = async |node: u64| {
         let id = api.log_at(node, path, entry).await;
-        prove(&api, node, TENANT, &id).await
+        fetch_proof(&api, node, TENANT, &id).await
     };
-    let replaced = cluster.a_follower().await;
+    let replaced = cluster.follower().await;
     let other = replaced % 3 + 1;
     let proof_before = prove_at(other).await;
-    let keys = async || String::from_utf8(file(&api, other, "tenant", "policy").await).unwrap();
+    let keys =
+        async || String::from_utf8(fetch_file(&api, other, "tenant", "policy").await).unwrap();
     let before = keys().await;
 
     cluster.kill(replaced);
@@ -333,7 +348,7 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
     assert_eq!(changed.len(), 1, "{changed:?}");
     assert!(changed[0].0.contains(&format!("/node{replaced}+")), "{changed:?}");
 
-    // All three sign, and what was proved before stays valid with the keys from before.
+    // All three nodes sign again, and the earlier proof remains valid under the earlier keys.
     let policy = TrustPolicy::parse(&after).unwrap();
     wait_until("the new key signs", async || {
         let proof = prove_at(other).await;
@@ -341,41 +356,42 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
         if signers == 3 { Ok(()) } else { Err(format!("{signers} signatures")) }
     })
     .await;
-    check(&TrustPolicy::parse(&before).unwrap(), &proof_before);
-    let announced = ledger(&api, other).await;
+    verify_proof(&TrustPolicy::parse(&before).unwrap(), &proof_before);
+    let announced = fetch_ledger(&api, other).await;
     assert_eq!(announced.iter().filter(|event| event["action"] == "node_key").count(), 4);
 }
 
-/// While the disks are below their reserve, no node can announce a key: neither one that has lost its data, nor a new one.
+/// While free disk space is below the reserve, neither a wiped node nor a new member can announce its signing key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
+async fn unannounced_signing_key_is_not_reported_as_a_key_mismatch() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
-    let (ample, full) = ("disk_reserve_bytes = 0", &format!("disk_reserve_bytes = {}", 2 * free));
-    let setup = Setup { spares: 1, ..Setup::with(&format!("storage.{ample}")) };
+    let no_reserve = "disk_reserve_bytes = 0";
+    let excessive_reserve = &format!("disk_reserve_bytes = {}", 2 * free);
+    let setup = Setup { spares: 1, ..Setup::with(&format!("storage.{no_reserve}")) };
     let mut cluster = TestCluster::start_as(setup).await;
     let api = cluster.api().clone();
     api.log_at(1, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
     api.log_at(1, "/do/AUDIT_LOGGER/name/b/log", r#"{"type":"t","action":"a"}"#).await;
-    let signed = async |log: &str| {
+    let assert_signed = async |log: &str| {
         let response = api.get(1, &format!("/do/AUDIT_LOGGER/name/{log}/tlog/checkpoint")).await;
         assert_eq!(response.status, 200, "{}", response.text());
     };
-    cluster.reconfigure(4, ample, full);
+    cluster.reconfigure(4, no_reserve, excessive_reserve);
     for id in cluster.ids() {
         cluster.kill(id);
-        cluster.reconfigure(id, ample, full);
+        cluster.reconfigure(id, no_reserve, excessive_reserve);
         if id == 3 {
             cluster.wipe(id);
         }
         cluster.start_node(id).await;
     }
-    signed("a").await;
+    assert_signed("a").await;
 
     cluster.restart(4);
     cluster.kill(3);
     cluster.command_ok("members remove 3").await;
     cluster.add_member(4, 1).await;
-    signed("b").await;
+    assert_signed("b").await;
     for id in [1, 2, 3, 4] {
         assert!(!cluster.log(id).contains("not by its announced key"), "node {id}");
     }

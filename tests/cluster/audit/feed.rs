@@ -1,4 +1,4 @@
-//! The feed: every entry once, in the order of commit, or an error.
+//! The feed delivers every entry exactly once and in commit order, or returns an error.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tallykeep_machine::format::REMOVE_EXTENTS_MAX;
 use tallykeep_primitives::bounds::FEED_WAIT_MS_MAX;
 
-use crate::operations::backup::{backup, restored};
+use crate::operations::backup::{backup, restore_nodes};
 use crate::resilience::directories::copy;
 use crate::support::{Api, Process, Response, Setup, TestCluster, iso, now_ms, run, wait_until};
 
@@ -20,12 +20,12 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const ADMIN_LOG: &str = "tallykeep.system";
 
 /// The path for entries of a named log.
-fn named(log: &str) -> String {
+fn log_path(log: &str) -> String {
     format!("/do/AUDIT_LOGGER/name/{log}/log")
 }
 
 async fn log(api: &Api, log: &str, action: &str) -> String {
-    api.log_at(1, &named(log), json!({"type": "t", "action": action}).to_string()).await
+    api.log_at(1, &log_path(log), json!({"type": "t", "action": action}).to_string()).await
 }
 
 async fn import(api: &Api, entries: impl IntoIterator<Item = (String, u64)>) {
@@ -33,25 +33,25 @@ async fn import(api: &Api, entries: impl IntoIterator<Item = (String, u64)>) {
     api.import(entries.into_iter().map(entry).collect()).await;
 }
 
-async fn admin(api: &Api, method: Method, path: &str, body: Value) -> Value {
+async fn send_admin_request(api: &Api, method: Method, path: &str, body: Value) -> Value {
     let response = api.send(method, 1, &format!("/admin/{path}"), body.to_string()).await;
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()
 }
 
-/// A page from node 1.
-async fn page(api: &Api, body: &Value) -> Value {
+/// Fetches one page of the feed from node 1.
+async fn fetch_page(api: &Api, body: &Value) -> Value {
     let response = api.post(1, "/feed", body.to_string()).await;
     assert_eq!(response.status, 200, "{body}: {}", response.text());
     response.json()
 }
 
-/// `log/action` of each entry up to the end of the feed, and the cursor there.
-async fn read(api: &Api, mut body: Value) -> (Vec<String>, Value) {
+/// Reads the feed to its end. Returns a `log/action` label for each entry, and the final cursor.
+async fn read_to_end(api: &Api, mut body: Value) -> (Vec<String>, Value) {
     let mut all = Vec::new();
     loop {
-        let page = page(api, &body).await;
-        all.extend(shown(&page));
+        let page = fetch_page(api, &body).await;
+        all.extend(entry_labels(&page));
         body["cursor"] = page["cursor"].clone();
         if page["more"] == false {
             return (all, body["cursor"].take());
@@ -59,34 +59,34 @@ async fn read(api: &Api, mut body: Value) -> (Vec<String>, Value) {
     }
 }
 
-fn shown(page: &Value) -> Vec<String> {
-    let show = |item: &Value| format!("{}/{}", item["log"], item["entry"]["action"]);
-    page["entries"].as_array().unwrap().iter().map(|item| show(item).replace('"', "")).collect()
+fn entry_labels(page: &Value) -> Vec<String> {
+    let label = |item: &Value| format!("{}/{}", item["log"], item["entry"]["action"]);
+    page["entries"].as_array().unwrap().iter().map(|item| label(item).replace('"', "")).collect()
 }
 
-/// Sends a request that waits for as long as it may.
+/// Starts a feed request with the maximum wait time.
 fn long_poll(api: &Api, cursor: &Value) -> JoinHandle<Response> {
     let body = json!({"type": "t", "cursor": cursor, "waitMs": FEED_WAIT_MS_MAX}).to_string();
     let api = api.clone();
     tokio::spawn(async move { api.post(1, "/feed", body).await })
 }
 
-/// Waits until the admin audit log has recorded the beginning of this many requests for the feed that have not ended.
-async fn until_open(api: &Api, wanted: usize) {
+/// Waits until the admin audit log shows that exactly `expected` feed requests are in progress.
+async fn wait_open_requests(api: &Api, expected: usize) {
     wait_until("the requests have arrived", async || {
         let entries = api.admin_log(1, &json!({"action": "feed.post", "limit": 10_000})).await;
         let ended = entries.iter().filter(|entry| entry["details"]["phase"] == "ended").count();
         let open = entries.len() - 2 * ended;
-        if open == wanted { Ok(()) } else { Err(open.to_string()) }
+        if open == expected { Ok(()) } else { Err(open.to_string()) }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_logs_come_in_the_order_of_commit() {
+async fn feed_returns_entries_of_all_logs_in_commit_order() {
     let cluster = TestCluster::start_as(Setup::single("")).await;
     let api = cluster.api();
-    let (none, empty) = read(api, json!({})).await;
+    let (none, empty) = read_to_end(api, json!({})).await;
     assert_eq!(none, [""; 0]);
     let old_ms = now_ms() - 3 * DAY_MS;
     let day = &iso(old_ms)[..10];
@@ -94,25 +94,28 @@ async fn all_logs_come_in_the_order_of_commit() {
     let secret = log(api, "a", "secret").await;
     log(api, "a", "second").await;
     import(api, [("imported".to_owned(), old_ms)]).await;
-    let (_, now) = read(api, json!({"start": "now"})).await;
+    let (_, now) = read_to_end(api, json!({"start": "now"})).await;
     log(api, day, "late").await;
     log(api, "a", "third").await;
     let (imported, late) = (format!("{day}/imported"), format!("{day}/late"));
     let all = ["2099-01-01/future", "a/secret", "a/second", &imported, &late, "a/third"];
     for limit in [1, 2, 100] {
-        assert_eq!(read(api, json!({"type": "t", "limit": limit})).await.0, all);
+        assert_eq!(read_to_end(api, json!({"type": "t", "limit": limit})).await.0, all);
     }
-    assert_eq!(read(api, json!({"type": "t", "cursor": empty})).await.0, all);
-    assert_eq!(read(api, json!({"type": "t", "cursor": now, "start": "now"})).await.0, all[4..]);
-    assert_eq!(read(api, json!({"endTime": old_ms})).await.0, [imported.as_str()]);
-    assert!(read(api, json!({})).await.0.contains(&format!("{ADMIN_LOG}/import.post")));
+    assert_eq!(read_to_end(api, json!({"type": "t", "cursor": empty})).await.0, all);
+    assert_eq!(
+        read_to_end(api, json!({"type": "t", "cursor": now, "start": "now"})).await.0,
+        all[4..]
+    );
+    assert_eq!(read_to_end(api, json!({"endTime": old_ms})).await.0, [imported.as_str()]);
+    assert!(read_to_end(api, json!({})).await.0.contains(&format!("{ADMIN_LOG}/import.post")));
 
-    let after_secret = page(api, &json!({"limit": 2})).await["cursor"].take();
+    let after_secret = fetch_page(api, &json!({"limit": 2})).await["cursor"].take();
     let redaction = json!({"action": "secret", "reason": "a request"});
-    admin(api, Method::POST, "redactions", redaction).await;
-    assert_eq!(read(api, json!({"type": "t", "cursor": after_secret})).await.0, all[2..]);
+    send_admin_request(api, Method::POST, "redactions", redaction).await;
+    assert_eq!(read_to_end(api, json!({"type": "t", "cursor": after_secret})).await.0, all[2..]);
     let stored = api.query_at(1, "/do/AUDIT_LOGGER/name/a/query", &json!({"order": "asc"})).await;
-    let second = page(api, &json!({"limit": 2})).await["entries"][1]["entry"].take();
+    let second = fetch_page(api, &json!({"limit": 2})).await["entries"][1]["entry"].take();
     assert_eq!((&second, &second["id"]), (&stored["entries"][0], &json!(secret)));
     assert_ne!(second["action"], "secret");
 
@@ -129,28 +132,28 @@ async fn all_logs_come_in_the_order_of_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cursor_never_passes_entries_that_have_expired_unread() {
+async fn feed_cursor_is_rejected_if_unread_entries_have_expired() {
     let cluster = TestCluster::start_as(Setup::single("")).await;
     let api = cluster.api();
-    let (_, empty) = read(api, json!({})).await;
+    let (_, empty) = read_to_end(api, json!({})).await;
     let [held_ms, old_ms, older_ms] = [20, 10, 11].map(|days| now_ms() - days * DAY_MS);
     import(api, ["held1", "held2"].map(|id| (id.to_owned(), held_ms))).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
-    admin(api, Method::PUT, "legal-holds/case", hold).await;
-    // Two logs with too many extents to be removed at once.
+    send_admin_request(api, Method::PUT, "legal-holds/case", hold).await;
+    // Interleave two logs, so that each has more feed extents than can be removed in one step.
     let ids = (0..REMOVE_EXTENTS_MAX + 2).map(|number| format!("{number:04}"));
     import(api, ids.flat_map(|id| [(id.clone(), old_ms), (id, older_ms)])).await;
-    let (_, after) = read(api, json!({})).await;
+    let (_, after) = read_to_end(api, json!({})).await;
     log(api, "a", "new").await;
-    let within_held = page(api, &json!({"type": "t", "limit": 1})).await["cursor"].take();
+    let within_held = fetch_page(api, &json!({"type": "t", "limit": 1})).await["cursor"].take();
 
     let revision = api.get(1, "/admin/settings").await.header("etag").to_owned();
     let change = json!({"retentionMs": 5 * DAY_MS, "confirm": true}).to_string();
     let request = api.request(Method::POST, 1, "/admin/settings").header("if-match", revision);
     assert_eq!(Response::fetch(request.body(change)).await.unwrap().status, 200);
-    wait_until("of the days, only the held one is left", async || {
-        let left = api.query(1, &json!({"type": "t"})).await;
-        if left["count"] == 2 { Ok(()) } else { Err(left["count"].to_string()) }
+    wait_until("only the daily log under the legal hold remains", async || {
+        let remaining = api.query(1, &json!({"type": "t"})).await;
+        if remaining["count"] == 2 { Ok(()) } else { Err(remaining["count"].to_string()) }
     })
     .await;
 
@@ -159,35 +162,35 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
         api.post(1, "/feed", body).await.problem(410, "cursor_expired");
         let from = |start_ms| json!({"type": "t", "cursor": cursor, "startTime": start_ms});
         api.post(1, "/feed", from(old_ms).to_string()).await.problem(410, "cursor_expired");
-        assert_eq!(read(api, from(old_ms + 1)).await.0, ["a/new"]);
+        assert_eq!(read_to_end(api, from(old_ms + 1)).await.0, ["a/new"]);
     }
-    assert_eq!(read(api, json!({"type": "t", "cursor": after})).await.0, ["a/new"]);
-    // To a new reader, the gap is not a loss.
+    assert_eq!(read_to_end(api, json!({"type": "t", "cursor": after})).await.0, ["a/new"]);
+    // A reader without a cursor skips the expired entries, and gets no error.
     let held = |id| format!("{}/{id}", &iso(held_ms)[..10]);
-    let left = [held("held1"), held("held2"), "a/new".to_owned()];
-    assert_eq!(read(api, json!({"type": "t", "limit": 1})).await.0, left);
+    let remaining = [held("held1"), held("held2"), "a/new".to_owned()];
+    assert_eq!(read_to_end(api, json!({"type": "t", "limit": 1})).await.0, remaining);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cursor_from_before_a_restore_is_rejected() {
+async fn feed_cursor_from_before_a_restore_is_rejected() {
     let old = TestCluster::start_as(Setup::single("")).await;
-    let (_, cursor) = read(old.api(), json!({})).await;
+    let (_, cursor) = read_to_end(old.api(), json!({})).await;
     log(old.api(), "a", "kept").await;
     let file = old.dir().join("backup.tar");
     backup(&old, 1, &file).await;
     let mut new = TestCluster::prepare(Setup::single(""));
-    restored(&mut new, &[1], &file).await;
+    restore_nodes(&mut new, &[1], &file).await;
     new.start_node(1).await;
-    assert_eq!(read(new.api(), json!({"type": "t"})).await.0, ["a/kept"]);
+    assert_eq!(read_to_end(new.api(), json!({"type": "t"})).await.0, ["a/kept"]);
     let body = json!({"cursor": cursor}).to_string();
     new.api().post(1, "/feed", body).await.problem(410, "foreign_cursor");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_rejected() {
+async fn feed_cursor_past_entries_lost_in_a_rollback_is_rejected() {
     let mut cluster = TestCluster::start_as(Setup::single("")).await;
     log(cluster.api(), "a", "kept").await;
-    let (_, before) = read(cluster.api(), json!({})).await;
+    let (_, before) = read_to_end(cluster.api(), json!({})).await;
     let (data, snapshot) = (cluster.data(1), cluster.dir().join("snapshot"));
     let restart_after_copy = async |cluster: &mut TestCluster, from, to| {
         cluster.kill(1);
@@ -196,7 +199,7 @@ async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_rejected() {
     };
     restart_after_copy(&mut cluster, &data, &snapshot).await;
     log(cluster.api(), "a", "lost").await;
-    let (_, after) = read(cluster.api(), json!({})).await;
+    let (_, after) = read_to_end(cluster.api(), json!({})).await;
     restart_after_copy(&mut cluster, &snapshot, &data).await;
 
     // The cursor is beyond the feed's end, then at the end of its last extent, then at the end of an earlier one.
@@ -205,58 +208,58 @@ async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_rejected() {
         api.post(1, "/feed", body.clone()).await.problem(410, "foreign_cursor");
         log(api, name, "new").await;
     }
-    let rest = read(api, json!({"type": "t", "cursor": before})).await.0;
+    let rest = read_to_end(api, json!({"type": "t", "cursor": before})).await.0;
     assert_eq!(rest, ["a/new", "b/new", "a/new"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_waits_for_what_its_token_may_read() {
+async fn feed_long_poll_returns_only_entries_that_the_token_may_read() {
     let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single("") });
     cluster.reconfigure(1, "[auth]", "[auth]\nrecord_reads = true");
     cluster.start_node(1).await;
     let api = cluster.api().clone();
     let token = async |name: &str, limit: &str, value: &str| {
         let body = json!({"name": name, "scopes": ["read"], limit: [value]});
-        let made = admin(&api, Method::POST, "tokens", body).await;
-        (api.with_token(made["token"].as_str()), made["id"].as_str().unwrap().to_owned())
+        let created = send_admin_request(&api, Method::POST, "tokens", body).await;
+        (api.with_token(created["token"].as_str()), created["id"].as_str().unwrap().to_owned())
     };
     let (prefixed, _) = token("prefixed", "namePrefixes", "ta").await;
     let (bound, bound_id) = token("bound", "bindings", "AUDIT_LOGGER").await;
     log(&api, "tan", "1").await;
     log(&api, "other", "2").await;
-    assert_eq!(read(&prefixed, json!({})).await.0, ["tan/1"]);
-    assert_eq!(read(&bound, json!({})).await.0, ["tan/1", "other/2"]);
-    // Requests for the feed are recorded, but do not feed it.
-    let (all, cursor) = read(&api, json!({})).await;
+    assert_eq!(read_to_end(&prefixed, json!({})).await.0, ["tan/1"]);
+    assert_eq!(read_to_end(&bound, json!({})).await.0, ["tan/1", "other/2"]);
+    // Feed requests are recorded in the admin audit log, but those records do not appear in the feed.
+    let (all, cursor) = read_to_end(&api, json!({})).await;
     assert!(all.contains(&format!("{ADMIN_LOG}/tokens.post")), "{all:?}");
     assert!(!all.contains(&format!("{ADMIN_LOG}/feed.post")), "{all:?}");
-    let idle = page(&api, &json!({"type": "t", "cursor": cursor, "waitMs": 100})).await;
+    let idle = fetch_page(&api, &json!({"type": "t", "cursor": cursor, "waitMs": 100})).await;
     assert_eq!((&idle["count"], &idle["more"]), (&json!(0), &json!(false)));
 
-    // More requests wait than the node has turns for queries.
+    // Start more long polls than the node's limit on concurrent queries.
     let waiting: Vec<_> = (0..20).map(|_| long_poll(&api, &cursor)).collect();
     let revoked = long_poll(&bound, &cursor);
-    until_open(&api, 21).await;
-    admin(&api, Method::DELETE, &format!("tokens/{bound_id}"), json!({})).await;
+    wait_open_requests(&api, 21).await;
+    send_admin_request(&api, Method::DELETE, &format!("tokens/{bound_id}"), json!({})).await;
     log(&api, "other", "3").await;
     revoked.await.unwrap().problem(401, "unauthenticated");
     for request in waiting {
-        assert_eq!(shown(&request.await.unwrap().json()), ["other/3"]);
+        assert_eq!(entry_labels(&request.await.unwrap().json()), ["other/3"]);
     }
 
-    let (_, cursor) = read(&api, json!({})).await;
-    until_open(&api, 0).await;
+    let (_, cursor) = read_to_end(&api, json!({})).await;
+    wait_open_requests(&api, 0).await;
     let last = long_poll(&api, &cursor);
-    until_open(&api, 1).await;
+    wait_open_requests(&api, 1).await;
     assert!(cluster.terminate(1).await.0.success());
     assert_eq!(last.await.unwrap().json()["count"], 0);
 }
 
 /// Logs entries to a path until `stop`, at one node after the other. Returns the ids of those that were acknowledged.
-async fn write(
+async fn log_until_stopped(
     api: Api,
     path: String,
-    done: Arc<AtomicUsize>,
+    logged: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
 ) -> Vec<String> {
     let mut ids = Vec::new();
@@ -264,18 +267,18 @@ async fn write(
         let response = api.try_post(node, &path, r#"{"type":"t","action":"a"}"#).await;
         if let Some(response) = response.ok().filter(|response| response.status == 200) {
             ids.push(response.json()["id"].as_str().unwrap().to_owned());
-            done.fetch_add(1, Ordering::Relaxed);
+            logged.fetch_add(1, Ordering::Relaxed);
         }
     }
     ids
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_ends_a_torn_line_and_warns_of_since() {
+async fn query_follow_terminates_a_partial_output_line_and_warns_about_the_since_flag() {
     let dir = tempfile::tempdir().unwrap();
     let (position, output) = (dir.path().join("position"), dir.path().join("output"));
     let cluster = TestCluster::start_as(Setup::single("")).await;
-    // The command ends at its first request.
+    // An invalid cursor makes the command exit at its first request.
     fs::write(&position, "damaged").unwrap();
     for (before, after) in [("", ""), ("{}\n", "{}\n"), ("{}\n{", "{}\n{\n")] {
         fs::write(&output, before).unwrap();
@@ -292,7 +295,7 @@ async fn the_command_ends_a_torn_line_and_warns_of_since() {
 }
 
 /// Waits until the command has printed `text`.
-async fn until_printed(command: &Process, text: &str) {
+async fn wait_printed(command: &Process, text: &str) {
     wait_until(&format!("the command has printed {text}"), async || {
         if command.stdout().contains(text) { Ok(()) } else { Err(command.stderr()) }
     })
@@ -300,7 +303,7 @@ async fn until_printed(command: &Process, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
+async fn query_follow_prints_every_entry_once_when_the_leader_is_killed_under_load() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let position = cluster.dir().join("position");
@@ -310,27 +313,29 @@ async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
         let options = ["--binding=AUDIT_LOGGER", "--type=t", "--position", position];
         run(&[&["query", "--follow", "--json", "--endpoint", &urls][..], &options].concat())
     };
-    let (done, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-    let writers = ["/log".to_owned(), named("a"), named("b"), named("2024-01-15")]
-        .map(|path| tokio::spawn(write(api.clone(), path, done.clone(), stop.clone())));
-    let progress = async || {
-        let wanted = done.load(Ordering::Relaxed) + 100;
-        let look = async || match done.load(Ordering::Relaxed) {
-            done if done < wanted => Err(done.to_string()),
+    let (logged, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+    let writers =
+        ["/log".to_owned(), log_path("a"), log_path("b"), log_path("2024-01-15")].map(|path| {
+            tokio::spawn(log_until_stopped(api.clone(), path, logged.clone(), stop.clone()))
+        });
+    let wait_progress = async || {
+        let expected = logged.load(Ordering::Relaxed) + 100;
+        let probe = async || match logged.load(Ordering::Relaxed) {
+            logged if logged < expected => Err(logged.to_string()),
             _ => Ok(()),
         };
-        wait_until("more entries are acknowledged", look).await;
+        wait_until("more entries are acknowledged", probe).await;
     };
     let (mut printed, mut acknowledged) = (String::new(), Vec::new());
     for _ in 0..2 {
         let leader = cluster.leader().await;
         let mut command = follow(leader);
-        progress().await;
-        until_printed(&command, "\n").await;
+        wait_progress().await;
+        wait_printed(&command, "\n").await;
         cluster.kill(leader);
-        progress().await;
+        wait_progress().await;
         cluster.start_node(leader).await;
-        until_printed(&command, &log(&api, "a", "mark").await).await;
+        wait_printed(&command, &log(&api, "a", "mark").await).await;
         command.signal("TERM");
         let output = command.succeeds().await;
         printed += &output;
@@ -341,20 +346,23 @@ async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
     }
     let last = log(&api, "b", "last").await;
     let mut command = follow(1);
-    until_printed(&command, &last).await;
+    wait_printed(&command, &last).await;
     command.signal("TERM");
     printed += &command.output().await.1;
 
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["entry"]["id"].take();
     let ids: Vec<_> = printed.lines().map(|line| id(line).as_str().unwrap().to_owned()).collect();
     // Ids ascend in the order of commit.
-    assert!(ids.is_sorted_by(|one, next| one < next), "an entry is repeated or out of order");
+    assert!(
+        ids.is_sorted_by(|previous, next| previous < next),
+        "an entry is repeated or out of order"
+    );
     let ids = BTreeSet::from_iter(ids);
     assert_eq!(acknowledged.iter().find(|id| !ids.contains(*id)), None);
     cluster.assert_equal_state().await;
 
     fs::write(&position, "damaged").unwrap();
-    let (code, output, complaint) = follow(1).output().await;
-    assert_eq!((code, output.as_str()), (Some(4), ""), "{complaint}");
-    assert!(complaint.contains("bad_cursor"), "{complaint}");
+    let (code, output, stderr) = follow(1).output().await;
+    assert_eq!((code, output.as_str()), (Some(4), ""), "{stderr}");
+    assert!(stderr.contains("bad_cursor"), "{stderr}");
 }

@@ -20,12 +20,12 @@ async fn import(
     file: &Path,
     flags: &[&str],
 ) -> (Option<i32>, Value, String) {
-    let (code, told, complaints) = start(cluster, file, flags).output().await;
-    (code, serde_json::from_str(&told).unwrap_or_default(), complaints)
+    let (code, stdout, stderr) = start_import(cluster, file, flags).output().await;
+    (code, serde_json::from_str(&stdout).unwrap_or_default(), stderr)
 }
 
-fn start(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::support::Process {
-    let file = file.to_str().expect("a path of text");
+fn start_import(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::support::Process {
+    let file = file.to_str().expect("a UTF-8 path");
     let mut arguments = vec!["import", file, "--json"];
     arguments.extend(flags);
     for id in cluster.ids() {
@@ -48,7 +48,7 @@ async fn export(api: &Api, node: u64, format: &str) -> Vec<u8> {
     response.body
 }
 
-fn parsed(json: &[u8]) -> Value {
+fn parse_json(json: &[u8]) -> Value {
     serde_json::from_slice(json).expect("JSON")
 }
 
@@ -59,7 +59,7 @@ fn write(dir: &TempDir, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
 }
 
 /// The time `days` days ago.
-fn ago(days: u64) -> u64 {
+fn days_ago_ms(days: u64) -> u64 {
     now_ms() - days * DAY_MS
 }
 
@@ -67,12 +67,12 @@ fn line(id: &str, at_ms: u64, rest: &str) -> String {
     format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"t","action":"a"{rest}}}"#) + "\n"
 }
 
-/// `count` entries of `DAYS` days, not sorted. Some share a millisecond. They have the guide's ids or UUIDs, and
-/// contain everything that formats and parsers alter.
-fn history(count: u64) -> String {
-    let base = ago(DAYS) / DAY_MS * DAY_MS + DAY_MS;
+/// Generates `count` unsorted entries over `DAYS` days, some with equal timestamps. Their ids are hexadecimal strings
+/// or UUIDs, and their values are ones that encoders and parsers tend to alter.
+fn generate_history(count: u64) -> String {
+    let base = days_ago_ms(DAYS) / DAY_MS * DAY_MS + DAY_MS;
     let lines = (0..count).map(|i| {
-        // Visits every number once, if `count` is no multiple of 7919.
+        // This is a permutation, unless `count` is a multiple of the prime 7919.
         let i = i * 7919 % count;
         let at_ms = base + (i / 3) * (DAYS - 2) * DAY_MS / (count / 3 + 1);
         let id = match i % 2 {
@@ -87,9 +87,9 @@ fn history(count: u64) -> String {
             1 => format!(r#","userId":"u{}","ip":"=1+1","details":{{}}"#, i % 7),
             2 => r#","userId":"'@x, \"y\"","details":{"é":[1E+2,{"\u0061":null}]}"#.to_owned(),
             3 => r#","ip":"::1","details":{},"clientTime":1.50,"clientId":{"a":1}"#.to_owned(),
-            // In `altered`, this log lists what it has changed.
+            // The `altered` field lists the values that the server changed when it first logged the entry.
             4 if i.is_multiple_of(2) => r#","userId":"a\\u000a","details":{},"altered":[{"path":"/userId","how":"escaped"}]"#.to_owned(),
-            // The guide's own order of members; without details.
+            // This entry has an unknown field, a null `ip` and no `details`.
             _ => r#","z":[true],"ip":null"#.to_owned(),
         };
         line(&id, at_ms, &rest)
@@ -98,35 +98,35 @@ fn history(count: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_files_are_one_import() {
+async fn import_validates_and_merges_multiple_files_together() {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = TestCluster::start_single().await;
-    let at_ms = ago(2) / DAY_MS * DAY_MS;
+    let at_ms = days_ago_ms(2) / DAY_MS * DAY_MS;
     let later = write(&dir, "later", line("b", at_ms + 2, "") + &line("c", at_ms + 3, ""));
     let earlier = line("a", at_ms + 1, "") + "," + &line("b", at_ms + 2, "");
     let earlier = write(&dir, "earlier", format!(r#"{{"entries":[{earlier}],"count":2}}"#));
     let bad = write(&dir, "bad", line("d", at_ms + 4, "") + &line("no id", at_ms + 5, ""));
-    let [earlier, bad] = [&earlier, &bad].map(|path| path.to_str().expect("a path of text"));
+    let [earlier, bad] = [&earlier, &bad].map(|path| path.to_str().expect("a UTF-8 path"));
 
-    let (code, summary, complaints) = import(&cluster, &later, &[earlier, bad]).await;
-    assert_eq!(code, Some(1), "{summary} {complaints}");
-    assert!(complaints.contains(&format!("{bad}: row 2: id: expected")), "{complaints}");
+    let (code, summary, stderr) = import(&cluster, &later, &[earlier, bad]).await;
+    assert_eq!(code, Some(1), "{summary} {stderr}");
+    assert!(stderr.contains(&format!("{bad}: row 2: id: expected")), "{stderr}");
     assert_counts(&summary, &[("invalid", 1)]);
-    let (code, summary, complaints) = import(&cluster, &later, &[earlier]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) = import(&cluster, &later, &[earlier]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 3), ("alreadyThere", 1)]);
     assert_eq!(summary["files"][1], json!({"file": earlier, "format": "json"}));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_comes_back_byte_for_byte() {
+async fn export_and_import_round_trip_preserves_entries_exactly() {
     const COUNT: u64 = 700;
     let dir = tempfile::tempdir().expect("a directory");
     let first = TestCluster::start().await;
-    let history = history(COUNT);
+    let history = generate_history(COUNT);
     let file = write(&dir, "history.ndjson", &history);
-    let (code, summary, complaints) = import(&first, &file, &[]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) = import(&first, &file, &[]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_eq!(summary["files"][0]["format"], "ndjson");
     assert_counts(&summary, &[("imported", COUNT)]);
     for number in 0..20 {
@@ -134,31 +134,33 @@ async fn an_export_comes_back_byte_for_byte() {
         first.api().log(1 + number % 3, entry.to_string()).await;
     }
     first.assert_equal_state().await;
-    in_order_and_as_they_were(first.api(), &history).await;
+    assert_history_is_preserved(first.api(), &history).await;
 
     for format in FORMATS {
         let exported = export(first.api(), 1, format).await;
         let file = write(&dir, &format!("export-{format}"), &exported);
         let second = TestCluster::start_single().await;
-        let (code, summary, complaints) = import(&second, &file, &[]).await;
-        assert_eq!(code, Some(0), "{summary} {complaints}");
+        let (code, summary, stderr) = import(&second, &file, &[]).await;
+        assert_eq!(code, Some(0), "{summary} {stderr}");
         assert_eq!(summary["files"][0]["format"], format);
         assert_counts(&summary, &[("imported", COUNT + 20)]);
-        for same in FORMATS {
-            let (back, sent) =
-                (export(second.api(), 1, same).await, export(first.api(), 3, same).await);
+        for output_format in FORMATS {
+            let (actual, original) = (
+                export(second.api(), 1, output_format).await,
+                export(first.api(), 3, output_format).await,
+            );
             // CSV has its columns in one order, whatever the order of an entry's members was.
-            let is_same = match (format, same) {
-                ("csv", "json") => parsed(&back) == parsed(&sent),
+            let is_same = match (format, output_format) {
+                ("csv", "json") => parse_json(&actual) == parse_json(&original),
                 ("csv", "ndjson") => continue,
-                _ => back == sent,
+                _ => actual == original,
             };
-            assert!(is_same, "{format} came back as another {same}");
+            assert!(is_same, "the {output_format} export differs after importing {format}");
         }
 
         let before = export(second.api(), 1, "json").await;
-        let (code, summary, complaints) = import(&second, &file, &[]).await;
-        assert_eq!(code, Some(0), "{summary} {complaints}");
+        let (code, summary, stderr) = import(&second, &file, &[]).await;
+        assert_eq!(code, Some(0), "{summary} {stderr}");
         assert_counts(&summary, &[("alreadyThere", COUNT + 20)]);
         assert!(export(second.api(), 1, "json").await == before, "a second run changes nothing");
     }
@@ -166,36 +168,36 @@ async fn an_export_comes_back_byte_for_byte() {
 
 /// Asserts that the imported entries are those of the file, that queries find them by their fields, and
 /// that live entries come after them.
-async fn in_order_and_as_they_were(api: &Api, history: &str) {
+async fn assert_history_is_preserved(api: &Api, history: &str) {
     let exported = String::from_utf8(export(api, 2, "ndjson").await).expect("UTF-8");
     let lines: BTreeSet<&str> = exported.lines().collect();
     assert_eq!(history.lines().find(|line| !lines.contains(line)), None);
-    let place = |line: &str| {
+    let sort_key = |line: &str| {
         let entry: Value = serde_json::from_str(line).expect("an entry");
         let id = entry["id"].as_str().expect("an id").to_owned();
         (entry["timestamp"].as_u64().expect("a time"), id)
     };
-    let places: Vec<_> = exported.lines().map(place).collect();
-    assert!(places.is_sorted_by(|later, earlier| later > earlier), "newest first");
-    assert_eq!(places.len(), history.lines().count() + 20);
+    let sort_keys: Vec<_> = exported.lines().map(sort_key).collect();
+    assert!(sort_keys.is_sorted_by(|later, earlier| later > earlier), "newest first");
+    assert_eq!(sort_keys.len(), history.lines().count() + 20);
     let found = api.query(1, &json!({"userId": "u1", "limit": 1000})).await;
     let expected = exported.matches(r#""userId":"u1""#).count();
     assert!(expected > 0 && found["count"] == expected, "{}", found["count"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_input_is_reported() {
+async fn import_reports_invalid_conflicting_and_expired_entries() {
     let cluster = TestCluster::start().await;
     let dir = tempfile::tempdir().expect("a directory");
-    bad_rows_are_reported_with_line_numbers(&cluster, &dir).await;
-    an_entry_without_a_place_is_rejected(&cluster, &dir).await;
-    an_expired_entry_is_left_out_or_kept(&cluster, &dir).await;
-    the_endpoint_names_what_is_wrong(cluster.api()).await;
+    assert_invalid_rows_are_reported(&cluster, &dir).await;
+    assert_conflicting_entries_are_rejected(&cluster, &dir).await;
+    assert_expired_entries_are_skipped_or_kept(&cluster, &dir).await;
+    assert_endpoint_validates_requests(cluster.api()).await;
     cluster.assert_equal_state().await;
 }
 
-async fn bad_rows_are_reported_with_line_numbers(cluster: &TestCluster, dir: &TempDir) {
-    let at_ms = ago(3);
+async fn assert_invalid_rows_are_reported(cluster: &TestCluster, dir: &TempDir) {
+    let at_ms = days_ago_ms(3);
     let good = |id| line(id, at_ms, "");
     let text = format!(
         "{}\n{{\"id\":\"x\"\n{}{}{}",
@@ -206,48 +208,47 @@ async fn bad_rows_are_reported_with_line_numbers(cluster: &TestCluster, dir: &Te
     );
     let file = write(dir, "bad.ndjson", &text);
     for flags in [&["--dry-run"][..], &[]] {
-        let (code, summary, complaints) = import(cluster, &file, flags).await;
-        assert_eq!(code, Some(1), "{summary} {complaints}");
+        let (code, summary, stderr) = import(cluster, &file, flags).await;
+        assert_eq!(code, Some(1), "{summary} {stderr}");
         assert_counts(&summary, &[("invalid", 3)]);
         assert_eq!(summary["read"], 5);
-        for (row, why) in
+        for (row, reason) in
             [(3, "an id and a timestamp"), (4, "an id and a timestamp"), (5, "id: expected")]
         {
-            let told = complaints.lines().find(|line| line.starts_with(&format!("row {row}: ")));
-            assert!(told.is_some_and(|line| line.contains(why)), "{row}: {complaints}");
+            let reported = stderr.lines().find(|line| line.starts_with(&format!("row {row}: ")));
+            assert!(reported.is_some_and(|line| line.contains(reason)), "{row}: {stderr}");
         }
         assert_eq!(cluster.api().query(1, &json!({})).await["count"], 0, "nothing was loaded");
     }
-    let (code, summary, complaints) =
-        import(cluster, &file, &["--skip-invalid", "--dry-run"]).await;
-    assert_eq!((code, &summary["dryRun"]), (Some(0), &json!(true)), "{summary} {complaints}");
-    let (code, summary, complaints) = import(cluster, &file, &["--skip-invalid"]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) = import(cluster, &file, &["--skip-invalid", "--dry-run"]).await;
+    assert_eq!((code, &summary["dryRun"]), (Some(0), &json!(true)), "{summary} {stderr}");
+    let (code, summary, stderr) = import(cluster, &file, &["--skip-invalid"]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 2), ("invalid", 3)]);
 
     let csv = format!(
         "id,timestamp,type,action,userId,ip,details\r\n\
          csv 1,{0},\"t\nt\",a,,,\"{{}}\"\r\ncsv-2,{0},t,a,,,\"{{\"\r\ncsv-3,{0},t,,,,\"{{}}\"\r\n",
-        iso(ago(2))
+        iso(days_ago_ms(2))
     );
-    let (code, _, complaints) = import(cluster, &write(dir, "bad.csv", csv), &[]).await;
+    let (code, _, stderr) = import(cluster, &write(dir, "bad.csv", csv), &[]).await;
     assert_eq!(code, Some(1));
     // The first row has a line break in a cell.
     for row in ["row 2: id: expected", "row 4: its details are not JSON", "row 5: action must"] {
-        assert!(complaints.contains(row), "{complaints}");
+        assert!(stderr.contains(row), "{stderr}");
     }
 }
 
-async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempDir) {
-    let at_ms = ago(4);
-    let there =
+async fn assert_conflicting_entries_are_rejected(cluster: &TestCluster, dir: &TempDir) {
+    let at_ms = days_ago_ms(4);
+    let existing =
         [line("order-2", at_ms, ""), line("order-1", at_ms, ""), line("order-4", at_ms, "")];
-    let (code, summary, complaints) =
-        import(cluster, &write(dir, "there", there.concat()), &[]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) =
+        import(cluster, &write(dir, "there", existing.concat()), &[]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 3)]);
     let more = [
-        // An entry that is already there, twice.
+        // The file repeats an existing entry twice.
         line("order-1", at_ms, ""),
         line("order-1", at_ms, ""),
         line("order-2", at_ms, r#","details":{}"#),
@@ -257,13 +258,13 @@ async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempD
     ];
     let more = write(dir, "more", more.concat());
     for flags in [&["--dry-run"][..], &[]] {
-        let (code, summary, complaints) = import(cluster, &more, flags).await;
-        assert_eq!(code, Some(1), "{summary} {complaints}");
+        let (code, summary, stderr) = import(cluster, &more, flags).await;
+        assert_eq!(code, Some(1), "{summary} {stderr}");
         assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("rejected", 3)]);
-        for told in
+        for message in
             ["row 3: a different entry", "row 4: the entry's day", "row 6: the imported entry"]
         {
-            assert!(complaints.contains(told), "{complaints}");
+            assert!(stderr.contains(message), "{stderr}");
         }
     }
 
@@ -277,23 +278,27 @@ async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempD
     }
 }
 
-async fn an_expired_entry_is_left_out_or_kept(cluster: &TestCluster, dir: &TempDir) {
-    let text = [line("old-1", ago(40), ""), line("old-2", ago(39), ""), line("new-1", ago(5), "")];
+async fn assert_expired_entries_are_skipped_or_kept(cluster: &TestCluster, dir: &TempDir) {
+    let text = [
+        line("old-1", days_ago_ms(40), ""),
+        line("old-2", days_ago_ms(39), ""),
+        line("new-1", days_ago_ms(5), ""),
+    ];
     let file = write(dir, "expired", text.concat());
-    let (code, summary, complaints) = import(cluster, &file, &[]).await;
-    assert_eq!(code, Some(1), "{summary} {complaints}");
+    let (code, summary, stderr) = import(cluster, &file, &[]).await;
+    assert_eq!(code, Some(1), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 1), ("expired", 2)]);
     assert!(summary["advice"][0].as_str().is_some_and(|advice| advice.contains("--keep-expired")));
-    let (code, summary, complaints) = import(cluster, &file, &["--skip-expired"]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) = import(cluster, &file, &["--skip-expired"]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("alreadyThere", 1), ("expired", 2)]);
-    let (code, summary, complaints) = import(cluster, &file, &["--keep-expired"]).await;
-    assert_eq!(code, Some(0), "{summary} {complaints}");
+    let (code, summary, stderr) = import(cluster, &file, &["--keep-expired"]).await;
+    assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 2), ("alreadyThere", 1)]);
 }
 
-async fn the_endpoint_names_what_is_wrong(api: &Api) {
-    let entry = line("wrong", ago(1), "");
+async fn assert_endpoint_validates_requests(api: &Api) {
+    let entry = line("wrong", days_ago_ms(1), "");
     let body = format!(r#"{{"entries":[{entry}]}}"#);
     for (path, body, code) in [
         ("/admin/import?dryrun=true", body.as_str(), "invalid_parameter"),
@@ -321,23 +326,23 @@ async fn the_endpoint_names_what_is_wrong(api: &Api) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_is_whole_though_the_leader_is_killed() {
+async fn import_completes_without_duplicates_when_the_leader_is_killed() {
     const COUNT: u64 = 20_000;
     let mut cluster = TestCluster::start().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let file = write(&dir, "history", history(COUNT));
+    let file = write(&dir, "history", generate_history(COUNT));
     let leader = cluster.leader().await;
-    let follower = cluster.a_follower().await;
-    let mut running = start(&cluster, &file, &[]);
+    let follower = cluster.follower().await;
+    let mut running = start_import(&cluster, &file, &[]);
     wait_until("some entries are loaded", async || {
         let found = cluster.api().query(follower, &json!({"limit": 1})).await;
         if found["count"] == 1 { Ok(()) } else { Err("none".into()) }
     })
     .await;
-    assert!(running.exit_status().is_none(), "it is killed in the middle");
+    assert!(running.exit_status().is_none(), "the import finished before the leader was killed");
     cluster.kill(leader);
-    let told = running.succeeds().await;
-    let summary: Value = serde_json::from_str(&told).expect("a summary");
+    let stdout = running.succeeds().await;
+    let summary: Value = serde_json::from_str(&stdout).expect("a summary");
     assert_eq!(summary["read"], COUNT);
     let loaded = ["imported", "alreadyThere"].map(|name| summary[name].as_u64().expect("a number"));
     assert_eq!(loaded.iter().sum::<u64>(), COUNT, "{summary}");

@@ -1,14 +1,14 @@
-//! Erasure: which entries lose their texts, and that no copy stays on the nodes.
+//! Redaction erases the text of exactly the selected entries, and leaves no copy of it on any node.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
 use crate::audit::evidence::contains;
-use crate::operations::backup::{backup, restored};
+use crate::operations::backup::{backup, restore_nodes};
 use crate::support::{Api, Setup, TestCluster, now_ms, wait_until};
 
-/// Random letters, so that compression leaves them as they are.
+/// The user name is incompressible, so that a search can find it in compressed files.
 const USER: &str = "gX8vQpL2mZr7TkWd";
 const TENANT: &str = "/do/AUDIT_LOGGER/name/tenant";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -19,8 +19,8 @@ fn entry(user: &str) -> Value {
 
 /// Runs `tallykeep redact`. Returns the exit code, and all that it has printed.
 async fn redact(cluster: &TestCluster, line: &str) -> (Option<i32>, String) {
-    let (code, out, err) = cluster.command(&format!("redact --reason request {line}")).await;
-    (code, out + &err)
+    let (code, stdout, stderr) = cluster.command(&format!("redact --reason request {line}")).await;
+    (code, stdout + &stderr)
 }
 
 async fn count(api: &Api, log: &str, user: &str) -> Value {
@@ -30,12 +30,13 @@ async fn count(api: &Api, log: &str, user: &str) -> Value {
 
 async fn import(api: &Api, id: &str, at_ms: u64) {
     let mut entry = entry(USER);
-    (entry["id"], entry["timestamp"]) = (json!(id), json!(at_ms));
+    entry["id"] = json!(id);
+    entry["timestamp"] = json!(at_ms);
     api.import(json!([entry])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_user_is_erased_from_all_logs_as_one_action() {
+async fn redaction_by_user_covers_all_logs_and_is_recorded_as_one_action() {
     let mut cluster = TestCluster::prepare(crate::operations::tokens::with_tokens());
     for id in cluster.ids() {
         cluster.reconfigure(id, "[auth]", "[auth]\nrecord_reads = true");
@@ -43,7 +44,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     }
     cluster.wait_ready().await;
     let api = cluster.api();
-    // More than one command redacts.
+    // Log more matching entries than a single Raft command can redact.
     let entries: Vec<_> = (0..500).map(|number| entry([USER, "bob"][number % 2])).collect();
     let batch = json!({"entries": entries}).to_string();
     assert_eq!(api.post(1, &format!("{TENANT}/log/batch"), batch).await.status, 200);
@@ -70,46 +71,46 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
         body["reason"] = json!("a mistake");
         assert_eq!(api.post(1, "/admin/redactions", body.to_string()).await.status, 400, "{body}");
     }
-    // Only the admin audit log has such entries.
+    // Entries of this type exist only in the admin audit log, which is exempt from redaction.
     let body = json!({"type": "admin", "reason": "a cover-up"}).to_string();
     assert_eq!(api.post(1, "/admin/redactions", body).await.json()["redacted"], 0);
 
-    let (_, said) = redact(&cluster, &format!("--user {USER} --dry-run")).await;
-    assert!(said.contains("251 entries would be redacted. Legal holds keep 1 more"), "{said}");
+    let (_, output) = redact(&cluster, &format!("--user {USER} --dry-run")).await;
+    assert!(output.contains("251 entries would be redacted. Legal holds keep 1 more"), "{output}");
     let is_row = |line: &str| line.split_whitespace().eq(["tenant", "250", "0"]);
-    assert!(said.lines().any(is_row), "{said}");
-    let (_, said) = redact(&cluster, &format!("tenant --user {USER} --dry-run")).await;
-    assert!(said.contains("250 entries would be redacted. Legal holds keep 0 more"), "{said}");
-    let (code, said) = redact(&cluster, &format!("--user {USER}")).await;
-    assert!(code != Some(0) && said.contains("confirm with --yes"), "{said}");
+    assert!(output.lines().any(is_row), "{output}");
+    let (_, output) = redact(&cluster, &format!("tenant --user {USER} --dry-run")).await;
+    assert!(output.contains("250 entries would be redacted. Legal holds keep 0 more"), "{output}");
+    let (code, output) = redact(&cluster, &format!("--user {USER}")).await;
+    assert!(code != Some(0) && output.contains("confirm with --yes"), "{output}");
     assert_eq!(count(api, TENANT, USER).await, 250);
     for path in ["userId=", "userid=", ""].map(|name| format!("/export?{name}{USER}")) {
         api.get(3, &path).await;
     }
 
-    let (code, said) = redact(&cluster, &format!("--user {USER} --yes")).await;
-    assert!(code == Some(1) && said.contains("251 entries were redacted"), "{said}");
+    let (code, output) = redact(&cluster, &format!("--user {USER} --yes")).await;
+    assert!(code == Some(1) && output.contains("251 entries were redacted"), "{output}");
     assert_eq!((count(api, TENANT, USER).await, count(api, "", USER).await), (json!(0), json!(1)));
     assert_eq!(count(api, TENANT, "bob").await, 250);
     assert_eq!(api.delete(1, "/admin/legal-holds/case").await.status, 200);
-    let (code, said) = redact(&cluster, &format!("--user {USER} --yes")).await;
+    let (code, output) = redact(&cluster, &format!("--user {USER} --yes")).await;
     assert!(
-        code == Some(0) && said.starts_with("LOG") && said.contains("1 entries were"),
-        "{said}"
+        code == Some(0) && output.starts_with("LOG") && output.contains("1 entries were"),
+        "{output}"
     );
 
     let recorded = async |action: &str| {
         let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
         api.query_at(1, path, &json!({"action": action, "limit": 1000})).await["entries"].take()
     };
-    let what = wait_until("one entry has the whole redaction", async || {
+    let summary = wait_until("one entry has the whole redaction", async || {
         let all = recorded("redactions.post").await;
         let mut details = all.as_array().unwrap().iter().map(|it| &it["details"]["what"]);
-        let done = details.find(|what| what["dryRun"] == false && what["redacted"] == 251);
+        let done = details.find(|summary| summary["dryRun"] == false && summary["redacted"] == 251);
         done.cloned().ok_or_else(|| all.to_string())
     })
     .await;
-    assert_eq!((&what["userId"], &what["reason"]), (&json!("hidden"), &json!("request")));
+    assert_eq!((&summary["userId"], &summary["reason"]), (&json!("hidden"), &json!("request")));
     assert_eq!(recorded("redactions.get").await, json!([]), "polling is not recorded");
     for node in cluster.ids() {
         assert!(!contains(&cluster.data(node), USER), "the files of node {node}");
@@ -119,7 +120,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
+async fn redactions_can_be_replayed_from_a_saved_ledger_after_a_restore() {
     let files = tempfile::tempdir().unwrap();
     let [file, ledger, bundle] =
         ["backup.tar", "ledger", "bundle"].map(|name| files.path().join(name));
@@ -133,21 +134,21 @@ async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
     drop(old);
 
     let mut new = TestCluster::prepare(Setup::single(""));
-    let said = restored(&mut new, &[1], &file).await;
-    assert!(said.contains("redact --from-ledger"), "{said}");
+    let output = restore_nodes(&mut new, &[1], &file).await;
+    assert!(output.contains("redact --from-ledger"), "{output}");
     new.start_node(1).await;
     // This entry has the index of one that was redacted.
     new.api().log_at(1, &log, entry("bob").to_string()).await;
     assert_eq!(count(new.api(), TENANT, USER).await, 1);
     for (copy, result) in [(bundle, "1 entries were redacted"), (ledger, "0 entries were redacted")]
     {
-        let (code, said) = redact(&new, &format!("--from-ledger {}", copy.display())).await;
-        assert!(code == Some(0) && said.contains(result), "{said}");
+        let (code, output) = redact(&new, &format!("--from-ledger {}", copy.display())).await;
+        assert!(code == Some(0) && output.contains(result), "{output}");
     }
     assert!(!contains(&new.data(1), USER));
     assert_eq!(count(new.api(), TENANT, "bob").await, 1);
-    let (code, said) = redact(&new, &format!("--from-ledger {}", file.display())).await;
-    assert!(code != Some(0) && said.contains("line 1: not an event"), "{said}");
-    let (code, said) = redact(&new, "--from-ledger ledger --contains bob").await;
-    assert!(code != Some(0) && said.contains("cannot be used with"), "{said}");
+    let (code, output) = redact(&new, &format!("--from-ledger {}", file.display())).await;
+    assert!(code != Some(0) && output.contains("line 1: not an event"), "{output}");
+    let (code, output) = redact(&new, "--from-ledger ledger --contains bob").await;
+    assert!(code != Some(0) && output.contains("cannot be used with"), "{output}");
 }

@@ -1,4 +1,4 @@
-//! Several values for a filter, filters on `details`, and counts.
+//! Searches of the audit log: filters with several values, filters on `details`, and counts.
 
 use serde_json::{Value, json};
 
@@ -6,8 +6,9 @@ use crate::support::{Api, TestCluster, now_ms};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A node with the entries `a` to `e`. Returns the start of the day of `a` and `b`; the others are of the next day.
-async fn filled() -> (TestCluster, u64) {
+/// Starts a node with the entries `a` and `b` on one day, and `c` to `e` on the next. Also returns the start of the
+/// first day.
+async fn start_with_entries() -> (TestCluster, u64) {
     let cluster = TestCluster::start_single().await;
     let day_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS;
     let entries = [
@@ -38,12 +39,13 @@ async fn post(api: &Api, path: &str, body: &Value) -> Value {
 
 /// The body of a redaction that only counts.
 fn dry_run(mut filter: Value) -> Value {
-    (filter["reason"], filter["dryRun"]) = (json!("a test"), json!(true));
+    filter["reason"] = json!("a test");
+    filter["dryRun"] = json!(true);
     filter
 }
 
-/// The path of an export.
-fn export(filter: &Value) -> String {
+/// Returns the path of an export request, with `filter` as its query string.
+fn export_path(filter: &Value) -> String {
     let mut url = reqwest::Url::parse("http://any/export").unwrap();
     for (name, values) in filter.as_object().unwrap() {
         for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
@@ -55,13 +57,13 @@ fn export(filter: &Value) -> String {
 }
 
 /// Runs a command, and returns its output with one space between words.
-async fn command(cluster: &TestCluster, line: &str) -> String {
+async fn run_command(cluster: &TestCluster, line: &str) -> String {
     Vec::from_iter(cluster.command_ok(line).await.split_whitespace()).join(" ")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_route_selects_the_same_entries() {
-    let (cluster, _) = filled().await;
+async fn query_export_count_and_redaction_select_the_same_entries() {
+    let (cluster, _) = start_with_entries().await;
     let api = cluster.api();
     for (filter, expected) in [
         (json!({"type": ["order", "other", "order", "none"]}), "eb"),
@@ -75,24 +77,27 @@ async fn every_route_selects_the_same_entries() {
         (json!({"details": {"total": 9_007_199_254_740_992_u64}}), ""),
     ] {
         assert_eq!(ids(&post(api, "/query", &filter).await), expected, "{filter}");
-        assert_eq!(ids(&api.get(1, &export(&filter)).await.json()), expected, "{filter}");
+        assert_eq!(ids(&api.get(1, &export_path(&filter)).await.json()), expected, "{filter}");
         assert_eq!(post(api, "/count", &filter).await["total"], expected.len(), "{filter}");
         let redactions = post(api, "/admin/redactions", &dry_run(filter.clone())).await;
         assert_eq!(redactions["redacted"], expected.len(), "{filter}");
     }
 
     let filter = "--type login --type other --detail http.status=404";
-    let exported = command(&cluster, &format!("export {filter}")).await;
+    let exported = run_command(&cluster, &format!("export {filter}")).await;
     assert_eq!(ids(&serde_json::from_str(&exported).unwrap()), "dc");
-    assert_eq!(command(&cluster, &format!("query --json {filter}")).await.split(' ').count(), 2);
-    command(&cluster, &format!("redact --reason test --yes {filter}")).await;
+    assert_eq!(
+        run_command(&cluster, &format!("query --json {filter}")).await.split(' ').count(),
+        2
+    );
+    run_command(&cluster, &format!("redact --reason test --yes {filter}")).await;
     assert_eq!(ids(&post(api, "/query", &json!({"type": "redacted"})).await), "dc");
-    assert_eq!(command(&cluster, "count --type login").await, "1");
+    assert_eq!(run_command(&cluster, "count --type login").await, "1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_are_counted_by_time_and_by_field() {
-    let (cluster, day_ms) = filled().await;
+    let (cluster, day_ms) = start_with_entries().await;
     let (api, next_ms) = (cluster.api(), day_ms + DAY_MS);
     for (body, expected) in [
         (json!({}), json!([{"count": 5}])),
@@ -113,9 +118,12 @@ async fn entries_are_counted_by_time_and_by_field() {
     ] {
         assert_eq!(post(api, "/count", &body).await["counts"], expected, "{body}");
     }
-    assert_eq!(command(&cluster, "count --by type").await, "VALUE COUNT login 3 order 1 other 1");
+    assert_eq!(
+        run_command(&cluster, "count --by type").await,
+        "VALUE COUNT login 3 order 1 other 1"
+    );
 
-    // These values do not fit into one page, and the first comes again on the second.
+    // These values need two pages, and the first value appears on both.
     for letter in "abcdefghijkla".chars() {
         let details = json!({"text": letter.to_string().repeat(200_000)});
         api.log(1, json!({"type": "long", "action": "a", "details": details}).to_string()).await;
@@ -125,14 +133,14 @@ async fn entries_are_counted_by_time_and_by_field() {
     assert_eq!(post(api, "/count", &body).await["total"], 2);
     body["by"] = json!("type");
     api.post(1, "/count", body.to_string()).await.problem(400, "bad_cursor");
-    let all = command(&cluster, "count --type long --by details.text --json").await;
+    let all = run_command(&cluster, "count --type long --by details.text --json").await;
     let all: Value = serde_json::from_str(&all).unwrap();
     assert_eq!((&all["total"], &all["counts"][0]["count"]), (&json!(13), &json!(2)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalid_filter_is_rejected() {
-    let (cluster, _) = filled().await;
+async fn invalid_search_filter_is_rejected() {
+    let (cluster, _) = start_with_entries().await;
     let api = cluster.api();
     let texts = Vec::from_iter((0..101).map(|number| number.to_string()));
     let paths = Value::from_iter(texts[..17].iter().map(|path| (path, 1)));
@@ -148,19 +156,20 @@ async fn an_invalid_filter_is_rejected() {
         json!({"a": texts}),
         paths,
     ];
-    let anywhere = details.map(|details| json!({"details": details})).into_iter().chain([
-        json!({"type": texts}),
-        json!({"type": ""}),
-        json!({"type": ["login", ""]}),
-        json!({"typ": "login"}),
-        json!({"details.a": 1}),
-        json!({"startTime": null}),
-    ]);
-    let anywhere = Vec::from_iter(anywhere);
-    for filter in &anywhere {
-        assert_eq!(api.get(1, &export(filter)).await.status, 400, "{filter}");
+    let invalid_on_all_routes =
+        details.map(|details| json!({"details": details})).into_iter().chain([
+            json!({"type": texts}),
+            json!({"type": ""}),
+            json!({"type": ["login", ""]}),
+            json!({"typ": "login"}),
+            json!({"details.a": 1}),
+            json!({"startTime": null}),
+        ]);
+    let invalid_on_all_routes = Vec::from_iter(invalid_on_all_routes);
+    for filter in &invalid_on_all_routes {
+        assert_eq!(api.get(1, &export_path(filter)).await.status, 400, "{filter}");
     }
-    for mut filter in anywhere.into_iter().chain([
+    for mut filter in invalid_on_all_routes.into_iter().chain([
         json!({"type": null}),
         json!({"type": []}),
         json!({"type": ["login", 7]}),

@@ -1,4 +1,4 @@
-//! Tenants: a token that is bound to one writes and reads its entries, and learns nothing of the others.
+//! A token that is bound to a tenant can write and read that tenant's entries, and reveals nothing about other tenants.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ async fn start() -> TestCluster {
 }
 
 /// A client with a new token that is bound to `tenant`.
-async fn client_of(cluster: &TestCluster, tenant: &str) -> Api {
+async fn tenant_client(cluster: &TestCluster, tenant: &str) -> Api {
     let create = format!("tokens create {tenant} --scope=log --scope=read --tenant {tenant}");
     cluster.api().with_token(Some(cluster.command_ok(&create).await.trim()))
 }
@@ -26,7 +26,8 @@ fn entry(action: &str, tenant: impl Into<Value>) -> Value {
 }
 
 async fn import(api: &Api, id: &str, at_ms: u64, mut entry: Value) {
-    (entry["id"], entry["timestamp"]) = (id.into(), at_ms.into());
+    entry["id"] = id.into();
+    entry["timestamp"] = at_ms.into();
     api.import(json!([entry])).await;
 }
 
@@ -46,7 +47,7 @@ async fn stable_response(api: &Api, method: &Method, path: &str, body: &Value) -
 
 /// The query strings and bodies of requests that show or change the entries of `acme` if `acme` sends them. Its first entry
 /// has the id `secret` and the time `at_ms`.
-fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
+fn cross_tenant_requests(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     let bodies = |bodies: &[Value]| bodies.iter().map(|it| (String::new(), it.clone())).collect();
     let queries = |texts: &[&str]| texts.iter().map(|it| (format!("?{it}"), json!({}))).collect();
     let filters = [json!({}), json!({"action": "secret"}), json!({"tenant": "acme"})];
@@ -57,7 +58,7 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
         "/count" => bodies(&[&filters[..], &[json!({"by": "tenant"})]].concat()),
         "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
         "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
-        // These have nothing of any tenant.
+        // These routes expose no tenant data.
         "/healthz" | "/readyz" | "/openapi.json" | "/ledger/tlog/policy" => Vec::new(),
         "/ui" | "/ui/" | "/ui/{*file}" => Vec::new(),
         _ => panic!("{path} is open to tenants: add requests that would reach another tenant"),
@@ -66,9 +67,10 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
 
 /// A route either rejects the rival, or gives it the same response whether or not `acme` has entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_route_lets_a_tenant_reach_another() {
+async fn no_route_gives_a_tenant_access_to_entries_of_another_tenant() {
     let cluster = start().await;
-    let (acme, rival) = (client_of(&cluster, "acme").await, client_of(&cluster, "rival").await);
+    let (acme, rival) =
+        (tenant_client(&cluster, "acme").await, tenant_client(&cluster, "rival").await);
     let at_ms = now_ms() - DAY_MS;
     import(cluster.api(), "own", at_ms, entry("own", "rival")).await;
 
@@ -86,7 +88,7 @@ async fn no_route_lets_a_tenant_reach_another() {
             );
             continue;
         }
-        for (query, body) in attempts(&path, at_ms) {
+        for (query, body) in cross_tenant_requests(&path, at_ms) {
             let path = format!("{path}{query}");
             let before = stable_response(&rival, &method, &path, &body).await;
             tried.push((method.clone(), path, body, before));
@@ -94,16 +96,19 @@ async fn no_route_lets_a_tenant_reach_another() {
     }
     assert_eq!(actions(&acme, json!({})).await, [""; 0]);
 
-    let mut of_acme = Vec::new();
+    let mut acme_responses = Vec::new();
     for (method, path, body, _) in &tried {
-        of_acme.push(stable_response(&acme, method, path, body).await);
+        acme_responses.push(stable_response(&acme, method, path, body).await);
     }
     import(cluster.api(), "secret", at_ms, entry("secret", "acme")).await;
     cluster.api().log(1, entry("secret", Value::Null).to_string()).await;
-    for ((method, path, body, before), of_acme) in tried.into_iter().zip(of_acme) {
+    for ((method, path, body, before), acme_before) in tried.into_iter().zip(acme_responses) {
         assert_eq!(stable_response(&rival, &method, &path, &body).await, before, "{path} {body}");
-        let shown = stable_response(&acme, &method, &path, &body).await;
-        assert!(shown.0 == 200 && shown != of_acme, "{path} {body} tests nothing: {shown:?}");
+        let acme_after = stable_response(&acme, &method, &path, &body).await;
+        assert!(
+            acme_after.0 == 200 && acme_after != acme_before,
+            "{path} {body} tests nothing: {acme_after:?}"
+        );
     }
 }
 
@@ -111,11 +116,12 @@ async fn no_route_lets_a_tenant_reach_another() {
 async fn a_tenant_writes_and_reads_its_own_entries() {
     let cluster = start().await;
     let operator = cluster.api();
-    let (acme, upper) = (client_of(&cluster, "acme").await, client_of(&cluster, "Acme").await);
+    let (acme, upper) =
+        (tenant_client(&cluster, "acme").await, tenant_client(&cluster, "Acme").await);
     import(operator, "old", now_ms() - 2 * DAY_MS, entry("imported", "acme")).await;
     cluster.command_ok("log --type=t --action=command --tenant=acme").await;
     operator.log_at(1, "/log?tenant=/org", r#"{"type":"t","action":"mapped","org":"acme"}"#).await;
-    // The same key and the same body are two requests.
+    // Two tenants that send the same idempotency key and body each get their own entry.
     for api in [&acme, &upper] {
         let response = api.post_with_key(1, "/log", "k", r#"{"type":"t","action":"filled"}"#).await;
         assert_eq!(response.status, 200, "{}", response.text());
@@ -142,7 +148,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let both = json!({"tenant": ["acme", "Acme"]}).to_string();
     acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
 
-    // A tenant verifies a receipt with what its own token gets.
+    // A tenant's own tokens can fetch everything that is needed to verify a receipt.
     let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
     let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
     let token = cluster.command_ok(create).await;
@@ -152,7 +158,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let verify = ["verify", "--trust-policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
 
-    // Under a witness it needs the ledger too, for which `read` is not enough.
+    // With a witness, verification also needs the ledger, which requires the `verify` scope.
     reader.get(1, "/ledger/tlog/bundle").await.problem(403, "tenant_not_allowed");
     let token = cluster.command_ok(&create.replace("reader", "auditor --scope=verify")).await;
     let (auditor, ledger) = (operator.with_token(Some(token.trim())), cluster.dir().join("ledger"));
@@ -183,19 +189,20 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalid_tenant_is_no_tenant() {
+async fn invalid_tenant_name_is_rejected_or_leaves_the_entry_without_a_tenant() {
     let cluster = start().await;
     let api = cluster.api();
     let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
     let invalid: [&[u8]; 6] =
         [long.as_bytes(), b"7", br#""""#, br#""a\n""#, br#""\ud800""#, b"\"M\xfcller\""];
     for tenant in invalid {
-        let with = |rest: &str| [b"{", rest.as_bytes(), br#""tenant":"#, tenant, b"}"].concat();
-        let event = with(r#""type":"t","action":"a","#);
+        let body_with =
+            |rest: &str| [b"{", rest.as_bytes(), br#""tenant":"#, tenant, b"}"].concat();
+        let event = body_with(r#""type":"t","action":"a","#);
         api.post(1, "/log?tenant=/tenant", event.clone()).await.problem(400, "invalid_field");
         assert_eq!(api.post(1, "/log", event).await.status, 200);
-        api.post(1, "/query", with("")).await.problem(400, "invalid_field");
-        let token = with(r#""name":"n","scopes":["read"],"#);
+        api.post(1, "/query", body_with("")).await.problem(400, "invalid_field");
+        let token = body_with(r#""name":"n","scopes":["read"],"#);
         assert_eq!(api.post(1, "/admin/tokens", token).await.status, 400);
     }
     for query in ["tenant=", "tenant=a%0a", "tenant=M%fcller"] {
@@ -209,11 +216,11 @@ async fn an_invalid_tenant_is_no_tenant() {
         assert_eq!(api.post(1, "/admin/tokens", token.to_string()).await.status, 400, "{token}");
     }
 
-    // An import agrees, also where the stored text is a valid name.
+    // Reimported entries have no tenant either, even if sanitizing has turned the stored value into a valid name.
     let exported = api.get(1, "/export?format=ndjson").await.text();
     for (number, line) in exported.lines().enumerate() {
         let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);
-        // As a program would write it that has read the export.
+        // Change the whitespace, as a program that parses and rewrites the export might.
         let members = members.replace(r#""path":"#, r#""path": "#);
         let body = format!(r#"{{"entries":[{{"id":"{number}","timestamp":{at_ms},{members}]}}"#);
         assert_eq!(api.post(1, "/admin/import", body).await.json()["results"][0]["imported"], true);
@@ -223,9 +230,9 @@ async fn an_invalid_tenant_is_no_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_search_reaches_the_whole_entry_and_its_writer() {
+async fn search_matches_nested_fields_substrings_and_the_authenticated_writer() {
     let cluster = start().await;
-    let (operator, acme) = (cluster.api(), client_of(&cluster, "acme").await);
+    let (operator, acme) = (cluster.api(), tenant_client(&cluster, "acme").await);
     let forged = r#"{"type":"t","action":"forged","writtenBy":"operator","writt\u0065nBy":"operator",
         "request":{"path":"secr\u0065t/db"},"details":{"targets":[{"id":"d6"},{"id":"d7"}]}}"#;
     acme.log(1, forged.to_owned()).await;
@@ -236,7 +243,7 @@ async fn a_search_reaches_the_whole_entry_and_its_writer() {
     let claimed = json!({"type": "t", "action": "imported", "writtenBy": token_id});
     import(operator, "old", now_ms() - DAY_MS, claimed).await;
 
-    // The first round reads a row, and the second a block.
+    // The first round searches the entry as a single row, and the second after it has been packed into a block.
     for _ in 0..2 {
         for filter in [
             json!({"writtenBy": token_id}),

@@ -10,59 +10,59 @@ use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
 
 const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
 
-/// Verifies the responses to these requests, which are sent in this order. Returns what is proven, or why not.
+/// Downloads `paths` in order, and runs `tallykeep verify` on the files. Returns its report or the error message.
 async fn verify(api: &Api, paths: &[&str]) -> Result<String, String> {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut arguments = vec!["verify".to_owned(), "--trust-policy".to_owned()];
     for (number, path) in (0..).zip(["/ledger/tlog/policy"].iter().chain(paths)) {
         let response = api.get(api.ids().cycle().nth(number).expect("a node"), path).await;
         if response.status != 200 {
             return Err(format!("{path}: {}", response.text()));
         }
-        let file = folder.path().join(number.to_string());
+        let file = directory.path().join(number.to_string());
         fs::write(&file, response.body).unwrap();
         arguments.push(file.to_str().unwrap().to_owned());
     }
     match run(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).output().await {
-        (Some(0), out, _) => Ok(out),
-        (_, _, err) => Err(err),
+        (Some(0), stdout, _) => Ok(stdout),
+        (_, _, stderr) => Err(stderr),
     }
 }
 
-async fn assert_proven(api: &Api, paths: &[&str], said: &str) {
+async fn assert_proven(api: &Api, paths: &[&str], expected: &str) {
     let proven = verify(api, paths).await;
-    assert!(proven.as_ref().is_ok_and(|out| out.contains(said)), "{paths:?}: {proven:?}");
+    assert!(proven.as_ref().is_ok_and(|stdout| stdout.contains(expected)), "{paths:?}: {proven:?}");
 }
 
-/// Waits for an event of the ledger with this action, and a head of this size.
-async fn recorded(api: &Api, action: &str, size: u64) -> Value {
+/// Waits until the ledger contains an event with this action and tree size, and returns it.
+async fn wait_ledger_event(api: &Api, action: &str, size: u64) -> Value {
     wait_until(&format!("the ledger has {action} with {size} entries"), async || {
         let text = api.get(1, "/ledger").await.text();
         let mut events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         events
-            .find(|it| it["action"] == action && it["details"]["size"] == size)
+            .find(|event| event["action"] == action && event["details"]["size"] == size)
             .ok_or(text.clone())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_ledger_gets_each_head_and_vouches_for_receipts_and_bundles() {
+async fn receipts_and_bundles_verify_against_the_tree_heads_in_the_ledger() {
     let cluster = TestCluster::start_as(Setup::with("[ledger]\ninterval = \"1s\"")).await;
     let (api, ledger) = (cluster.api(), "/ledger/tlog/bundle");
     // Any client that may write entries can give a log the ledger's name.
     let log = "/do/AUDIT_LOGGER/name/ledger";
     let id = api.log_at(1, &format!("{log}/log"), ENTRY).await;
-    let event = recorded(api, "head", 1).await;
+    let event = wait_ledger_event(api, "head", 1).await;
     let (receipt, bundle) = (format!("{log}/proof?id={id}"), format!("{log}/tlog/bundle"));
-    // The nodes sign a larger tree first.
+    // Grow the log, so that the nodes sign a larger tree before the first entry's receipt is requested.
     api.log_at(2, &format!("{log}/log"), r#"{"type":"t","action":"a","\ud800":[1e999],"id":7}"#)
         .await;
     assert_proven(api, &[&bundle], "/%6Cedger/").await;
     assert_proven(api, &[&receipt, ledger], "as number 1 of 1. Its text, its id and its time are as they were logged. The ledger recorded it at").await;
     assert_proven(api, &[&bundle, ledger], "The ledger vouches for it").await;
-    let of_event = format!("/ledger/proof?id={}", event["id"].as_str().unwrap());
-    assert_proven(api, &[&of_event], r#""action":"head""#).await;
+    let event_receipt = format!("/ledger/proof?id={}", event["id"].as_str().unwrap());
+    assert_proven(api, &[&event_receipt], r#""action":"head""#).await;
 
     let redaction = json!({"id": id, "reason": "r"}).to_string();
     let response = api.post(3, "/admin/redactions/AUDIT_LOGGER/name/ledger", redaction).await;
@@ -73,14 +73,14 @@ async fn the_ledger_gets_each_head_and_vouches_for_receipts_and_bundles() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_imported_entry_proves_its_import_and_not_its_date() {
+async fn verify_reports_the_import_time_of_an_imported_entry() {
     let cluster = TestCluster::start_single().await;
     let (api, at_ms) = (cluster.api(), (now_ms() / 86_400_000 - 20) * 86_400_000);
     for size in 1..=2 {
         let entry =
             json!({"id": format!("e{size}"), "timestamp": at_ms, "type": "t", "action": "a"});
         api.import(json!([entry])).await;
-        recorded(api, "imported", size).await;
+        wait_ledger_event(api, "imported", size).await;
     }
     let receipt = format!("/proof?id=e1&timestamp={at_ms}");
     assert_proven(api, &[&receipt], "It was imported at").await;
@@ -88,12 +88,13 @@ async fn an_imported_entry_proves_its_import_and_not_its_date() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bundle_proves_that_its_first_entries_have_expired() {
+async fn verify_accepts_a_bundle_whose_oldest_entries_have_expired() {
     let cluster = TestCluster::start_as(Setup::single("retention = \"4s\"")).await;
     let (api, log) = (cluster.api(), "/do/AUDIT_LOGGER/name/tenant");
     let bundle = format!("{log}/tlog/bundle");
     api.log_at(1, &format!("{log}/log"), ENTRY).await;
-    // As long as there are new entries, only the old ones expire.
+    // Keep logging, so that only the oldest entries expire. If a stall lets the whole log expire, the next entry
+    // recreates it and the polling continues.
     let logging = async {
         loop {
             sleep(Duration::from_millis(100)).await;
@@ -101,7 +102,7 @@ async fn a_bundle_proves_that_its_first_entries_have_expired() {
         }
     };
     let proven = wait_until("the first entries have expired", async || {
-        // This fails if the log has grown and got a head between the two files.
+        // This attempt fails, and is retried, if the ledger records a newer head between the two downloads.
         let proven = verify(api, &[&bundle, "/ledger/tlog/bundle"]).await?;
         if proven.contains("have expired, by the ledger") { Ok(()) } else { Err(proven) }
     });

@@ -1,4 +1,4 @@
-//! Outside witnesses cosign the ledger. `tests/e2e/evidence` has a witness that we did not write.
+//! External witnesses cosign the ledger. `tests/e2e/evidence` tests against a third-party witness implementation.
 
 use std::sync::{Arc, Mutex};
 
@@ -28,22 +28,22 @@ pub enum Mode {
     /// Never responds.
     Silent,
     /// Responds with this status.
-    Refusing(StatusCode),
+    Rejecting(StatusCode),
 }
 
 #[derive(Default)]
-struct Memory {
+struct WitnessState {
     mode: Mode,
-    /// The size and the root that it has cosigned last.
+    /// The size and root hash of the last checkpoint that the witness cosigned.
     last: (u64, Hash),
 }
 
 /// A witness for any log, which stops when it is dropped.
 pub struct TestWitness {
-    /// Its table in a node's file.
+    /// The TOML table that adds this witness to a node's configuration.
     pub settings: String,
     name: String,
-    memory: Arc<Mutex<Memory>>,
+    state: Arc<Mutex<WitnessState>>,
     server: JoinHandle<()>,
 }
 
@@ -56,15 +56,15 @@ impl TestWitness {
             SecretKey::new(&[number; 32]).verifier_key(name.clone(), KeyKind::Cosigner).to_text();
         let settings =
             format!("[[ledger.witnesses]]\nurl = \"http://{address}/w\"\nkey = \"{key}\"\n");
-        let memory = Arc::<Mutex<Memory>>::default();
+        let state = Arc::<Mutex<WitnessState>>::default();
         let routes = Router::new().route("/w/add-checkpoint", post(add_checkpoint));
-        let routes = routes.with_state((number, name.clone(), memory.clone()));
+        let routes = routes.with_state((number, name.clone(), state.clone()));
         let server = tokio::spawn(async { axum::serve(listener, routes).await.unwrap() });
-        Self { settings, name, memory, server }
+        Self { settings, name, state, server }
     }
 
     pub fn set(&self, mode: Mode) {
-        self.memory.lock().unwrap().mode = mode;
+        self.state.lock().unwrap().mode = mode;
     }
 
     /// Waits until a node's metrics have a request to this witness with this outcome.
@@ -73,7 +73,7 @@ impl TestWitness {
         wait_until(&format!("node {id} counts {labels}"), async || {
             let metrics = api.get(id, "/metrics").await.text();
             let is_counted = metrics.contains(&format!("tallykeep_witness_requests_total{labels}"));
-            if is_counted { Ok(()) } else { Err("it does not".to_owned()) }
+            if is_counted { Ok(()) } else { Err("the metric is missing".to_owned()) }
         })
         .await;
     }
@@ -86,14 +86,14 @@ impl Drop for TestWitness {
 }
 
 async fn add_checkpoint(
-    State((number, name, memory)): State<(u8, String, Arc<Mutex<Memory>>)>,
+    State((number, name, state)): State<(u8, String, Arc<Mutex<WitnessState>>)>,
     body: String,
 ) -> (StatusCode, String) {
-    let mode = memory.lock().unwrap().mode;
+    let mode = state.lock().unwrap().mode;
     match mode {
         Mode::Honest => {}
         Mode::Silent => std::future::pending().await,
-        Mode::Refusing(status) => return (status, String::new()),
+        Mode::Rejecting(status) => return (status, String::new()),
     }
     let (head, note) = body.split_once("\n\n").unwrap();
     let mut lines = head.lines();
@@ -102,20 +102,20 @@ async fn add_checkpoint(
         lines.map(|line| from_base64(line).unwrap().try_into().unwrap()).collect();
     let checkpoint = SignedCheckpoint::parse(note).unwrap().checkpoint;
     let Checkpoint { size, root, .. } = checkpoint;
-    let mut memory = memory.lock().unwrap();
-    if old != memory.last.0 {
-        return (StatusCode::CONFLICT, format!("{}\n", memory.last.0));
+    let mut state = state.lock().unwrap();
+    if old != state.last.0 {
+        return (StatusCode::CONFLICT, format!("{}\n", state.last.0));
     }
-    if old > 0 && !verify_consistency((old, &memory.last.1), (size, &root), &proof) {
+    if old > 0 && !verify_consistency((old, &state.last.1), (size, &root), &proof) {
         return (StatusCode::UNPROCESSABLE_ENTITY, String::new());
     }
-    memory.last = (size, root);
+    state.last = (size, root);
     let signatures = vec![SecretKey::new(&[number; 32]).cosign(name, &checkpoint.text(), 1)];
     let note = SignedCheckpoint { checkpoint, signatures }.to_text();
     (StatusCode::OK, note.split_once("\n\n").unwrap().1.to_owned())
 }
 
-async fn note(api: &Api, id: u64, path: &str) -> Result<SignedCheckpoint, String> {
+async fn fetch_checkpoint(api: &Api, id: u64, path: &str) -> Result<SignedCheckpoint, String> {
     let text = api.get(id, path).await.text();
     SignedCheckpoint::parse(&text).ok_or(text)
 }
@@ -127,7 +127,7 @@ async fn ledger_policy(api: &Api, id: u64) -> TrustPolicy {
 /// Waits until a node serves the ledger's newest checkpoint with the signatures that the trust policy demands.
 async fn wait_witnessed(api: &Api, id: u64, policy: &TrustPolicy) -> SignedCheckpoint {
     wait_until(&format!("node {id} serves a witnessed checkpoint"), async || {
-        let newest = note(api, id, "/ledger/tlog/checkpoint").await?;
+        let newest = fetch_checkpoint(api, id, "/ledger/tlog/checkpoint").await?;
         policy.check(&newest).map(|_| newest)
     })
     .await
@@ -138,22 +138,23 @@ async fn bundle_header(api: &Api, id: u64) -> Header {
     Header::parse(bundle.lines().next().unwrap().as_bytes()).expect(&bundle)
 }
 
-/// Makes the ledger grow, by a new log.
+/// Creates a new log, which appends an event to the ledger.
 async fn open_log(api: &Api, id: u64, name: &str) {
     api.log_at(id, &format!("/do/AUDIT_LOGGER/name/{name}/log"), ENTRY).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
+async fn majority_of_witnesses_cosigns_the_ledger_before_and_after_failover() {
     let witnesses = [TestWitness::start(1).await, TestWitness::start(2).await];
-    let refusing = TestWitness::start(3).await;
-    refusing.set(Mode::Refusing(StatusCode::NOT_FOUND));
-    let settings = [&witnesses[0], &witnesses[1], &refusing].map(|one| one.settings.as_str());
+    let rejecting = TestWitness::start(3).await;
+    rejecting.set(Mode::Rejecting(StatusCode::NOT_FOUND));
+    let settings =
+        [&witnesses[0], &witnesses[1], &rejecting].map(|witness| witness.settings.as_str());
     let mut cluster = TestCluster::start_as(Setup::with(&settings.concat())).await;
     let (api, leader) = (cluster.api().clone(), cluster.leader().await);
     let policy = ledger_policy(&api, leader).await;
-    let first = wait_witnessed(&api, cluster.a_follower().await, &policy).await;
-    refusing.wait_outcome(&api, leader, "rejected").await;
+    let first = wait_witnessed(&api, cluster.follower().await, &policy).await;
+    rejecting.wait_outcome(&api, leader, "rejected").await;
     let without = |part: &str| {
         let mut note = first.clone();
         note.signatures.retain(|signature| !signature.name.contains(part));
@@ -176,12 +177,15 @@ async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
         policy.check(&Proof::parse(&api.get(next, &receipt).await.text()).unwrap().signed)
     })
     .await;
-    let own = api.get(next, "/do/AUDIT_LOGGER/name/a/tlog/policy").await.text();
-    assert!(own.contains("/node1") && !own.contains("outside.example"), "{own}");
+    let log_policy = api.get(next, "/do/AUDIT_LOGGER/name/a/tlog/policy").await.text();
+    assert!(
+        log_policy.contains("/node1") && !log_policy.contains("outside.example"),
+        "{log_policy}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
+async fn unresponsive_witness_blocks_no_request_and_conflicting_witness_is_reported() {
     let witness = TestWitness::start(1).await;
     let setup = Setup::single(&witness.settings);
     let mut cluster = TestCluster::start_as(setup).await;
@@ -195,8 +199,8 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     open_log(&api, 1, "a").await;
     witness.wait_outcome(&api, 1, "unavailable").await;
     open_log(&api, 1, "b").await;
-    let newest = note(&api, 1, "/ledger/tlog/checkpoint").await.unwrap();
-    let last = note(&api, 1, "/ledger/tlog/witnessed").await.unwrap();
+    let newest = fetch_checkpoint(&api, 1, "/ledger/tlog/checkpoint").await.unwrap();
+    let last = fetch_checkpoint(&api, 1, "/ledger/tlog/witnessed").await.unwrap();
     assert!(policy.check(&newest).is_err() && policy.check(&last).is_ok());
     let Header { signed, witnessed, .. } = bundle_header(&api, 1).await;
     assert!(signed.checkpoint.size >= newest.checkpoint.size);
@@ -204,24 +208,25 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     witness.set(Mode::Honest);
     wait_witnessed(&api, 1, &policy).await;
 
-    // As after a rollback: nothing in the node's state shows that events are missing.
+    // Simulate a rollback of the node: the witness has seen a larger ledger, but the node's state shows no gap.
     cluster.kill(1);
-    witness.memory.lock().unwrap().last.0 += 1000;
+    witness.state.lock().unwrap().last.0 += 1000;
     cluster.start_node(1).await;
     witness.wait_outcome(&api, 1, "conflict").await;
     wait_until("the node has logged an error", async || {
         let log = cluster.log(1);
-        let has = log.lines().any(|line| line.contains(" ERROR ") && line.contains("rolled back"));
-        if has { Ok(()) } else { Err("it has not".to_owned()) }
+        let is_logged =
+            log.lines().any(|line| line.contains(" ERROR ") && line.contains("rolled back"));
+        if is_logged { Ok(()) } else { Err("no such error in the log".to_owned()) }
     })
     .await;
 }
 
 /// The timestamp of a cosignature shows an auditor up to which time the ledger is complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_witness_cosigns_after_an_outage_has_the_entries_from_before() {
+async fn checkpoint_cosigned_after_an_outage_covers_earlier_entries() {
     let witness = TestWitness::start(1).await;
-    witness.set(Mode::Refusing(StatusCode::NOT_FOUND));
+    witness.set(Mode::Rejecting(StatusCode::NOT_FOUND));
     let settings = format!("[ledger]\ninterval = \"5m\"\n{}", witness.settings);
     let mut cluster = TestCluster::start_as(Setup::single(&settings)).await;
     let api = cluster.api().clone();
@@ -237,10 +242,10 @@ async fn what_a_witness_cosigns_after_an_outage_has_the_entries_from_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_enough_that_a_follower_reaches_the_witness() {
+async fn ledger_is_cosigned_when_only_a_follower_can_reach_the_witness() {
     let witness = TestWitness::start(1).await;
     let mut cluster = TestCluster::start().await;
-    let (api, follower) = (cluster.api().clone(), cluster.a_follower().await);
+    let (api, follower) = (cluster.api().clone(), cluster.follower().await);
     cluster.kill(follower);
     let data = format!("data = \"data{follower}\"\n");
     cluster.reconfigure(follower, &data, &format!("{data}{}", witness.settings));

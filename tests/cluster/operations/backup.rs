@@ -328,7 +328,9 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_backup_download_leaves_no_checkpoint() {
     let files = TempDir::new().expect("a directory");
-    let cluster = TestCluster::start_single().await;
+    // With a small log, the entries would trigger a snapshot, which also uses the directory `incoming`.
+    let setup = Setup { nodes: 1, ..Setup::with_production_log_size() };
+    let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
     // The text only has to resist compression, so the seed never varies.
     let mut rng = StdRng::seed_from_u64(0);

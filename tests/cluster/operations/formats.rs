@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::backup::restore_nodes;
 use super::exchanges::{Exchange, store_samples};
-use crate::audit::archive::wait_having;
+use crate::audit::archive::wait_files_containing;
 use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
@@ -160,7 +160,7 @@ fn single_node() -> Setup {
 async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
     let responses = fs::read(release.join("responses.json")).unwrap();
     let Responses { at_ms, exchanges } = serde_json::from_slice(&responses).unwrap();
-    let shim = Shim::compile("../../tools/compare/wallclock.c");
+    let shim = Shim::compile("../support/wallclock.c");
     let (shift, shift_ms) = (cluster.dir().join("clock"), at_ms.wrapping_sub(now_ms()));
     fs::write(&shift, shift_ms.wrapping_mul(1_000_000).to_ne_bytes()).unwrap();
     let environment = [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];
@@ -241,7 +241,7 @@ async fn write_samples_to(release: &Path) {
     cluster
         .command_ok(&format!("settings set --archive file://{} {options}", archive.display()))
         .await;
-    wait_having(&archive, "user-199", 2).await;
+    wait_files_containing(&archive, "user-199", 2).await;
     let files = [archive];
     wait_until("the archive is complete", async || verify(release, &files).await).await;
     cluster.terminate(1).await;

@@ -7,7 +7,7 @@ use std::path::Path;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::audit::archive::{having, wait_having};
+use crate::audit::archive::{files_containing, wait_files_containing};
 use crate::support::{Api, Response, Setup, TestCluster, now_ms, run, wait_until};
 
 const PATH: &str = "/admin/settings";
@@ -223,7 +223,7 @@ async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     assert_eq!(count_entries(&api).await, 4);
     fs::create_dir(&first).unwrap();
     wait_entries(&api, 0).await;
-    assert!(!having(&first, "e20-03").is_empty());
+    assert!(!files_containing(&first, "e20-03").is_empty());
     assert!(!other.exists());
 }
 
@@ -237,14 +237,14 @@ async fn partly_expired_day_does_not_overwrite_its_archive_file() {
     let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
     let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
     api.import(json!(day)).await;
-    wait_having(directory.path(), "evening", 1).await;
+    wait_files_containing(directory.path(), "evening", 1).await;
     let disable_archive =
         format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
     assert_eq!(cluster.command(&disable_archive).await.0, Some(0));
     wait_entries(api, 1).await;
     assert_eq!(cluster.command(&format!("settings set --archive {url} --yes")).await.0, Some(0));
-    wait_having(directory.path(), "evening", 2).await;
-    assert!(!having(directory.path(), "morning").is_empty());
+    wait_files_containing(directory.path(), "evening", 2).await;
+    assert!(!files_containing(directory.path(), "morning").is_empty());
 }
 
 /// A configuration file without a retention changes nothing, and one with a longer retention suspends expiry.

@@ -20,7 +20,8 @@ use tallykeep_tls::Trust;
 
 use super::formats::{current_release, find_releases, pack, unpack};
 use crate::support::{
-    Api, Ports, Process, Response, check_body, is_free, run, run_with, wait_until,
+    Api, Ports, Process, Response, check_body, is_free, run, run_with, small_log_variable,
+    wait_until,
 };
 
 /// A simulated machine. Dropping it kills its node.
@@ -65,7 +66,9 @@ impl Host {
             "{command} --address {address} --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
             ports[0], ports[1]
         );
-        run_with(&line.split(' ').collect::<Vec<_>>(), environment)
+        let mut environment = environment.to_vec();
+        environment.push(small_log_variable());
+        run_with(&line.split(' ').collect::<Vec<_>>(), &environment)
     }
 
     /// Starts a command as the operator on this machine.
@@ -159,7 +162,9 @@ impl Host {
     }
 
     fn serve(&self) -> Process {
-        run(&["serve".as_ref(), "--config".as_ref(), self.path("etc/node.toml").as_os_str()])
+        let config = self.path("etc/node.toml");
+        let arguments = ["serve".as_ref(), "--config".as_ref(), config.as_os_str()];
+        run_with(&arguments, &[small_log_variable()])
     }
 
     /// Asserts that `command` fails with `reason` and creates no files.

@@ -195,8 +195,7 @@ async fn status_reports_expiring_and_expired_certificates() {
     wait_for_status(&arguments, 1, &["critical: node 1: the certificate expires in 0 days"]).await;
 
     // The command's clock is two days ahead.
-    let (shim, shift) =
-        (Shim::compile("../../tools/compare/wallclock.c"), cluster.dir().join("clock"));
+    let (shim, shift) = (Shim::compile("../support/wallclock.c"), cluster.dir().join("clock"));
     fs::write(&shift, (2 * 86_400 * 1_000_000_000_u64).to_ne_bytes()).unwrap();
     let later = [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];
     wait_for_status_with(&later, &arguments, 3, &["the certificate has expired"]).await;
@@ -205,7 +204,7 @@ async fn status_reports_expiring_and_expired_certificates() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_warns_about_a_witness_until_it_cosigns() {
     let witness = TestWitness::start(1).await;
-    witness.set(Mode::Refusing(StatusCode::NOT_FOUND));
+    witness.set(Mode::Rejecting(StatusCode::NOT_FOUND));
     let settings = format!("{NO_RESERVE}\n{}", witness.settings);
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
     let arguments = ["--endpoint", cluster.api().url(1)];

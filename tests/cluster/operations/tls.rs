@@ -25,9 +25,9 @@ use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, StatusRe
 use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_tls::{Certificate, node_dns_name};
 
-use crate::support::wait_until;
 use crate::support::{
-    CLUSTER, Load, Ports, Setup, TestCluster, make_certificates, run, run_to_end,
+    CLUSTER, Load, Ports, Setup, TestCluster, make_certificates, run, run_to_end, run_with,
+    small_log_variable, wait_until,
 };
 
 const SECURE: Setup =
@@ -388,7 +388,7 @@ async fn listening_publicly_without_tls_requires_the_insecure_option() {
         (format!("{open}\ninsecure = true"), &["serve", "--config", path][..]),
     ] {
         config(&top, "");
-        let node = run(arguments);
+        let node = run_with(arguments, &[small_log_variable()]);
         wait_until("the node serves, and warns", async || {
             let log = node.stderr();
             let serves = log.contains("serving") && log.contains("WARN");

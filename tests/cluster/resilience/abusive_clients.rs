@@ -27,11 +27,11 @@ const HOUR_MS: u64 = 3_600_000;
 const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 /// Maximum time that a node needs to respond, plus a margin for a busy machine.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
-/// Bytes of `details` in each entry of [`filled`].
+/// Bytes of `details` in each entry of [`start_with_large_entries`].
 const DETAILS_BYTES: usize = 250 * 1024;
 
-/// A node whose log fills query pages up to their limit in bytes, and whose exports fit into no socket's buffer.
-async fn filled() -> TestCluster {
+/// Starts a node with enough data that query pages reach their byte limit, and exports overflow the socket buffers.
+async fn start_with_large_entries() -> TestCluster {
     let cluster = TestCluster::start_single().await;
     let details = json!({"text": "x".repeat(DETAILS_BYTES)});
     let entry = json!({"type": "large", "action": "a", "details": details}).to_string();
@@ -46,16 +46,16 @@ fn address(api: &Api) -> SocketAddr {
 }
 
 /// A connection of the greedy client, which receives a few kilobytes at a time.
-async fn connect(to: SocketAddr) -> TcpStream {
+async fn connect(target: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(4096).expect("a small buffer");
     socket.bind((GREEDY, 0).into()).expect("an address of this machine");
-    socket.connect(to).await.expect("the node accepts")
+    socket.connect(target).await.expect("the node accepts")
 }
 
-/// Sends a request.
-async fn ask(to: SocketAddr, method: &str, path: &str, body: &str) -> TcpStream {
-    let mut stream = connect(to).await;
+/// Sends a request as the greedy client, and returns the connection without reading the response.
+async fn send_request(target: SocketAddr, method: &str, path: &str, body: &str) -> TcpStream {
+    let mut stream = connect(target).await;
     let length = body.len();
     let request =
         format!("{method} {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}");
@@ -63,8 +63,8 @@ async fn ask(to: SocketAddr, method: &str, path: &str, body: &str) -> TcpStream 
     stream
 }
 
-/// The status of a response, whose rest is not read.
-async fn status(stream: &mut TcpStream) -> u16 {
+/// Reads the status code of a response, and leaves the rest unread.
+async fn read_status(stream: &mut TcpStream) -> u16 {
     let mut head = [0; 12];
     stream.read_exact(&mut head).await.expect("a response");
     let head = std::str::from_utf8(&head).expect("text");
@@ -72,7 +72,7 @@ async fn status(stream: &mut TcpStream) -> u16 {
 }
 
 /// Asserts that all requests of the well-behaved client are served.
-async fn is_served(api: &Api) {
+async fn assert_requests_succeed(api: &Api) {
     let page = json!({"type": "large", "limit": 3}).to_string();
     for (method, path, body) in [
         (Method::POST, "/check", check_body("well-behaved", 1_000_000, HOUR_MS)),
@@ -83,32 +83,40 @@ async fn is_served(api: &Api) {
         (Method::GET, "/admin/objects?binding=AUDIT_LOGGER", String::new()),
         (Method::GET, "/admin/hash", String::new()),
     ] {
-        let began = Instant::now();
+        let started = Instant::now();
         let response =
             Response::fetch(api.request(method, 1, path).body(body)).await.expect("a response");
         assert_eq!(response.status, 200, "{path}: {}", response.text());
-        assert!(began.elapsed() < RESPONSE_TIME_MAX, "{path}: {:?}", began.elapsed());
+        assert!(started.elapsed() < RESPONSE_TIME_MAX, "{path}: {:?}", started.elapsed());
     }
 }
 
-/// The highest value of `measure` until `work` has ended, and the result of `work`.
-async fn most<T>(mut measure: impl FnMut() -> u64, work: impl Future<Output = T>) -> (u64, T) {
+/// Samples `measure` while `work` runs. Returns the highest sample and the result of `work`.
+async fn measure_peak<T>(
+    mut measure: impl FnMut() -> u64,
+    work: impl Future<Output = T>,
+) -> (u64, T) {
     let mut work = std::pin::pin!(work);
-    let mut most = 0;
+    let mut peak = 0;
     loop {
         match timeout(Duration::from_millis(5), &mut work).await {
-            Ok(done) => return (most, done),
-            Err(_) => most = most.max(measure()),
+            Ok(done) => return (peak, done),
+            Err(_) => peak = peak.max(measure()),
         }
     }
 }
 
 /// Sends many requests at once and disconnects. Each of them occupies a thread until its work is done.
-async fn hang_up(to: SocketAddr, method: &'static str, path: &'static str, body: &'static str) {
+async fn send_and_disconnect(
+    target: SocketAddr,
+    method: &'static str,
+    path: &'static str,
+    body: &'static str,
+) {
     let mut clients = JoinSet::new();
     for _ in 0..200 {
         clients.spawn(async move {
-            let stream = ask(to, method, path, body).await;
+            let stream = send_request(target, method, path, body).await;
             sleep(Duration::from_millis(20)).await;
             drop(stream);
         });
@@ -117,10 +125,10 @@ async fn hang_up(to: SocketAddr, method: &'static str, path: &'static str, body:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn abandoned_work_is_bounded_and_ends() {
-    let cluster = filled().await;
-    let (api, to) = (cluster.api(), address(cluster.api()));
-    is_served(api).await;
+async fn abandoned_requests_use_a_bounded_number_of_threads() {
+    let cluster = start_with_large_entries().await;
+    let (api, target) = (cluster.api(), address(cluster.api()));
+    assert_requests_succeed(api).await;
     let before = cluster.threads(1);
     for (method, path, body) in [
         ("GET", "/admin/hash", ""),
@@ -131,31 +139,31 @@ async fn abandoned_work_is_bounded_and_ends() {
         ("GET", "/admin/objects/AUDIT_LOGGER/name/tallykeep.system", ""),
     ] {
         let attack = async {
-            hang_up(to, method, path, body).await;
-            is_served(api).await;
+            send_and_disconnect(target, method, path, body).await;
+            assert_requests_succeed(api).await;
         };
-        let (threads, ()) = most(|| cluster.threads(1), attack).await;
+        let (threads, ()) = measure_peak(|| cluster.threads(1), attack).await;
         // The greedy client may use half of each budget, and an export has two threads. The threads of queries stay for
         // a while, idle. The other client sends one request at a time, and the node has some work of its own.
-        let most = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
-        assert!(threads <= most, "{path}: {threads} threads, {before} before");
+        let threads_max = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
+        assert!(threads <= threads_max, "{path}: {threads} threads, {before} before");
     }
 }
 
 /// Requests long responses and does not read them.
-async fn take_nothing(to: SocketAddr) -> Vec<TcpStream> {
-    let mut held = Vec::new();
+async fn query_without_reading(target: SocketAddr) -> Vec<TcpStream> {
+    let mut connections = Vec::new();
     for _ in 0..60 {
-        let mut stream = ask(to, "POST", "/query", r#"{"limit":10000}"#).await;
-        let status = status(&mut stream).await;
+        let mut stream = send_request(target, "POST", "/query", r#"{"limit":10000}"#).await;
+        let status = read_status(&mut stream).await;
         assert!([200, 503].contains(&status), "{status}");
-        held.push(stream);
+        connections.push(stream);
     }
-    held
+    connections
 }
 
 /// How many entries a client gets in a page that is limited by its bytes.
-async fn page(api: &Api) -> Result<u64, String> {
+async fn count_page_entries(api: &Api) -> Result<u64, String> {
     let response = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
     match response.status {
         200 => Ok(response.json()["count"].as_u64().expect("a count")),
@@ -166,32 +174,35 @@ async fn page(api: &Api) -> Result<u64, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_are_limited_to_their_share_of_memory() {
-    let cluster = filled().await;
-    let (api, to) = (cluster.api(), address(cluster.api()));
-    is_served(api).await;
-    let whole = page(api).await.expect("a page");
+    let cluster = start_with_large_entries().await;
+    let (api, target) = (cluster.api(), address(cluster.api()));
+    assert_requests_succeed(api).await;
+    let full_page = count_page_entries(api).await.expect("a page");
     let before = cluster.memory_bytes(1);
-    let (after, held) = most(|| cluster.memory_bytes(1), take_nothing(to)).await;
-    let grown = after.saturating_sub(before) / MIB;
-    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+    let (after, connections) =
+        measure_peak(|| cluster.memory_bytes(1), query_without_reading(target)).await;
+    let growth_mib = after.saturating_sub(before) / MIB;
+    assert!(growth_mib < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{growth_mib} MiB more");
     // From now on, the greedy client gets short pages, and the other one full ones.
     let greedy = api.with_source(GREEDY);
-    assert!(page(&greedy).await.expect("a page") < whole / 2);
-    assert_eq!(page(api).await.expect("a page"), whole);
-    is_served(api).await;
-    drop(held);
-    wait_until("the greedy client has room again", async || match page(&greedy).await? {
-        entries if entries == whole => Ok(()),
-        entries => Err(format!("{entries} of {whole}")),
+    assert!(count_page_entries(&greedy).await.expect("a page") < full_page / 2);
+    assert_eq!(count_page_entries(api).await.expect("a page"), full_page);
+    assert_requests_succeed(api).await;
+    drop(connections);
+    wait_until("the greedy client gets full pages again", async || {
+        match count_page_entries(&greedy).await? {
+            entries if entries == full_page => Ok(()),
+            entries => Err(format!("{entries} of {full_page}")),
+        }
     })
     .await;
 }
 
 /// Sends bodies over HTTP/2 whose last byte never arrives. Returns the statuses of the responses.
-async fn never_end(to: SocketAddr) -> Vec<u16> {
+async fn send_unfinished_bodies(target: SocketAddr) -> Vec<u16> {
     let mut responses = JoinSet::new();
     for _ in 0..4 {
-        let io = TokioIo::new(connect(to).await);
+        let io = TokioIo::new(connect(target).await);
         let (sender, connection) =
             http2::handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
         tokio::spawn(connection);
@@ -211,37 +222,38 @@ async fn never_end(to: SocketAddr) -> Vec<u16> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_that_never_end_have_their_share_of_memory() {
-    let cluster = filled().await;
-    let (api, to) = (cluster.api(), address(cluster.api()));
-    is_served(api).await;
+async fn unfinished_request_bodies_use_bounded_memory() {
+    let cluster = start_with_large_entries().await;
+    let (api, target) = (cluster.api(), address(cluster.api()));
+    assert_requests_succeed(api).await;
     let before = cluster.memory_bytes(1);
-    let attack = async { tokio::join!(never_end(to), is_served(api)).0 };
-    let (after, statuses) = most(|| cluster.memory_bytes(1), attack).await;
-    let of = |status| statuses.iter().filter(|one| **one == status).count();
-    assert_eq!(of(400) + of(503), 1000, "{statuses:?}");
-    assert!(of(503) > 0, "nothing was refused");
-    let grown = after.saturating_sub(before) / MIB;
-    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+    let attack =
+        async { tokio::join!(send_unfinished_bodies(target), assert_requests_succeed(api)).0 };
+    let (after, statuses) = measure_peak(|| cluster.memory_bytes(1), attack).await;
+    let count_status = |status| statuses.iter().filter(|actual| **actual == status).count();
+    assert_eq!(count_status(400) + count_status(503), 1000, "{statuses:?}");
+    assert!(count_status(503) > 0, "no request was rejected");
+    let growth_mib = after.saturating_sub(before) / MIB;
+    assert!(growth_mib < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{growth_mib} MiB more");
 }
 
 /// Starts exports and reads only their statuses.
-async fn export_slowly(to: SocketAddr) -> Vec<TcpStream> {
-    let mut held = Vec::new();
+async fn export_slowly(target: SocketAddr) -> Vec<TcpStream> {
+    let mut connections = Vec::new();
     for _ in 0..2 * EXPORTS_MAX {
-        let mut stream = ask(to, "GET", "/export", "").await;
-        if status(&mut stream).await == 200 {
-            held.push(stream);
+        let mut stream = send_request(target, "GET", "/export", "").await;
+        if read_status(&mut stream).await == 200 {
+            connections.push(stream);
         }
     }
-    held
+    connections
 }
 
-/// The address gives each of many short events four long members.
+/// The URL's parameters add four long fields to each event, so a small request expands to large entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_that_become_long_entries_are_bounded() {
+async fn batch_that_expands_beyond_the_size_limits_is_rejected() {
     let cluster = TestCluster::start().await;
-    let (api, follower) = (cluster.api(), cluster.a_follower().await);
+    let (api, follower) = (cluster.api(), cluster.follower().await);
     let long = "%22".repeat(NAME_BYTES_MAX);
     let batch = async |events: String| {
         let name = "x".repeat(NAME_BYTES_MAX);
@@ -249,9 +261,9 @@ async fn events_that_become_long_entries_are_bounded() {
         let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch?{members}");
         api.post(follower, &path, events).await
     };
-    // 200 MB of entries from 150 kB.
+    // This 150 kB request would expand to 200 MB of entries.
     batch("{}\n".repeat(EVENTS_MAX)).await.problem(503, "overloaded");
-    // As one command, they would be larger than what a node forwards to the leader.
+    // These events would form a command that is too large to forward to the leader.
     let event = format!("{{{}}}", vec![r#""":0"#; 209].join(","));
     let events = vec![event; BATCH_ITEMS_MAX].join(",");
     batch(format!(r#"{{"entries":[{events}]}}"#)).await.problem(413, "body_too_large");
@@ -270,7 +282,7 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     };
     // One check of each batch is admitted, so one response is kept.
     for number in 0..20 {
-        let name = format!("refused-{number}");
+        let name = format!("denied-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
         let response = greedy
             .post_with_key(1, "/check/batch", &name, json!({"checks": checks}).to_string())
@@ -279,18 +291,22 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     }
     let entries = vec![json!({"type": "t", "action": "a"}); 100];
     let entries = json!({"entries": entries}).to_string();
-    let mut taken = 20;
-    let refused = loop {
+    let mut stored = 20;
+    let rejected = loop {
         let response =
-            greedy.post_with_key(1, "/log/batch", &format!("log-{taken}"), entries.clone()).await;
+            greedy.post_with_key(1, "/log/batch", &format!("log-{stored}"), entries.clone()).await;
         if response.status != 200 {
             break response;
         }
-        taken += 100;
+        stored += 100;
     };
-    refused.problem(507, "idempotency_keys_full");
-    assert_eq!(taken, RESPONSES_MAX / 2 - 80, "half of them, but for what has no room as a whole");
-    // Checks and entries have a share each, so neither keeps the other out.
+    rejected.problem(507, "idempotency_keys_full");
+    assert_eq!(
+        stored,
+        RESPONSES_MAX / 2 - 80,
+        "a client may use half of the capacity, in whole batches"
+    );
+    // Checks and log entries have separate quotas, so the client can still send checks with a key.
     let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
     let response =
         greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
@@ -304,21 +320,21 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
 
 /// All attacks at once, for a while: the node still serves requests, within the documented memory requirement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_greedy_clients_at_once_do_not_block_others() {
-    let cluster = filled().await;
-    let (api, to) = (cluster.api(), address(cluster.api()));
+async fn combined_resource_exhaustion_attacks_do_not_block_other_clients() {
+    let cluster = start_with_large_entries().await;
+    let (api, target) = (cluster.api(), address(cluster.api()));
     let attack = async {
-        let exports = export_slowly(to).await;
+        let exports = export_slowly(target).await;
         assert_eq!(exports.len(), EXPORTS_MAX / 2);
-        let _answers = take_nothing(to).await;
-        let hang_ups = async {
-            hang_up(to, "GET", "/admin/hash", "").await;
-            hang_up(to, "POST", "/query", r#"{"limit":10000}"#).await;
-            hang_up(to, "GET", "/admin/backup", "").await;
+        let _unread_responses = query_without_reading(target).await;
+        let disconnects = async {
+            send_and_disconnect(target, "GET", "/admin/hash", "").await;
+            send_and_disconnect(target, "POST", "/query", r#"{"limit":10000}"#).await;
+            send_and_disconnect(target, "GET", "/admin/backup", "").await;
         };
-        tokio::join!(never_end(to), hang_ups, is_served(api));
-        is_served(api).await;
+        tokio::join!(send_unfinished_bodies(target), disconnects, assert_requests_succeed(api));
+        assert_requests_succeed(api).await;
     };
-    let (memory, ()) = most(|| cluster.memory_bytes(1), attack).await;
+    let (memory, ()) = measure_peak(|| cluster.memory_bytes(1), attack).await;
     assert!(memory < MEMORY_BYTES_MAX as u64, "{} MiB", memory / MIB);
 }

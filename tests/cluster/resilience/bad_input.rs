@@ -22,16 +22,16 @@ use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{REJOIN, RESIGNED};
 
-use crate::support::{CLUSTER, TestCluster, check_body};
+use crate::support::{CLUSTER, TestCluster, check_body, test_seed};
 use mutation::mutate;
 
-/// Inputs that are sent to each port.
+/// Number of random inputs that are sent to each kind of port.
 const INPUTS: u64 = 300;
-/// Concurrent connections.
+/// Maximum number of concurrent connections.
 const CONNECTIONS: usize = 32;
 /// A node responds or closes the connection long before this timeout.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How much memory a node may need in addition, for all inputs together.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum growth of a node's peak memory during a test.
 const GROWTH_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// Sends `input` and returns what the node sends until it closes the connection.
@@ -49,7 +49,7 @@ async fn exchange(address: String, input: Vec<u8>) -> Vec<u8> {
         let _ = from.read_to_end(&mut response).await;
     };
     let both = async { tokio::join!(write, read) };
-    let ended = timeout(PATIENCE, both).await;
+    let ended = timeout(TIMEOUT, both).await;
     assert!(ended.is_ok(), "a connection stays open: {:?}", String::from_utf8_lossy(&input));
     response
 }
@@ -79,7 +79,7 @@ fn addresses(cluster: &mut TestCluster, port: &str) -> Vec<String> {
 }
 
 /// The peak memory of each node in bytes; empty if the system does not report it.
-fn peaks(cluster: &TestCluster) -> Vec<u64> {
+fn peak_memory_bytes(cluster: &TestCluster) -> Vec<u64> {
     let peak = |id: u64| {
         let text = fs::read_to_string(format!("/proc/{}/status", cluster.process(id))).ok()?;
         let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
@@ -90,7 +90,7 @@ fn peaks(cluster: &TestCluster) -> Vec<u64> {
 
 /// Asserts that every node serves requests, that one limiter's limit is exact over all nodes, that
 /// their states are equal, and that none has grown by more than [`GROWTH_BYTES_MAX`].
-async fn assert_well(cluster: &mut TestCluster, before: &[u64]) {
+async fn assert_healthy(cluster: &mut TestCluster, before: &[u64]) {
     cluster.wait_ready().await;
     let limit = 5;
     for remaining in (0..limit).rev() {
@@ -103,20 +103,23 @@ async fn assert_well(cluster: &mut TestCluster, before: &[u64]) {
     }
     cluster.api().check(1, "afterwards", limit, 600_000).await.assert_denied(limit);
     cluster.assert_equal_state().await;
-    for (before, after) in before.iter().zip(peaks(cluster)) {
-        let grown = after.saturating_sub(*before);
-        assert!(grown <= GROWTH_BYTES_MAX, "a node has grown by {grown} bytes");
+    for (before, after) in before.iter().zip(peak_memory_bytes(cluster)) {
+        let growth_bytes = after.saturating_sub(*before);
+        assert!(growth_bytes <= GROWTH_BYTES_MAX, "a node has grown by {growth_bytes} bytes");
     }
 }
 
-/// The inputs in a target's corpus.
+/// Reads the inputs in the corpus of a fuzz target.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
     let files = fs::read_dir(dir).expect("a corpus");
-    files.map(|file| fs::read(file.expect("a file").path()).expect("an input")).collect()
+    let mut paths: Vec<_> = files.map(|file| file.expect("a file").path()).collect();
+    // Sort the files, so that a seed produces the same inputs on every file system.
+    paths.sort();
+    paths.iter().map(|path| fs::read(path).expect("an input")).collect()
 }
 
-/// Requests in wire format, from which the test makes bad ones.
+/// Returns raw HTTP requests for the test to mutate.
 fn requests() -> Vec<Vec<u8>> {
     let body = check_body("user-123", 5, 60_000);
     let length = body.len();
@@ -154,12 +157,12 @@ fn random_bytes(random: &mut StdRng) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn bad_client_input_is_at_worst_rejected() {
+async fn malformed_http_requests_cause_no_server_errors() {
     let mut cluster = TestCluster::start().await;
-    let before = peaks(&cluster);
+    let before = peak_memory_bytes(&cluster);
     let addresses = addresses(&mut cluster, "http");
 
-    // Complete requests, with every kind of body at every endpoint.
+    // Send each body of the fuzz corpora to each endpoint, in a well-formed request.
     let bodies = ["check_body", "log_body", "query_body", "cursor"].map(corpus).concat();
     for (number, body) in (0..).zip(bodies) {
         for path in [
@@ -179,26 +182,29 @@ async fn bad_client_input_is_at_worst_rejected() {
 
     let requests = requests();
     let seeds: Vec<&[u8]> = requests.iter().map(|request| &request[..]).collect();
-    let mut random = StdRng::seed_from_u64(1);
+    let mut random = StdRng::seed_from_u64(test_seed());
     let others = (0..INPUTS).map(|number| match number % 5 {
         0 => random_bytes(&mut random),
         _ => mutate(&mut random, &seeds),
     });
     let inputs = others.chain(requests.iter().cloned()).collect();
-    let mut refused = 0;
+    let mut rejected = 0;
     for (input, response) in exchange_all(&addresses, inputs).await {
         let status = response.strip_prefix(b"HTTP/1.1 ").and_then(|rest| rest.first_chunk::<3>());
         let input = String::from_utf8_lossy(&input);
         if let Some(status) = status {
             assert!(*status < *b"500", "{}: {input:?}", String::from_utf8_lossy(&response));
-            refused += u64::from(*status >= *b"400");
+            rejected += u64::from(*status >= *b"400");
         }
     }
-    assert!(refused > INPUTS / 10, "only {refused} requests were refused: they are hardly bad");
-    assert_well(&mut cluster, &before).await;
+    assert!(
+        rejected > INPUTS / 10,
+        "only {rejected} requests were rejected, so the mutations are too weak"
+    );
+    assert_healthy(&mut cluster, &before).await;
 }
 
-/// A frame in the format of the peers.
+/// Encodes a length-prefixed frame of the peer protocol.
 fn frame(payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a short frame");
     [&length.to_be_bytes(), payload].concat()
@@ -209,48 +215,48 @@ fn request(id: u64, kind: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn nothing_that_strangers_send_to_the_peers_port_ends_a_node() {
+async fn malformed_input_on_the_peer_port_does_not_crash_a_node() {
     let mut cluster = TestCluster::start().await;
-    let before = peaks(&cluster);
+    let before = peak_memory_bytes(&cluster);
     let addresses = addresses(&mut cluster, "peer");
 
-    // Strangers that send a bad greeting or none.
+    // These connections send an invalid handshake, or none at all.
     let hello =
         |cluster: &str, to| frame(&codec::encode(&Identity::new(cluster, 2, None).build_hello(to)));
-    let known = [hello(CLUSTER, 1), hello("another", 1), hello(CLUSTER, 9)];
-    let known: Vec<&[u8]> = known.iter().map(|frame| &frame[..]).collect();
-    let mut random = StdRng::seed_from_u64(2);
+    let handshakes = [hello(CLUSTER, 1), hello("another", 1), hello(CLUSTER, 9)];
+    let handshakes: Vec<&[u8]> = handshakes.iter().map(|frame| &frame[..]).collect();
+    let mut random = StdRng::seed_from_u64(test_seed() + 1);
     let inputs = (0..INPUTS).map(|number| match number % 4 {
         0 => random_bytes(&mut random),
         1 => frame(&random_bytes(&mut random)),
-        _ => mutate(&mut random, &known),
+        _ => mutate(&mut random, &handshakes),
     });
     exchange_all(&addresses, inputs.collect()).await;
 
-    // Strangers that announce a large frame and send only a part of it.
+    // These connections announce a large frame, but send only part of it.
     let length = u32::try_from(FRAME_BYTES_MAX / 2).expect("a frame's length");
     let large = [&length.to_be_bytes()[..], &vec![7; FRAME_BYTES_MAX / 4]].concat();
     exchange_all(&addresses[..1], vec![large; 2 * CONNECTIONS]).await;
-    assert_well(&mut cluster, &before).await;
+    assert_healthy(&mut cluster, &before).await;
 }
 
 #[tokio::test]
-async fn whatever_a_peer_asks_for_it_gets_a_reply() {
+async fn node_replies_to_every_malformed_peer_request() {
     let mut cluster = TestCluster::start().await;
-    let before = peaks(&cluster);
+    let before = peak_memory_bytes(&cluster);
     let addresses = addresses(&mut cluster, "peer");
-    let mut random = StdRng::seed_from_u64(3);
+    let mut random = StdRng::seed_from_u64(test_seed() + 2);
     for (id, address) in (1..).zip(&addresses) {
         let mut stream = TcpStream::connect(address).await.expect("the node listens");
-        // A member's greeting, so that the node reads the rest of the connection.
-        let greeting = Identity::new(CLUSTER, id % 3 + 1, None).build_hello(id);
-        stream.write_all(&frame(&codec::encode(&greeting))).await.expect("a greeting");
-        let welcome = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a welcome");
+        // Send a valid member's handshake, so that the node reads the requests that follow.
+        let hello = Identity::new(CLUSTER, id % 3 + 1, None).build_hello(id);
+        stream.write_all(&frame(&codec::encode(&hello))).await.expect("a handshake");
+        let welcome = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a welcome");
         let welcome: Result<Option<Start>, HelloRejection> =
-            tallykeep_peer::WELCOME.decode(&welcome).expect("a response to a greeting");
+            tallykeep_peer::WELCOME.decode(&welcome).expect("a response to a handshake");
         assert!(welcome.is_ok(), "{welcome:?}");
 
-        // The leader replies to the second one only when it resigns.
+        // These two calls are excluded. The leader replies to `RESIGNED` only when it resigns.
         let others = [REJOIN.kind(), RESIGNED.kind()];
         let kinds: Vec<u8> = (0..=255).filter(|kind| !others.contains(kind)).collect();
         for (number, kind) in (0..).zip(&kinds) {
@@ -261,28 +267,32 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
             }
             stream.write_all(&request(number, *kind, &payload)).await.expect("a request");
         }
-        let mut answered = Vec::new();
+        let mut reply_ids = Vec::new();
         for _ in &kinds {
-            let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
-            answered.push(u64::from_be_bytes(*reply.first_chunk().expect("a header")));
+            let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");
+            reply_ids.push(u64::from_be_bytes(*reply.first_chunk().expect("a header")));
         }
-        answered.sort_unstable();
-        assert_eq!(answered, (0..kinds.len() as u64).collect::<Vec<_>>(), "a reply each");
+        reply_ids.sort_unstable();
+        assert_eq!(
+            reply_ids,
+            (0..kinds.len() as u64).collect::<Vec<_>>(),
+            "each request must get one reply"
+        );
 
-        // A group that is too large for a log entry.
+        // A forwarded group of commands that is too large for a log entry is rejected.
         let large = vec![1; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
-        let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
-        let refusal = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");
-        assert!(reply.ends_with(refusal.as_bytes()), "{reply:?}");
+        let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");
+        let rejection = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");
+        assert!(reply.ends_with(rejection.as_bytes()), "{reply:?}");
 
         // A frame without a header ends the connection.
         stream.write_all(&frame(b"short")).await.expect("a frame");
         let mut rest = Vec::new();
-        let ended = timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+        let ended = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
         assert!(ended.is_ok() && rest.is_empty(), "the connection stays open");
     }
-    assert_well(&mut cluster, &before).await;
+    assert_healthy(&mut cluster, &before).await;
 }
 
 async fn read_frame(stream: &mut TcpStream) -> Vec<u8> {

@@ -1,5 +1,5 @@
-//! Nodes whose data directory has changed while they were stopped, and nodes that return at another address. Everything
-//! that was acknowledged stays, also if the only other node that has it fails at the same time.
+//! Restarts nodes with a modified data directory or a new address. Every acknowledged write must survive, even if the
+//! only other node that stores it is down at the same time.
 
 use std::fs;
 use std::path::Path;
@@ -9,48 +9,49 @@ use serde_json::json;
 
 use tallykeep_primitives::codec::DATA_FORMAT;
 
-use crate::operations::backup::restored;
+use crate::operations::backup::restore_nodes;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
+/// Replaces the directory `to` with a recursive copy of `from`.
 pub fn copy(from: &Path, to: &Path) {
     if to.exists() {
-        fs::remove_dir_all(to).expect("a directory of ours");
+        fs::remove_dir_all(to).expect("the test directory is writable");
     }
-    let copied = Command::new("cp").arg("-r").args([from, to]).status().expect("cp is there");
+    let copied = Command::new("cp").arg("-r").args([from, to]).status().expect("cp is installed");
     assert!(copied.success(), "{} was not copied", from.display());
 }
 
-/// Logs an entry at node `at` and returns its id.
-async fn log(cluster: &TestCluster, at: u64, action: &str) -> String {
-    cluster.api().log(at, json!({"type": "kept", "action": action}).to_string()).await
+/// Logs an entry at node `node` and returns its id.
+async fn log(cluster: &TestCluster, node: u64, action: &str) -> String {
+    cluster.api().log(node, json!({"type": "kept", "action": action}).to_string()).await
 }
 
-/// Asserts that node `at` finds exactly the entries with these ids.
-async fn holds(cluster: &TestCluster, at: u64, ids: &[String]) {
-    let found = cluster.api().query(at, &json!({"type": "kept", "order": "asc"})).await;
+/// Asserts that node `node` finds exactly the entries with these ids.
+async fn assert_entries(cluster: &TestCluster, node: u64, ids: &[String]) {
+    let found = cluster.api().query(node, &json!({"type": "kept", "order": "asc"})).await;
     let entries = found["entries"].as_array().expect("entries");
     let found: Vec<&str> = entries.iter().filter_map(|entry| entry["id"].as_str()).collect();
     assert_eq!(found, ids);
 }
 
-/// Node 2 returns, and must log that `what` is wrong with its data. If it voted, it and node 3 could decide alone. Then
-/// node 1 returns, and all nodes must have these entries.
-async fn comes_back(cluster: &mut TestCluster, what: &str, ids: &[String]) {
-    let said = cluster.log(2).len();
+/// Restarts node 2, which must log `message` about its data. It must not vote, because it would form a majority with
+/// node 3 and lose an entry. Then restarts node 1, and asserts that all nodes have the entries `ids`.
+async fn assert_rejoins_without_loss(cluster: &mut TestCluster, message: &str, ids: &[String]) {
+    let log_start = cluster.log(2).len();
     cluster.restart(2);
-    wait_until(&format!("node 2 says {what:?}"), async || {
+    wait_until(&format!("node 2 logs {message:?}"), async || {
         let log = cluster.log(2);
-        if log[said..].contains(what) { Ok(()) } else { Err(log) }
+        if log[log_start..].contains(message) { Ok(()) } else { Err(log) }
     })
     .await;
     cluster.start_node(1).await;
     for node in cluster.ids() {
-        holds(cluster, node, ids).await;
+        assert_entries(cluster, node, ids).await;
     }
 }
 
 /// Logs an entry that nodes 1 and 2 have and node 3 lacks, then stops all nodes. Returns the entry's id.
-async fn known_to_two(cluster: &mut TestCluster) -> String {
+async fn log_without_node_3(cluster: &mut TestCluster) -> String {
     cluster.kill(3);
     let id = log(cluster, 1, "while node 3 is away").await;
     cluster.kill(1);
@@ -59,37 +60,42 @@ async fn known_to_two(cluster: &mut TestCluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_lacks_a_part_or_has_anothers_is_rejected_and_nothing_is_lost() {
+async fn incomplete_or_mixed_data_directory_is_rejected_without_data_loss() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
-    for (damage, why) in [
+    for (damage, message) in [
         ("log lost", "log/ is missing"),
         ("state of node 3", "come from two data directories"),
-        ("folder of node 3", "it belongs to node 3"),
+        ("directory of node 3", "it belongs to node 3"),
     ] {
-        ids.push(known_to_two(&mut cluster).await);
+        ids.push(log_without_node_3(&mut cluster).await);
         let (own, other) = (cluster.data(2), cluster.data(3));
         match damage.split_once(' ').expect("two words") {
             (part, "lost") => fs::remove_dir_all(own.join(part)).expect("the part"),
-            ("folder", _) => copy(&other, &own),
+            ("directory", _) => copy(&other, &own),
             (part, _) => copy(&other.join(part), &own.join(part)),
         }
         cluster.restart(3);
-        cluster.assert_start_fails(2, why).await;
-        // As the error message advises.
+        cluster.assert_start_fails(2, message).await;
+        // Wipe the directory, as the error message advises.
         cluster.wipe(2);
-        comes_back(&mut cluster, "this node has no data, but its cluster does", &ids).await;
+        assert_rejoins_without_loss(
+            &mut cluster,
+            "this node has no data, but its cluster does",
+            &ids,
+        )
+        .await;
     }
     cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_of_a_later_format_is_not_treated_as_corrupt() {
+async fn data_directory_in_a_newer_format_is_not_treated_as_corrupt() {
     let mut cluster = TestCluster::start().await;
     let ids = [log(&cluster, 1, "first").await];
     cluster.terminate(2).await;
     let (format, current) = (cluster.data(2).join("FORMAT"), cluster.data(2).join("log/CURRENT"));
-    let kept = fs::read(&current).unwrap();
+    let original = fs::read(&current).unwrap();
     fs::write(&format, format!("{}\n", DATA_FORMAT + 1)).unwrap();
     fs::write(&current, "a later format").unwrap();
     cluster
@@ -97,22 +103,21 @@ async fn a_directory_of_a_later_format_is_not_treated_as_corrupt() {
         .await;
 
     fs::write(format, format!("{DATA_FORMAT}\n")).unwrap();
-    fs::write(current, kept).unwrap();
+    fs::write(current, original).unwrap();
     cluster.start_node(2).await;
     assert!(!cluster.data(2).join("quarantine").exists());
-    holds(&cluster, 2, &ids).await;
+    assert_entries(&cluster, 2, &ids).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_copy_of_a_directory_is_found_out_by_what_a_peer_remembers() {
+async fn peers_detect_a_stale_copy_of_a_data_directory() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
-    // Copies from before the last start, of the directory and of the log alone, and a copy of a running node's
-    // directory.
+    // Test three stale copies: the directory of a stopped node, only its log, and the directory of a running node.
     for (part, running) in [("", false), ("log", false), ("", true)] {
         let (own, old) = (cluster.data(2).join(part), cluster.dir().join("old"));
         if running {
-            // Like a snapshot of the disk, the copy is of one moment.
+            // Pause the node, so that the copy is consistent like a disk snapshot.
             cluster.pause(2);
             copy(&own, &old);
             cluster.resume(2);
@@ -122,35 +127,40 @@ async fn an_old_copy_of_a_directory_is_found_out_by_what_a_peer_remembers() {
             copy(&own, &old);
             cluster.start_node(2).await;
         }
-        // Now node 2 has applied all entries, also the one after the copy.
-        holds(&cluster, 2, &ids).await;
-        let has = cluster.report(2).await.expect("a report")["nodes"][1].clone();
-        wait_until("node 3 remembers what node 2 has", async || {
+        // This read ensures that node 2 has applied all entries, including any that were logged after the copy.
+        assert_entries(&cluster, 2, &ids).await;
+        let actual = cluster.report(2).await.expect("a report")["nodes"][1].clone();
+        wait_until("node 3 has recorded the progress of node 2", async || {
             let report = cluster.report(3).await?;
             let known = &report["nodes"][1];
-            let is_known = known["starts"].as_u64() >= has["starts"].as_u64()
-                && known["committed"].as_u64() >= has["applied"].as_u64();
+            let is_known = known["starts"].as_u64() >= actual["starts"].as_u64()
+                && known["committed"].as_u64() >= actual["applied"].as_u64();
             if is_known { Ok(()) } else { Err(report.to_string()) }
         })
         .await;
-        ids.push(known_to_two(&mut cluster).await);
+        ids.push(log_without_node_3(&mut cluster).await);
         copy(&old, &own);
         cluster.restart(3);
-        comes_back(&mut cluster, "this node's data is older than a peer remembers", &ids).await;
+        assert_rejoins_without_loss(
+            &mut cluster,
+            "this node's data is older than a peer remembers",
+            &ids,
+        )
+        .await;
     }
     cluster.assert_equal_state().await;
 }
 
-/// Moves node `id` to the addresses of node `place`, in the configuration of node `of`, which must not run.
-fn relocate(cluster: &mut TestCluster, of: u64, id: u64, place: u64) {
-    let (from, to) = (cluster.new_node(id), cluster.new_node(place));
+/// Moves node `id` to the addresses of node `address_id`, in the configuration of node `config_id`, which must not run.
+fn relocate(cluster: &mut TestCluster, config_id: u64, id: u64, address_id: u64) {
+    let (from, to) = (cluster.new_node(id), cluster.new_node(address_id));
     for address in [3, 5] {
-        cluster.reconfigure(of, &from[address], &to[address]);
+        cluster.reconfigure(config_id, &from[address], &to[address]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_come_back_elsewhere_go_on() {
+async fn nodes_rejoin_after_their_addresses_change() {
     // The spares only provide addresses.
     let mut cluster = TestCluster::start_as(Setup { spares: 4, ..Setup::default() }).await;
     let mut ids = vec![log(&cluster, 1, "first").await];
@@ -164,22 +174,22 @@ async fn nodes_that_come_back_elsewhere_go_on() {
     let moved = cluster.new_node(7);
     wait_until("the log has the new address", async || {
         let report = cluster.report(1).await?;
-        let is_there =
+        let is_updated =
             report["nodes"][2]["peer"] == moved[5] && report["nodes"][2]["http"] == moved[3];
-        if is_there { Ok(()) } else { Err(report.to_string()) }
+        if is_updated { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
     cluster.kill(1);
-    holds(&cluster, 7, &ids).await;
+    assert_entries(&cluster, 7, &ids).await;
     cluster.restart(1);
     cluster.wait_ready_one(1).await;
 
     // All nodes move, as to another network. Their configurations have all new addresses.
     cluster.kill_all();
     relocate(&mut cluster, 3, 7, 3);
-    for of in cluster.ids() {
+    for config_id in cluster.ids() {
         for id in cluster.ids() {
-            relocate(&mut cluster, of, id, id + 3);
+            relocate(&mut cluster, config_id, id, id + 3);
         }
     }
     for id in cluster.ids() {
@@ -188,13 +198,13 @@ async fn nodes_that_come_back_elsewhere_go_on() {
     for id in cluster.ids() {
         cluster.wait_ready_at(id, id + 3).await;
     }
-    holds(&cluster, 5, &ids).await;
+    assert_entries(&cluster, 5, &ids).await;
     ids.push(log(&cluster, 6, "after all have moved").await);
-    holds(&cluster, 4, &ids).await;
+    assert_entries(&cluster, 4, &ids).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_processes_on_copies_of_one_nodes_data_the_later_takes_part() {
+async fn only_the_last_started_clone_of_a_node_stays_in_the_cluster() {
     // The clone of node 3 uses the configuration file and the addresses of the spare.
     let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::default() }).await;
     let mut ids = vec![log(&cluster, 1, "first").await];
@@ -214,7 +224,7 @@ async fn of_two_processes_on_copies_of_one_nodes_data_the_later_takes_part() {
     clone.fails(4, "knows of a later start of node 3").await;
     cluster.wait_ready_one(3).await;
 
-    // The clone lacks the entry that only nodes 2 and 3 have: it must not decide with node 1.
+    // The clone lacks an entry that only nodes 2 and 3 store, so it must not form a majority with node 1.
     cluster.kill(1);
     ids.push(log(&cluster, 2, "while node 1 is away").await);
     cluster.kill(2);
@@ -222,19 +232,19 @@ async fn of_two_processes_on_copies_of_one_nodes_data_the_later_takes_part() {
     cluster.restart(1);
     let clone = run(&serve);
     wait_until("the clone waits for a leader", async || {
-        let said = clone.stderr();
-        if said.contains("no leader has admitted this node yet") { Ok(()) } else { Err(said) }
+        let stderr = clone.stderr();
+        if stderr.contains("no leader has admitted this node yet") { Ok(()) } else { Err(stderr) }
     })
     .await;
     cluster.start_node(2).await;
     cluster.wait_ready_at(3, 4).await;
-    for place in [1, 2, 4] {
-        holds(&cluster, place, &ids).await;
+    for address_id in [1, 2, 4] {
+        assert_entries(&cluster, address_id, &ids).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
+async fn restored_cluster_excludes_a_node_with_pre_restore_data() {
     let mut cluster = TestCluster::start().await;
     log(&cluster, 1, "of the old cluster").await;
     let backup = cluster.dir().join("backup.tar").to_str().expect("a path").to_owned();
@@ -250,7 +260,7 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     copy(&data, &old);
     for id in cluster.ids() {
         cluster.wipe(id);
-        restored(&mut cluster, &[id], Path::new(&backup)).await;
+        restore_nodes(&mut cluster, &[id], Path::new(&backup)).await;
     }
     cluster.start_all().await;
 
@@ -265,12 +275,12 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     cluster.restart(2);
     cluster.wait_ready_one(1).await;
     cluster.wait_ready_one(2).await;
-    holds(&cluster, 2, &ids).await;
+    assert_entries(&cluster, 2, &ids).await;
     let response = cluster.api().get(3, "/readyz").await;
     response.problem(503, "no_leader");
     cluster.kill(3);
     cluster.wipe(3);
     cluster.start_node(3).await;
-    holds(&cluster, 3, &ids).await;
+    assert_entries(&cluster, 3, &ids).await;
     cluster.assert_equal_state().await;
 }

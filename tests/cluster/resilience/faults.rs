@@ -6,28 +6,30 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::support::{Api, Load, Response, Setup, TestCluster, wait_until};
+use crate::support::{Api, Load, Response, Setup, TestCluster, test_seed, wait_until};
 
 /// While a majority of disks is nearly full, logging is rejected, and checks and reads continue. Logging resumes when
 /// there is space again, without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disks_fill_up_and_have_space_again() {
-    let (ballast, much, free) = Ballast::prepare();
-    let reserve = free - much;
+async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed() {
+    let (ballast, margin_bytes, free) = Ballast::prepare();
+    let reserve = free - margin_bytes;
     let setup = Setup::with(&format!("storage = {{ disk_reserve_bytes = {reserve} }}"));
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
     let first = api.log(1, r#"{"type":"disk","action":"fill"}"#).await;
     api.check(1, "once", 1, 3_600_000).await.assert_allowed(1, 0);
 
-    ballast.fill(2 * much);
+    ballast.fill(2 * margin_bytes);
     let mut acknowledged = vec![first];
     for id in cluster.ids() {
-        wait_until("writes are refused for want of space", async || {
+        wait_until("writes are rejected for lack of space", async || {
             let response = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
             if response.status == 200 {
                 acknowledged.push(response.json()["id"].as_str().expect("an id").to_owned());
@@ -39,7 +41,7 @@ async fn disks_fill_up_and_have_space_again() {
         .await;
         api.check(id, "once", 1, 3_600_000).await.assert_denied(1);
         api.check(id, &format!("new at {id}"), 1, 1000).await.assert_allowed(1, 0);
-        assert_eq!(entries(api, id).await, acknowledged);
+        assert_eq!(query_entry_ids(api, id).await, acknowledged);
         assert_eq!(api.get(id, "/readyz").await.status, 200);
         assert_eq!(api.get(id, "/admin/cluster").await.json()["nodes"][0]["disk"], "low");
     }
@@ -48,7 +50,7 @@ async fn disks_fill_up_and_have_space_again() {
 
     ballast.remove();
     for id in cluster.ids() {
-        wait_until("writes go on", async || {
+        wait_until("writes resume", async || {
             let response = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
             if response.status == 507 {
                 return Err(response.text());
@@ -58,20 +60,22 @@ async fn disks_fill_up_and_have_space_again() {
         })
         .await;
         api.check(id, &format!("of {id}"), 1, 1000).await.assert_allowed(1, 0);
-        assert_eq!(entries(api, id).await, acknowledged);
+        assert_eq!(query_entry_ids(api, id).await, acknowledged);
     }
     cluster.assert_equal_state().await;
 }
 
-/// Nothing is logged on a low disk, so the node must compact its state and replace its snapshot by itself.
+/// A node that is low on disk space accepts no new entries, so it must compact its state and replace its snapshot
+/// without writes to trigger that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shorter_retention_frees_the_state_the_snapshot_and_the_log_of_a_low_disk() {
+async fn shortening_retention_frees_space_on_a_nearly_full_disk() {
     let settings = "snapshot_log_bytes = 1048576\nstorage.disk_reserve_bytes = 0";
     let mut cluster = TestCluster::start_as(Setup::single(settings)).await;
-    let mut random = vec![0; 100_000];
+    let mut random = StdRng::seed_from_u64(test_seed());
+    let mut payload = vec![0; 100_000];
     for _ in 0..200 {
-        rand::fill(&mut random[..]);
-        let entry = json!({"type": "t", "action": "a", "details": {"x": hex::encode(&random)}});
+        random.fill_bytes(&mut payload);
+        let entry = json!({"type": "t", "action": "a", "details": {"x": hex::encode(&payload)}});
         cluster.api().log(1, entry.to_string()).await;
     }
     let data = cluster.data(1);
@@ -99,15 +103,15 @@ fn measure_tables(path: &Path) -> u64 {
     path.read_dir().into_iter().flatten().flatten().map(|it| measure_tables(&it.path())).sum()
 }
 
-/// A node with a full disk stores no more log entries, so it does not know what has been revoked. Checks still work.
+/// A node with a full disk stops appending to its Raft log, so it cannot tell which tokens have been revoked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() {
-    let (ballast, much, free) = Ballast::prepare();
+async fn node_with_a_full_disk_forwards_checks_only_for_the_operator_token() {
+    let (ballast, margin_bytes, free) = Ballast::prepare();
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     cluster.expect("the disk is full");
     cluster.terminate(3).await;
     // A disk is full if less than a quarter of the reserve is free.
-    let (data, reserve) = ("data = \"data3\"", (free - much) * 4);
+    let (data, reserve) = ("data = \"data3\"", (free - margin_bytes) * 4);
     cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
     cluster.start_node(3).await;
     let operator = cluster.api();
@@ -117,7 +121,7 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     app.check(3, "u", 1, 3_600_000).await.assert_allowed(1, 0);
     app.check(3, "u", 1, 3_600_000).await.assert_denied(1);
 
-    ballast.fill(2 * much);
+    ballast.fill(2 * margin_bytes);
     wait_until("node 3 has a full disk", async || {
         let nodes = operator.get(3, "/admin/cluster").await.json()["nodes"].clone();
         if nodes[2]["disk"] == "full" { Ok(()) } else { Err(nodes.to_string()) }
@@ -132,41 +136,42 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     operator.check(3, "u", 1, 3_600_000).await.assert_denied(1);
 }
 
-/// A file that takes the space of a disk.
+/// A file that occupies disk space, to simulate a disk that fills up.
 struct Ballast {
     file: File,
-    folder: TempDir,
-    /// Locked: two tests at a time would change each other's free space.
-    _turn: File,
+    directory: TempDir,
+    /// This lock serializes the tests that use a ballast, because they would change each other's free space.
+    _lock: File,
 }
 
 impl Ballast {
-    /// Also returns how much a test may take, and how much is free, in bytes.
+    /// Returns an empty ballast, the margin that a test should keep from a free-space threshold, and the free space,
+    /// both in bytes.
     fn prepare() -> (Self, u64, u64) {
-        let _turn =
+        let _lock =
             File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/ballast.lock")).expect("a file");
-        _turn.lock().expect("a lock");
-        let folder = tempfile::tempdir().expect("a directory for temporary files");
-        let found = rustix::fs::statvfs(folder.path()).expect("the directory's file system");
+        _lock.lock().expect("a lock");
+        let directory = tempfile::tempdir().expect("a directory for temporary files");
+        let found = rustix::fs::statvfs(directory.path()).expect("the directory's file system");
         let free = found.f_bavail * found.f_frsize;
-        let file = File::create(folder.path().join("ballast")).expect("a file");
-        // Enough that other activity on this disk does not matter.
-        (Self { file, folder, _turn }, (free / 4).min(1 << 30), free)
+        let file = File::create(directory.path().join("ballast")).expect("a file");
+        // The margin is large, so that other activity on the disk does not cross the threshold.
+        (Self { file, directory, _lock }, (free / 4).min(1 << 30), free)
     }
 
     fn fill(&self, bytes: u64) {
         rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, bytes)
-            .expect("there is as much space");
+            .expect("the disk has enough space");
     }
 
     fn remove(self) {
         drop(self.file);
-        self.folder.close().expect("the ballast goes");
+        self.directory.close().expect("the ballast can be removed");
     }
 }
 
 /// The ids of all entries of the type `disk`, oldest first.
-async fn entries(api: &Api, id: u64) -> Vec<String> {
+async fn query_entry_ids(api: &Api, id: u64) -> Vec<String> {
     let found = api.query(id, &json!({"type": "disk", "limit": 1000, "order": "asc"})).await;
     let entries = found["entries"].as_array().expect("entries");
     entries.iter().map(|entry| entry["id"].as_str().expect("an id").to_owned()).collect()
@@ -174,38 +179,38 @@ async fn entries(api: &Api, id: u64) -> Vec<String> {
 
 /// Without a majority, a node reports that and returns no wrong results. It resumes service automatically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_three_are_gone() {
+async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     api.check(1, "before", 3, 600_000).await.assert_allowed(3, 2);
     let id = api.log(2, r#"{"type":"before","action":"a"}"#).await;
 
     // The remaining node is the leader, then a follower.
-    for left_leads in [true, false] {
+    for survivor_is_leader in [true, false] {
         let leader = cluster.leader().await;
-        let left = if left_leads { leader } else { cluster.a_follower().await };
-        let gone: Vec<_> = cluster.ids().into_iter().filter(|id| *id != left).collect();
-        let load = Load::start(&api, &[left], 4);
+        let survivor = if survivor_is_leader { leader } else { cluster.follower().await };
+        let killed: Vec<_> = cluster.ids().into_iter().filter(|id| *id != survivor).collect();
+        let load = Load::start(&api, &[survivor], 4);
         load.progress(100).await;
-        for id in &gone {
+        for id in &killed {
             cluster.kill(*id);
         }
-        assert_503(&api, left).await;
-        assert_immediate_503(&api, left).await;
-        api.get(left, "/readyz").await.problem(503, "no_leader");
-        assert_eq!(api.get(left, "/healthz").await.status, 200);
-        let report = cluster.report(left).await.expect("a report");
+        assert_503(&api, survivor).await;
+        assert_immediate_503(&api, survivor).await;
+        api.get(survivor, "/readyz").await.problem(503, "no_leader");
+        assert_eq!(api.get(survivor, "/healthz").await.status, 200);
+        let report = cluster.report(survivor).await.expect("a report");
         assert!(report["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{report}");
 
-        // One of the two is enough for a majority.
-        cluster.restart(gone[0]);
+        // Restarting one of the two killed nodes restores the majority.
+        cluster.restart(killed[0]);
         cluster.wait_ready().await;
         load.progress(100).await;
-        cluster.restart(gone[1]);
+        cluster.restart(killed[1]);
         cluster.wait_ready().await;
         let record = load.stop().await;
         cluster.assert_equal_state().await;
-        record.verify(&api, left, false).await;
+        record.verify(&api, survivor, false).await;
     }
     api.check(1, "before", 3, 600_000).await.assert_allowed(3, 1);
     let log = api.query(3, &json!({"type": "before"})).await;
@@ -214,7 +219,7 @@ async fn two_of_three_are_gone() {
 }
 
 /// Sends all kinds of requests that need the cluster to one node, at the same time.
-async fn requests(api: &Api, node: u64) -> Vec<Response> {
+async fn send_all_request_kinds(api: &Api, node: u64) -> Vec<Response> {
     let check = r#"{"identifier":"none","config":{"requests":1,"windowMs":1000}}"#;
     let entry = r#"{"type":"none","action":"a"}"#;
     let shard = "/do/AUDIT_LOGGER/name/2024-01-15";
@@ -231,20 +236,20 @@ async fn requests(api: &Api, node: u64) -> Vec<Response> {
     vec![a, b, c, d, e, f, g]
 }
 
-/// A request's deadline is five seconds. A busy machine may need some more.
+/// Asserts that all requests fail with 503 within their five-second deadline, plus a margin for busy machines.
 async fn assert_503(api: &Api, node: u64) {
-    let responses = timeout(Duration::from_secs(8), requests(api, node)).await;
-    for response in responses.expect("every request is answered within its deadline") {
+    let responses = timeout(Duration::from_secs(8), send_all_request_kinds(api, node)).await;
+    for response in responses.expect("every request gets a response within its deadline") {
         let code = response.json()["code"].as_str().unwrap_or_default().to_owned();
         assert!(["no_leader", "unknown_outcome"].contains(&&code[..]), "{}", response.text());
         response.problem(503, &code);
     }
 }
 
-/// When a node knows that there is no majority, no request waits for one.
+/// Waits until the node has detected the loss of the majority, and rejects requests without waiting for their deadline.
 async fn assert_immediate_503(api: &Api, node: u64) {
-    wait_until("every request is refused long before its deadline", async || {
-        let responses = timeout(Duration::from_secs(2), requests(api, node)).await;
+    wait_until("every request is rejected long before its deadline", async || {
+        let responses = timeout(Duration::from_secs(2), send_all_request_kinds(api, node)).await;
         for response in responses.map_err(|_| "a request still waits".to_owned())? {
             response.problem(503, "no_leader");
         }

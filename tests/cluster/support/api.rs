@@ -12,11 +12,11 @@ use tallykeep_tls::Trust;
 
 use super::wait_until;
 
-/// Longer than the cluster may take for any request.
+/// The client's timeout, which exceeds the server's deadline for any request.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A connection that was idle for longer is not used again.
-const IDLE: Duration = Duration::from_millis(100);
+/// A connection that has been idle for longer than this is not reused.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends requests to nodes, by their ids.
 #[derive(Clone)]
@@ -186,7 +186,7 @@ impl Api {
         value.map(|value| value.parse().expect("a number"))
     }
 
-    /// `POST /check`.
+    /// Sends `POST /check` with a limit of `requests` per `window_ms`.
     pub async fn check(
         &self,
         id: u64,
@@ -197,7 +197,7 @@ impl Api {
         self.post(id, "/check", check_body(identifier, requests, window_ms)).await
     }
 
-    /// `POST /log`. Returns the entry's id.
+    /// Sends a `POST /log` that must succeed, and returns the entry's id.
     pub async fn log(&self, id: u64, body: impl Into<Body>) -> String {
         self.log_at(id, "/log", body).await
     }
@@ -209,7 +209,7 @@ impl Api {
         response.json()["id"].as_str().expect("an id").to_owned()
     }
 
-    /// `POST /query`.
+    /// Sends a `POST /query` that must succeed, and returns the page of results.
     pub async fn query(&self, id: u64, body: &Value) -> Value {
         self.query_at(id, "/query", body).await
     }
@@ -231,7 +231,7 @@ fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
         // A stopping node closes idle connections. A client that sends on one at that moment cannot know whether its
         // request was executed: HTTP/1.1 leaves that to clients. Before the node closes them, it keeps responding for
         // longer than this timeout, so each connection is reused or dropped.
-        .pool_idle_timeout(IDLE)
+        .pool_idle_timeout(IDLE_TIMEOUT)
         // An automatic retry would hide what the tests check.
         .retry(reqwest::retry::never());
     builder.build().expect("an HTTP client")
@@ -289,8 +289,8 @@ impl Response {
         let detail = problem["detail"].as_str().expect("a detail");
         assert!(!detail.is_empty(), "{text}");
         let retry_after = self.header("retry-after");
-        let waits = matches!(status, 429 | 503);
-        assert_eq!(retry_after.parse::<u32>().is_ok(), waits, "{text} {retry_after:?}");
+        let is_retryable = matches!(status, 429 | 503);
+        assert_eq!(retry_after.parse::<u32>().is_ok(), is_retryable, "{text} {retry_after:?}");
         detail.to_owned()
     }
 
@@ -324,7 +324,7 @@ impl Response {
     }
 
     /// Asserts that this is a denial that states no retry time, in any field or header.
-    pub fn assert_denied_for_good(&self) {
+    pub fn assert_denied_permanently(&self) {
         let text = self.text();
         assert_eq!((self.status, self.header("retry-after")), (429, ""), "{text}");
         assert!(self.json()["allowed"] == false && !text.contains("retryAfter"), "{text}");
@@ -354,15 +354,15 @@ impl Response {
     }
 }
 
-/// `2021-10-18T12:00:00.000Z`, as `Date.toISOString` writes it.
+/// Formats a time like JavaScript's `Date.toISOString`, for example `2021-10-18T12:00:00.000Z`.
 pub fn iso(ms: u64) -> String {
     DateTime::from_timestamp_millis(i64::try_from(ms).expect("a time"))
-        .expect("a time of the calendar")
+        .expect("a valid timestamp")
         .to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 /// This machine's time, in ms since the Unix epoch.
 pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::try_from(since.as_millis()).expect("before the end of time")
+    u64::try_from(since.as_millis()).expect("the time fits in 64 bits")
 }

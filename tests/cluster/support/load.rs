@@ -19,15 +19,15 @@ use super::wait_until;
 
 /// A limit that is never reached, so that every admitted check has a `remaining` of its own.
 const LIMIT: u64 = 1_000_000_000;
-/// Longer than any test.
+/// The window is longer than any test, so counts never expire.
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
 /// Counts the loads of this process, so that each has its own name.
 static LOADS: AtomicU64 = AtomicU64::new(0);
 /// After this many requests, a worker returns to its own node. Otherwise all workers would gather at the node that
 /// never failed, and wait there when it does.
-const DETOUR: usize = 100;
+const FAILOVER_REQUESTS: usize = 100;
 /// How long a worker waits before it switches to the next node.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const FAILOVER_DELAY: Duration = Duration::from_millis(20);
 
 /// The outcome of a request.
 enum Outcome<T> {
@@ -39,11 +39,11 @@ enum Outcome<T> {
     Unknown,
 }
 
-/// One request.
+/// The start time, end time and outcome of one request.
 struct Call<T> {
-    began: Instant,
+    started: Instant,
     ended: Instant,
-    fate: Outcome<T>,
+    outcome: Outcome<T>,
 }
 
 /// A request that failed.
@@ -52,7 +52,7 @@ pub struct Failure {
     /// The node that the request was addressed to.
     pub node: u64,
     /// The cause of the failure.
-    pub why: Cause,
+    pub cause: Cause,
 }
 
 /// Why a request failed.
@@ -64,7 +64,7 @@ pub enum Cause {
     Closed,
     /// The node responded with a problem that has this `code`.
     Problem(String),
-    /// Anything else.
+    /// Any other transport error, with its message.
     Broken(String),
 }
 
@@ -79,18 +79,18 @@ pub struct Load {
 /// The requests of a load, and their outcomes.
 #[derive(Default)]
 pub struct Record {
-    /// The identifier of all checks, because a single limiter shows the most, and the type of all entries.
+    /// The identifier of all checks, and the type of all entries. The checks share one limiter to maximize contention.
     name: String,
     /// For each check, how many requests the limiter had admitted, including this one.
     checks: Vec<Call<u64>>,
     /// The entries' client ids, and the ids that the cluster assigned.
     entries: Vec<(String, Call<String>)>,
-    /// All failures.
+    /// The requests that were not acknowledged.
     pub failures: Vec<Failure>,
 }
 
 impl Load {
-    /// Starts `workers` workers, whose own nodes are those of `nodes` in turn.
+    /// Starts `workers` workers, which are assigned to `nodes` round-robin.
     pub fn start(api: &Api, nodes: &[u64], workers: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -101,8 +101,8 @@ impl Load {
                 api: api.clone(),
                 nodes: nodes.to_vec(),
                 number,
-                turn: number,
-                detour: 0,
+                node_index: number,
+                failover_requests_left: 0,
                 acknowledged: acknowledged.clone(),
                 record: Record { name: name.clone(), ..Record::default() },
             };
@@ -124,7 +124,7 @@ impl Load {
         wait_until(&format!("{count} more requests are acknowledged"), async || {
             match self.acknowledged.load(Ordering::Relaxed) - from {
                 more if more >= count => Ok(()),
-                more => Err(format!("{more} are")),
+                more => Err(format!("{more} were acknowledged")),
             }
         })
         .await;
@@ -133,13 +133,13 @@ impl Load {
     /// Stops the load after the requests in flight, and returns its record.
     pub async fn stop(self) -> Record {
         self.stop.store(true, Ordering::Relaxed);
-        let mut whole = Record { name: self.name, ..Record::default() };
+        let mut merged = Record { name: self.name, ..Record::default() };
         for record in self.workers.join_all().await {
-            whole.checks.extend(record.checks);
-            whole.entries.extend(record.entries);
-            whole.failures.extend(record.failures);
+            merged.checks.extend(record.checks);
+            merged.entries.extend(record.entries);
+            merged.failures.extend(record.failures);
         }
-        whole
+        merged
     }
 }
 
@@ -148,9 +148,9 @@ struct Worker {
     nodes: Vec<u64>,
     number: usize,
     /// The position of the current node, modulo the number of nodes.
-    turn: usize,
+    node_index: usize,
     /// Requests until the worker returns to its own node.
-    detour: usize,
+    failover_requests_left: usize,
     acknowledged: Arc<AtomicU64>,
     record: Record,
 }
@@ -175,18 +175,22 @@ impl Worker {
     }
 
     async fn call<T>(&mut self, path: &str, body: String, read: impl Fn(Value) -> T) -> Call<T> {
-        self.detour = self.detour.saturating_sub(1);
-        if self.detour == 0 {
-            self.turn = self.number;
+        self.failover_requests_left = self.failover_requests_left.saturating_sub(1);
+        if self.failover_requests_left == 0 {
+            self.node_index = self.number;
         }
-        let node = self.nodes[self.turn % self.nodes.len()];
-        let began = Instant::now();
+        let node = self.nodes[self.node_index % self.nodes.len()];
+        let started = Instant::now();
         let sent = self.api.try_post(node, path, body).await;
         let ended = Instant::now();
-        let why = match sent {
+        let cause = match sent {
             Ok(response) if response.status == 200 => {
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
-                return Call { began, ended, fate: Outcome::Acknowledged(read(response.json())) };
+                return Call {
+                    started,
+                    ended,
+                    outcome: Outcome::Acknowledged(read(response.json())),
+                };
             }
             Ok(response) => {
                 let code = response.json()["code"].as_str().unwrap_or_default().to_owned();
@@ -195,18 +199,18 @@ impl Worker {
             }
             Err(error) => Cause::from_error(&error),
         };
-        let fate = match &why {
+        let outcome = match &cause {
             Cause::NotConnected => Outcome::Unchanged,
             Cause::Problem(code) if code == "no_leader" || code == "overloaded" => {
                 Outcome::Unchanged
             }
             Cause::Problem(_) | Cause::Closed | Cause::Broken(_) => Outcome::Unknown,
         };
-        self.record.failures.push(Failure { node, why });
-        self.turn += 1;
-        self.detour = DETOUR;
-        sleep(POLL_INTERVAL).await;
-        Call { began, ended, fate }
+        self.record.failures.push(Failure { node, cause });
+        self.node_index += 1;
+        self.failover_requests_left = FAILOVER_REQUESTS;
+        sleep(FAILOVER_DELAY).await;
+        Call { started, ended, outcome }
     }
 }
 
@@ -242,11 +246,11 @@ impl Record {
 
         let last = api.check(node, &self.name, LIMIT, WINDOW_MS).await.json();
         let counted = LIMIT - last["remaining"].as_u64().expect("a remaining") - 1;
-        let least = checks.len() as u64;
-        let most = if closed_is_unchanged { least } else { least + unknown };
+        let minimum = checks.len() as u64;
+        let maximum = if closed_is_unchanged { minimum } else { minimum + unknown };
         assert!(
-            (least..=most).contains(&counted),
-            "{least} checks were acknowledged and {unknown} are of unknown fate, {counted} counted"
+            (minimum..=maximum).contains(&counted),
+            "{minimum} checks were acknowledged and {unknown} have an unknown outcome, but {counted} were counted"
         );
         self.verify_entries(api, node, closed_is_unchanged).await;
     }
@@ -268,18 +272,18 @@ impl Record {
         }
         for (client_id, call) in &self.entries {
             let ids = found.remove(client_id).unwrap_or_default();
-            match &call.fate {
+            match &call.outcome {
                 Outcome::Acknowledged(id) => {
                     assert_eq!(ids, std::slice::from_ref(id), "acknowledged entry {client_id}");
                 }
-                Outcome::Unchanged => assert_eq!(ids.len(), 0, "refused entry {client_id}"),
+                Outcome::Unchanged => assert_eq!(ids.len(), 0, "rejected entry {client_id}"),
                 Outcome::Unknown if closed_is_unchanged => {
                     assert_eq!(ids.len(), 0, "entry {client_id} on a connection that was closed");
                 }
-                Outcome::Unknown => assert!(ids.len() <= 1, "entry {client_id} is there twice"),
+                Outcome::Unknown => assert!(ids.len() <= 1, "entry {client_id} is duplicated"),
             }
         }
-        assert!(found.is_empty(), "entries that nobody sent: {found:?}");
+        assert!(found.is_empty(), "found entries that were never sent: {found:?}");
         let (entries, _) = acknowledged(self.entries.iter().map(|(_, call)| call));
         assert_linearizable("an entry's id", &entries);
     }
@@ -287,13 +291,13 @@ impl Record {
     /// Marks the outcome of everything that was acknowledged after `moment` as unknown, to check a state of that moment
     /// or a little later.
     pub fn as_of(&mut self, moment: Instant) {
-        fn look_back<T>(call: &mut Call<T>, moment: Instant) {
-            if call.ended > moment && matches!(call.fate, Outcome::Acknowledged(_)) {
-                call.fate = Outcome::Unknown;
+        fn mark_unknown<T>(call: &mut Call<T>, moment: Instant) {
+            if call.ended > moment && matches!(call.outcome, Outcome::Acknowledged(_)) {
+                call.outcome = Outcome::Unknown;
             }
         }
-        self.checks.iter_mut().for_each(|call| look_back(call, moment));
-        self.entries.iter_mut().for_each(|(_, call)| look_back(call, moment));
+        self.checks.iter_mut().for_each(|call| mark_unknown(call, moment));
+        self.entries.iter_mut().for_each(|(_, call)| mark_unknown(call, moment));
     }
 }
 
@@ -303,8 +307,8 @@ type Acknowledged<'a, T> = Vec<(Instant, Instant, &'a T)>;
 fn acknowledged<'a, T: 'a>(calls: impl Iterator<Item = &'a Call<T>>) -> (Acknowledged<'a, T>, u64) {
     let (mut known, mut unknown) = (Vec::new(), 0);
     for call in calls {
-        match &call.fate {
-            Outcome::Acknowledged(value) => known.push((call.began, call.ended, value)),
+        match &call.outcome {
+            Outcome::Acknowledged(value) => known.push((call.started, call.ended, value)),
             Outcome::Unchanged => {}
             Outcome::Unknown => unknown += 1,
         }
@@ -313,20 +317,20 @@ fn acknowledged<'a, T: 'a>(calls: impl Iterator<Item = &'a Call<T>>) -> (Acknowl
 }
 
 /// Asserts linearizability of a growing value: a call that began after another one had ended got a greater value.
-fn assert_linearizable<T: Ord + std::fmt::Debug>(what: &str, calls: &Acknowledged<'_, T>) {
+fn assert_linearizable<T: Ord + std::fmt::Debug>(subject: &str, calls: &Acknowledged<'_, T>) {
     let mut by_begin: Vec<_> = calls.iter().collect();
     by_begin.sort_by_key(|call| call.0);
     let mut by_end = by_begin.clone();
     by_end.sort_by_key(|call| call.1);
     let mut ended = by_end.into_iter().peekable();
-    let mut most = None;
+    let mut maximum = None;
     for call in by_begin {
         while let Some(before) = ended.next_if(|before| before.1 < call.0) {
-            most = most.max(Some(before.2));
+            maximum = maximum.max(Some(before.2));
         }
         assert!(
-            most < Some(call.2),
-            "{what}: {most:?} was acknowledged before the call that got {:?} began",
+            maximum < Some(call.2),
+            "{subject}: {maximum:?} was acknowledged before the call that got {:?} began",
             call.2
         );
     }

@@ -11,6 +11,7 @@ mod api;
 mod load;
 mod node;
 mod ports;
+mod seed;
 mod shim;
 mod wait;
 
@@ -22,13 +23,15 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use tallykeep::bounds::SNAPSHOT_LOG_BYTES_DEFAULT;
 use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_tls::Trust;
 
 pub use api::{Api, Response, check_body, iso, now_ms};
 pub use load::{Cause, Failure, Load, Record};
-pub use node::{Process, run, run_from, run_to_end, run_unread, run_with};
+pub use node::{Process, run, run_from, run_to_end, run_with, run_with_closed_output};
 pub use ports::{Ports, is_free};
+pub use seed::test_seed;
 pub use shim::Shim;
 pub use wait::wait_until;
 
@@ -37,13 +40,22 @@ use node::Node;
 /// The name of every test cluster: object ids are derived from it.
 pub const CLUSTER: &str = "black-box";
 
+/// The `snapshot_log_bytes` of test nodes. A node preallocates about twice this size for its write-ahead logs at each
+/// start, which is 145 MiB with the production default.
+const SNAPSHOT_LOG_BYTES: &str = "1048576";
+
+/// Returns the environment variable that sets [`SNAPSHOT_LOG_BYTES`], for nodes outside a [`TestCluster`].
+pub fn small_log_variable() -> (&'static str, &'static OsStr) {
+    ("TALLYKEEP__SNAPSHOT_LOG_BYTES", OsStr::new(SNAPSHOT_LOG_BYTES))
+}
+
 /// Options of a test cluster. The default is three nodes without TLS or tokens.
 pub struct Setup {
     /// Number of initial members.
     pub nodes: u64,
     /// Number of additional nodes that are configured and can be added later. Their ids follow those of the members.
     pub spares: u64,
-    /// Further lines at the top of each node's configuration.
+    /// Additional lines at the top of each node's configuration. They may override [`SNAPSHOT_LOG_BYTES`].
     pub settings: String,
     /// Whether nodes use TLS, with certificates in the directory `certs`. Spares get certificates too.
     pub tls: bool,
@@ -67,6 +79,11 @@ impl Setup {
     pub fn with(settings: &str) -> Self {
         Self { settings: settings.to_owned(), ..Self::default() }
     }
+
+    /// Three nodes with the production default of `snapshot_log_bytes`.
+    pub fn with_production_log_size() -> Self {
+        Self::with(&format!("snapshot_log_bytes = {SNAPSHOT_LOG_BYTES_DEFAULT}"))
+    }
 }
 
 /// The TLS settings in a node's configuration.
@@ -77,7 +94,7 @@ fn tls_settings(id: u64) -> String {
 
 /// Creates a CA in `directory`, and certificates for the nodes `1..=nodes`, with `tallykeep certs init`.
 pub fn make_certificates(directory: &Path, nodes: u64) {
-    let directory = directory.to_str().expect("a path of UTF-8");
+    let directory = directory.to_str().expect("a UTF-8 path");
     let mut arguments: Vec<String> =
         ["certs", "init", directory, "--cluster", CLUSTER].map(String::from).to_vec();
     for id in 1..=nodes {
@@ -95,7 +112,7 @@ pub struct TestCluster {
     api: Api,
     operator: Secret,
     /// Substrings of the errors that the nodes are allowed to log.
-    expected: Vec<&'static str>,
+    expected_errors: Vec<&'static str>,
     dir: TempDir,
     /// Reserved as long as the nodes exist, so that no other test listens there.
     _ports: Ports,
@@ -134,8 +151,13 @@ impl TestCluster {
             wait_until(&format!("node {id} is at the newest version"), async || {
                 let report = self.report(id).await?;
                 let nodes = report["nodes"].as_array().expect("nodes");
-                let known = nodes.iter().map(|node| node["versionMax"].as_u64()).min().flatten();
-                if report["version"].as_u64() == known { Ok(()) } else { Err(report.to_string()) }
+                let supported =
+                    nodes.iter().map(|node| node["versionMax"].as_u64()).min().flatten();
+                if report["version"].as_u64() == supported {
+                    Ok(())
+                } else {
+                    Err(report.to_string())
+                }
             })
             .await;
         }
@@ -163,8 +185,12 @@ impl TestCluster {
                 let mut text = format!(
                     "cluster = \"{CLUSTER}\"\nid = {id}\ndata = \"data{id}\"\n{settings}\n"
                 );
-                // A spare knows the first nodes and itself.
-                let listed = members.iter().filter(|(one, _)| *one <= setup.nodes || *one == id);
+                if !settings.contains("snapshot_log_bytes") {
+                    text.insert_str(0, &format!("snapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"));
+                }
+                // The configuration of a spare lists the initial members and the spare itself.
+                let listed =
+                    members.iter().filter(|(other, _)| *other <= setup.nodes || *other == id);
                 text.extend(listed.map(|(_, lines)| lines.as_str()));
                 if setup.tls {
                     text.push_str(&tls_settings(id));
@@ -179,21 +205,29 @@ impl TestCluster {
         let scheme = if setup.tls { "https" } else { "http" };
         let urls = addresses.iter().map(|(http, _)| format!("{scheme}://{http}")).collect();
         let trust = if setup.tls {
-            let folder = dir.path().join("certs");
-            make_certificates(&folder, setup.nodes + setup.spares);
-            Trust::from_file(&folder.join("ca.crt")).expect("a CA")
+            let certificates = dir.path().join("certs");
+            make_certificates(&certificates, setup.nodes + setup.spares);
+            Trust::from_file(&certificates.join("ca.crt")).expect("a CA")
         } else {
             Trust::empty()
         };
         let api = Api::trusting(&trust, urls);
         let api = api.with_token(setup.tokens.then(|| operator.text()));
-        let (spares, expected) = (setup.spares, Vec::new());
-        Self { nodes, spares, addresses, api, operator, expected, dir, _ports: ports }
+        Self {
+            nodes,
+            spares: setup.spares,
+            addresses,
+            api,
+            operator,
+            expected_errors: Vec::new(),
+            dir,
+            _ports: ports,
+        }
     }
 
     /// Allows the nodes to log errors that contain this text.
     pub fn expect(&mut self, error: &'static str) {
-        self.expected.push(error);
+        self.expected_errors.push(error);
     }
 
     /// The client for the nodes.
@@ -237,7 +271,7 @@ impl TestCluster {
         self.nodes[Self::index(id)].process()
     }
 
-    /// A node's log so far, over all its starts.
+    /// Returns everything that a node has logged, including its earlier runs.
     pub fn log(&self, id: u64) -> String {
         self.nodes[Self::index(id)].log()
     }
@@ -252,7 +286,7 @@ impl TestCluster {
         self.nodes[Self::index(id)].threads()
     }
 
-    /// Starts a node that does not run, with its existing data.
+    /// Starts a stopped node, with its existing data.
     pub fn restart(&mut self, id: u64) {
         self.restart_with(id, &[]);
     }
@@ -324,8 +358,8 @@ impl TestCluster {
         .await;
     }
 
-    /// SIGHUP: the node checks its certificate files at once.
-    pub fn hang_up(&self, id: u64) {
+    /// Sends SIGHUP, which makes the node check its certificate files immediately.
+    pub fn send_sighup(&self, id: u64) {
         self.nodes[Self::index(id)].signal("HUP");
     }
 
@@ -359,7 +393,7 @@ impl TestCluster {
         self.node(id).resume();
     }
 
-    /// Removes the data of a node that does not run.
+    /// Removes the data of a stopped node.
     pub fn wipe(&mut self, id: u64) {
         self.node(id).wipe();
     }
@@ -369,7 +403,7 @@ impl TestCluster {
         self.dir().join(format!("data{id}"))
     }
 
-    /// Rewrites the configuration of a node that does not run.
+    /// Rewrites the configuration of a stopped node.
     pub fn reconfigure(&mut self, id: u64, from: &str, to: &str) {
         self.node(id).reconfigure(from, to);
     }
@@ -383,24 +417,24 @@ impl TestCluster {
 
     /// Waits until one node is ready.
     pub async fn wait_ready_one(&mut self, id: u64) {
-        if let Some(status) = self.wait_ready_or_ended(id).await {
-            panic!("node {id} ended with {status} instead of becoming ready");
+        if let Some(status) = self.wait_ready_or_exited(id).await {
+            panic!("node {id} exited with {status} instead of becoming ready");
         }
     }
 
     /// Waits until node `id` is ready at the HTTP address of node `address_id`.
     pub async fn wait_ready_at(&mut self, id: u64, address_id: u64) {
-        if let Some(status) = self.wait_ready_or_ended_at(id, address_id).await {
-            panic!("node {id} ended with {status} instead of becoming ready");
+        if let Some(status) = self.wait_ready_or_exited_at(id, address_id).await {
+            panic!("node {id} exited with {status} instead of becoming ready");
         }
     }
 
-    /// Waits until one node is ready, or its process has ended. Returns the exit status if it has ended.
-    pub async fn wait_ready_or_ended(&mut self, id: u64) -> Option<ExitStatus> {
-        self.wait_ready_or_ended_at(id, id).await
+    /// Waits until one node is ready, or its process has exited. Returns the exit status if it has exited.
+    pub async fn wait_ready_or_exited(&mut self, id: u64) -> Option<ExitStatus> {
+        self.wait_ready_or_exited_at(id, id).await
     }
 
-    async fn wait_ready_or_ended_at(&mut self, id: u64, address_id: u64) -> Option<ExitStatus> {
+    async fn wait_ready_or_exited_at(&mut self, id: u64, address_id: u64) -> Option<ExitStatus> {
         let api = self.api.clone();
         let node = self.node(id);
         wait_until(&format!("node {id} is ready"), async || {
@@ -415,9 +449,9 @@ impl TestCluster {
     }
 
     /// Waits until a node has built a snapshot that truncates its log to the newest 512 entries.
-    pub async fn wait_log_cut(&self, id: u64) {
-        let what = format!("node {id} has a snapshot and a log without its beginning");
-        wait_until(&what, async || {
+    pub async fn wait_log_truncated(&self, id: u64) {
+        let condition = format!("node {id} has built a snapshot and truncated its log");
+        wait_until(&condition, async || {
             let log = self.log(id);
             let line = log.lines().rfind(|line| line.contains("built a snapshot"));
             let applied = line
@@ -431,25 +465,26 @@ impl TestCluster {
     pub async fn leader(&self) -> u64 {
         let active = self.active();
         wait_until(&format!("the nodes {active:?} agree on a leader among them"), async || {
-            let mut named = Vec::new();
+            let mut leaders = Vec::new();
             for id in &active {
                 let report = self.report(*id).await?;
-                named.push(report["leader"].as_u64());
+                leaders.push(report["leader"].as_u64());
             }
-            match named[0] {
+            match leaders[0] {
                 Some(leader)
-                    if active.contains(&leader) && named.iter().all(|one| *one == named[0]) =>
+                    if active.contains(&leader)
+                        && leaders.iter().all(|other| *other == leaders[0]) =>
                 {
                     Ok(leader)
                 }
-                _ => Err(format!("they name {named:?}")),
+                _ => Err(format!("they report the leaders {leaders:?}")),
             }
         })
         .await
     }
 
     /// Returns the id of an active node that is not the leader.
-    pub async fn a_follower(&self) -> u64 {
+    pub async fn follower(&self) -> u64 {
         let leader = self.leader().await;
         *self.active().iter().find(|id| **id != leader).expect("a follower")
     }
@@ -518,10 +553,11 @@ impl Drop for TestCluster {
         }
         for node in &self.nodes {
             let log = node.log();
-            let is_expected = |line: &&str| self.expected.iter().any(|text| line.contains(text));
+            let is_expected =
+                |line: &&str| self.expected_errors.iter().any(|text| line.contains(text));
             let mut lines = log.lines().filter(|line| !is_expected(line));
-            let bad = lines.find(|line| line.contains(" ERROR ") || line.contains("panicked"));
-            assert!(bad.is_none(), "node {} logged an error: {bad:?}", node.id);
+            let error = lines.find(|line| line.contains(" ERROR ") || line.contains("panicked"));
+            assert!(error.is_none(), "node {} logged an error: {error:?}", node.id);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One node as a process.
+//! Runs the built binary, as a node or as a command.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use super::wait_until;
 /// The built binary.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_tallykeep");
 
-/// Lines of a log that are shown when a test fails.
+/// Number of log lines that are printed when a test fails.
 const TAIL_LINES: usize = 60;
 
 /// A node's files and, while it runs, its process.
@@ -26,7 +26,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// A node that does not run yet, with its configuration in `dir`.
+    /// Writes a node's configuration to `dir`, without starting the node.
     pub(super) fn new(id: u64, dir: &Path, config: &str) -> Self {
         let path = dir.join(format!("node{id}.toml"));
         fs::write(&path, config).expect("a file in a temporary directory");
@@ -40,7 +40,7 @@ impl Node {
 
     /// Starts the process, with `environment` in addition to the usual variables.
     pub(super) fn start(&mut self, environment: &[(&str, &OsStr)]) {
-        assert!(self.child.is_none(), "node {} runs already", self.id);
+        assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log");
         let child = prepare_command(&self.program)
             .args(["serve", "--config"])
@@ -82,7 +82,7 @@ impl Node {
 
     pub(super) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
+            // The process may already have exited.
             child.kill().ok();
             child.wait().expect("a child can be waited for");
         }
@@ -90,14 +90,14 @@ impl Node {
     }
 
     pub(super) async fn terminate(&mut self) -> (ExitStatus, Duration) {
-        let began = Instant::now();
+        let started = Instant::now();
         self.signal("TERM");
         let id = self.id;
-        let status = wait_until(&format!("node {id} ends after SIGTERM"), async || {
-            self.exit_status().ok_or_else(|| "it runs".to_owned())
+        let status = wait_until(&format!("node {id} exits after SIGTERM"), async || {
+            self.exit_status().ok_or_else(|| "it is still running".to_owned())
         })
         .await;
-        let elapsed = began.elapsed();
+        let elapsed = started.elapsed();
         self.child = None;
         (status, elapsed)
     }
@@ -113,12 +113,12 @@ impl Node {
     }
 
     pub(super) fn wipe(&self) {
-        assert!(self.child.is_none(), "node {} runs", self.id);
+        assert!(self.child.is_none(), "node {} is still running", self.id);
         fs::remove_dir_all(&self.data).expect("the node had data");
     }
 
     pub(super) fn reconfigure(&self, from: &str, to: &str) {
-        assert!(self.child.is_none(), "node {} runs", self.id);
+        assert!(self.child.is_none(), "node {} is still running", self.id);
         let text = fs::read_to_string(&self.config).expect("a configuration");
         assert!(text.contains(from), "{text}");
         fs::write(&self.config, text.replace(from, to)).expect("a file in a temporary directory");
@@ -140,7 +140,7 @@ impl Node {
 }
 
 fn signal(process: u32, name: &str) {
-    // The shell's own `kill`, because not every machine has it as a program.
+    // Use the shell's built-in `kill`, because some systems have no `kill` executable.
     let script = "kill -s \"$1\" \"$2\"";
     let sent = Command::new("sh").args(["-c", script, "sh", name, &process.to_string()]).status();
     assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
@@ -176,8 +176,8 @@ pub struct Process {
 /// Runs the binary with these arguments. It must succeed; returns its standard output.
 pub fn run_to_end<S: AsRef<OsStr>>(arguments: &[S]) -> String {
     let output = tallykeep().args(arguments).output().expect("the built binary starts");
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{complaint}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
     String::from_utf8(output.stdout).expect("output is UTF-8")
 }
 
@@ -197,7 +197,7 @@ pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]
 }
 
 /// Starts the binary with a pipe that has no reader as its standard output and its standard error.
-pub fn run_unread(arguments: &[&str], environment: &[(&str, &OsStr)]) -> Process {
+pub fn run_with_closed_output(arguments: &[&str], environment: &[(&str, &OsStr)]) -> Process {
     let dir = tempfile::tempdir().expect("a directory for temporary files");
     let (reader, closed) = std::io::pipe().expect("a pipe");
     drop(reader);
@@ -235,8 +235,8 @@ impl Process {
 
     /// Waits until the process exits. Returns the exit code, standard output and standard error.
     pub async fn output(&mut self) -> (Option<i32>, String, String) {
-        let status = wait_until("the command ends", async || {
-            self.exit_status().ok_or_else(|| "it runs".to_owned())
+        let status = wait_until("the command exits", async || {
+            self.exit_status().ok_or_else(|| "it is still running".to_owned())
         })
         .await;
         (status.code(), self.read("stdout"), self.read("stderr"))
@@ -249,12 +249,12 @@ impl Process {
         stdout
     }
 
-    /// Waits until the command has ended with this exit code, and with `message` in its standard error.
+    /// Waits until the command has exited with this exit code, and with `message` in its standard error.
     pub async fn fails(&mut self, code: i32, message: &str) {
-        let (ended, _, stderr) = self.output().await;
+        let (actual_code, _, stderr) = self.output().await;
         assert!(
-            ended == Some(code) && stderr.contains(message),
-            "{message:?}: {ended:?}, {stderr}"
+            actual_code == Some(code) && stderr.contains(message),
+            "{message:?}: {actual_code:?}, {stderr}"
         );
     }
 
@@ -286,7 +286,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         self.child.kill().ok();
         self.child.wait().expect("a child can be waited for");
     }

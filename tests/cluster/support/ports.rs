@@ -10,25 +10,26 @@ use std::ops::Range;
 
 use rand::Rng;
 
-/// Below the ports that Linux (from 32768) and others (from 49152) give to outgoing connections.
+/// This range is below the ephemeral ports of Linux (from 32768) and other systems (from 49152), and above the ports of
+/// `tests/support/installed.sh`.
 const RANGE: Range<u16> = 12_000..32_000;
 
 /// Reserved ports of this machine. Dropping this releases them.
 pub struct Ports {
     numbers: Vec<u16>,
-    /// Unlocked when they are dropped, and after a crash.
+    /// The locks exclude other threads as well as other processes. The kernel releases them even if the test crashes.
     _locks: Vec<File>,
 }
 
 impl Ports {
-    /// Reserves ports.
+    /// Reserves `count` free ports. The choice is not seeded, because parallel tests would all try the same ports.
     pub fn reserve(count: usize) -> Self {
         let dir = std::env::temp_dir().join("tallykeep-test-ports");
         fs::create_dir_all(&dir).expect("a directory for locks");
         let (mut numbers, mut locks) = (Vec::new(), Vec::new());
         while numbers.len() < count {
             let port = rand::rng().random_range(RANGE);
-            let lock = File::create(dir.join(port.to_string())).expect("a lock's file");
+            let lock = File::create(dir.join(port.to_string())).expect("a lock file");
             if lock.try_lock().is_ok() && is_free(port) {
                 numbers.push(port);
                 locks.push(lock);

@@ -1,4 +1,4 @@
-//! Libraries in C that change what a node's system calls do.
+//! C libraries that intercept a node's system calls.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ pub struct Shim {
 }
 
 impl Shim {
-    /// Compiles a file of `tests/cluster`, with the compiler that RocksDB needs too.
+    /// Compiles `source`, a path relative to `tests/cluster`. A C compiler is available, because RocksDB requires one.
     pub fn compile(source: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory for temporary files");
         let library = dir.path().join("shim.so");

@@ -10,17 +10,22 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// The time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `probe` returns a value. Its error describes what it has seen instead.
+/// Polls until `probe` returns `Ok`. An error from `probe` describes the state that it observed.
 ///
 /// # Panics
-/// After a minute, with `what` and the last error of `probe`.
-pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let began = Instant::now();
+/// After a minute, with `condition` and the last error of `probe`.
+pub async fn wait_until<T>(
+    condition: &str,
+    mut probe: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
+    let started = Instant::now();
     loop {
         match probe().await {
             Ok(value) => return value,
-            Err(seen) if began.elapsed() > DEADLINE => {
-                panic!("waited {DEADLINE:?} in vain until {what}; seen last: {seen}")
+            Err(observed) if started.elapsed() > DEADLINE => {
+                panic!(
+                    "timed out after {DEADLINE:?} waiting until {condition}; last observed: {observed}"
+                )
             }
             Err(_) => sleep(POLL_INTERVAL).await,
         }

@@ -1,23 +1,22 @@
-//! Nodes that end at any step of their work on disk, killed or by a power cut, and are started again: nothing that was
-//! acknowledged is lost or doubled, and no limit is exceeded.
+//! Crashes a node at a chosen disk operation, with or without a simulated power failure, and restarts it. No
+//! acknowledged write may be lost or duplicated, and no limit may be exceeded.
 //!
-//! By default, a run tries only a few points, which are chosen by a new seed, which it prints. `CRASH_SEED=n` chooses
-//! the same points again, `CRASH_POINTS=n` chooses more of them or `all`, and `CRASH_POINT="…"` runs a single one, as
-//! printed by a failure. See `steps.c` for what a step is.
+//! By default, a fixed seed selects a few crash points. `TEST_SEED=n` selects different ones, and `CRASH_POINTS` sets
+//! their number, or `all`. The steps of a node depend on timing, so the same seed may not select the same points. To
+//! repeat a failure, set `CRASH_POINT="…"` as the failure message shows.
 //!
-//! `steps.c` is a [`Shim`], loaded into a node by `LD_PRELOAD`: it counts the steps, kills the node at one of them, and
-//! records what a power cut would undo ([`power`]). A [`Point`] is a step and how the node ends there. A [`Subject`] is
-//! tested at one point after another: [`Lane`] is a single node, and a [`Book`] has the responses that a client got
-//! from it, which must hold afterwards; [`Joiner`] is a node of three that has lost its data; [`Restorer`] is one that
-//! is restored from a backup. [`Results`] has the outcomes of all points.
+//! `steps.c` is a [`Shim`] that counts a node's disk operations (steps), kills the node at one of them, and records
+//! what a power failure would undo ([`power`]). A [`point::Point`] specifies the step and the kind of crash. There are
+//! three subjects: [`SingleNode`], [`JoiningNode`] and [`RestoredNode`]. [`Results`] tests a subject at each point and
+//! collects the outcomes.
 
-mod book;
-mod joiner;
-mod lane;
+mod history;
+mod joining_node;
 mod point;
 mod power;
-mod restorer;
+mod restored_node;
 mod results;
+mod single_node;
 mod subject;
 mod traces;
 
@@ -25,104 +24,117 @@ use std::rc::Rc;
 
 use tokio::task::{JoinSet, LocalSet};
 
-use joiner::Joiner;
-use lane::{Lane, Scenario};
+use joining_node::JoiningNode;
 use point::{Plan, Steps};
-use restorer::Restorer;
+use restored_node::RestoredNode;
 use results::Results;
+use single_node::{Scenario, SingleNode};
 
 use crate::support::Shim;
-pub use traces::{Traces, borrowed};
+pub use traces::{Traces, borrow_environment};
 
 /// The library that counts steps.
-const STEPS: &str = "resilience/crash_points/steps.c";
-/// Single nodes that are tested in parallel, because they mostly wait.
-const LANES: usize = 3;
-/// Points of a run with a single node.
+const SHIM_SOURCE: &str = "resilience/crash_points/steps.c";
+/// Number of single-node clusters that are tested in parallel. They spend most of their time waiting.
+const PARALLEL_NODES: usize = 3;
+/// Default number of crash points for a single node.
 const POINTS: usize = 18;
-/// Points of a run with a node that joins.
+/// Default number of crash points for a joining node.
 const POINTS_JOINING: usize = 6;
-/// Points of a run with a node that is restored.
+/// Default number of crash points for a restore.
 const POINTS_RESTORING: usize = 6;
 
-/// A single node, from its first start on.
+/// Covers both the first start of a single node and a start with existing data.
 #[tokio::test]
-async fn a_node_that_ends_at_any_step_keeps_what_it_acknowledged() {
+async fn acknowledged_writes_survive_a_crash_at_any_disk_operation() {
     // Each point runs in its own task, so that a panic ends only that task, and the failure can name the point. Tasks
     // on one thread need not be `Send`.
-    LocalSet::new().run_until(by_itself()).await;
+    LocalSet::new().run_until(crash_single_node()).await;
 }
 
-/// A node of three that has lost its data, while it receives a snapshot and installs it.
+/// One of three nodes has lost its data, and crashes while it receives or installs a snapshot.
 #[tokio::test]
-async fn a_node_that_ends_at_any_step_of_joining_joins_all_the_same() {
-    LocalSet::new().run_until(joining()).await;
+async fn node_that_crashes_while_joining_catches_up_after_restart() {
+    LocalSet::new().run_until(crash_joining_node()).await;
 }
 
-/// A node that is restored from a backup: it is complete, or it does not start and is restored again.
+/// A node must not start from a partially restored data directory.
 #[tokio::test]
-async fn a_restore_that_ends_at_any_step_is_done_or_done_again() {
-    LocalSet::new().run_until(restoring()).await;
+async fn crashed_restore_is_either_complete_or_can_be_retried() {
+    LocalSet::new().run_until(crash_restore()).await;
 }
 
-async fn by_itself() {
+async fn crash_single_node() {
     let plan = Plan::read(POINTS);
-    let shim = Rc::new(Shim::compile(STEPS));
-    let all = [Scenario::First, Scenario::Running];
-    let (points, first) = match plan.one(&all.map(Scenario::name)) {
+    let shim = Rc::new(Shim::compile(SHIM_SOURCE));
+    let scenarios = [Scenario::First, Scenario::Running];
+    let (points, first) = match plan.requested_points(&scenarios.map(Scenario::name)) {
         Some(points) => (points, None),
         None => {
-            let mut lane = Lane::start(shim.clone()).await;
+            let mut node = SingleNode::start(shim.clone()).await;
             let mut steps = Vec::new();
-            for scenario in all {
-                let made = lane.steps(scenario).await;
-                steps.push(Steps { scenario: scenario.name().to_owned(), made, from: 0 });
+            for scenario in scenarios {
+                let labels = node.record_steps(scenario).await;
+                steps.push(Steps {
+                    scenario: scenario.name().to_owned(),
+                    labels,
+                    first_eligible: 0,
+                });
             }
-            (plan.choose(&steps), Some(lane))
+            (plan.choose(&steps), Some(node))
         }
     };
-    let lanes = LANES.min(points.len());
+    let node_count = PARALLEL_NODES.min(points.len());
     let results = Results::new(points);
     let mut running = JoinSet::new();
-    let more = lanes.saturating_sub(usize::from(first.is_some()));
-    if let Some(lane) = first {
-        running.spawn_local(results.clone().along(lane));
+    let additional = node_count.saturating_sub(usize::from(first.is_some()));
+    if let Some(node) = first {
+        running.spawn_local(results.clone().check_points(node));
     }
-    for _ in 0..more {
+    for _ in 0..additional {
         let (shim, results) = (shim.clone(), results.clone());
-        running.spawn_local(async move { results.along(Lane::start(shim).await).await });
+        running
+            .spawn_local(async move { results.check_points(SingleNode::start(shim).await).await });
     }
     running.join_all().await;
-    results.conclude();
+    results.assert_passed();
 }
 
-async fn joining() {
+async fn crash_joining_node() {
     let plan = Plan::read(POINTS_JOINING);
-    let mut joiner = Joiner::start(Rc::new(Shim::compile(STEPS))).await;
-    let points = match plan.one(&[Joiner::SCENARIO]) {
+    let mut node = JoiningNode::start(Rc::new(Shim::compile(SHIM_SOURCE))).await;
+    let points = match plan.requested_points(&[JoiningNode::SCENARIO]) {
         Some(points) => points,
         None => {
-            let (made, from) = joiner.steps().await;
-            plan.choose(&[Steps { scenario: Joiner::SCENARIO.to_owned(), made, from }])
+            let (labels, first_eligible) = node.record_steps().await;
+            plan.choose(&[Steps {
+                scenario: JoiningNode::SCENARIO.to_owned(),
+                labels,
+                first_eligible,
+            }])
         }
     };
     let results = Results::new(points);
-    let joined = results.clone().along(joiner).await;
-    results.conclude();
+    let joined = results.clone().check_points(node).await;
+    results.assert_passed();
     joined.expect("no point has failed").finish().await;
 }
 
-async fn restoring() {
+async fn crash_restore() {
     let plan = Plan::read(POINTS_RESTORING);
-    let mut restorer = Restorer::start(Rc::new(Shim::compile(STEPS))).await;
-    let points = match plan.one(&[Restorer::SCENARIO]) {
+    let mut node = RestoredNode::start(Rc::new(Shim::compile(SHIM_SOURCE))).await;
+    let points = match plan.requested_points(&[RestoredNode::SCENARIO]) {
         Some(points) => points,
         None => {
-            let made = restorer.steps().await;
-            plan.choose(&[Steps { scenario: Restorer::SCENARIO.to_owned(), made, from: 0 }])
+            let labels = node.record_steps().await;
+            plan.choose(&[Steps {
+                scenario: RestoredNode::SCENARIO.to_owned(),
+                labels,
+                first_eligible: 0,
+            }])
         }
     };
     let results = Results::new(points);
-    results.clone().along(restorer).await;
-    results.conclude();
+    results.clone().check_points(node).await;
+    results.assert_passed();
 }

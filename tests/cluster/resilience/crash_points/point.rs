@@ -1,4 +1,4 @@
-//! Where a node ends, and how.
+//! Crash points, and their selection from the recorded steps.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,43 +8,43 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// Runs a single point, as printed by a failure.
+use crate::support::test_seed;
+
+/// The variable that selects a single crash point, in the format of a failure message.
 const POINT_VARIABLE: &str = "CRASH_POINT";
-/// How many points: a number, or `all`.
+/// The variable that sets the number of crash points, or `all`.
 const COUNT_VARIABLE: &str = "CRASH_POINTS";
-/// The seed for choosing them.
-const SEED_VARIABLE: &str = "CRASH_SEED";
 
-/// Ways to end at a write: before it, in its midst and after it, each with three losses.
-const WAYS: usize = 9;
+/// A node can crash before, during or after a write, each with three kinds of data loss.
+const CRASH_VARIANTS: usize = 9;
 
-/// What is lost in addition to the process's memory.
+/// The data that a crash loses in addition to the process's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: only the process ends.
+    /// The process is killed, and all of its writes survive.
     Killed,
-    /// A power cut: each file and directory loses its changes since its last sync, all of them with the seed 0, else
-    /// those after a random moment.
-    Unplugged(u64),
+    /// Each file and directory loses unsynced changes: all of them if the seed is 0, and otherwise those after a random
+    /// moment.
+    PowerFailure(u64),
 }
 
-/// A step of a node, and how it ends there.
+/// The step at which a node crashes, and the kind of crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// What the node is doing: the name of a scenario.
+    /// The name of the scenario that the node runs.
     pub scenario: String,
-    /// What is lost.
+    /// Whether unsynced changes are lost.
     pub loss: Loss,
-    /// `before`, `midst` or `after`.
+    /// Whether the node crashes `before`, `during` or `after` the step.
     when: String,
-    /// Which of the steps of this kind, counted from 1.
+    /// The occurrence of this kind of step at which the node crashes, starting at 1.
     nth: usize,
-    /// A call and a path whose numbers are `N`, as `steps.c` writes them.
+    /// The label that `steps.c` gives the step, such as `write log/N.log`.
     pub kind: String,
 }
 
 impl Point {
-    /// The step, as `steps.c` reads it.
+    /// Returns the value of `CRASH_AT` for `steps.c`.
     pub fn step(&self) -> String {
         format!("{} {} {}", self.when, self.nth, self.kind)
     }
@@ -55,7 +55,9 @@ impl fmt::Display for Point {
         let Self { scenario, .. } = self;
         match self.loss {
             Loss::Killed => write!(f, "{scenario} killed {}", self.step()),
-            Loss::Unplugged(seed) => write!(f, "{scenario} unplugged-{seed} {}", self.step()),
+            Loss::PowerFailure(seed) => {
+                write!(f, "{scenario} power-failure-{seed} {}", self.step())
+            }
         }
     }
 }
@@ -66,13 +68,14 @@ impl FromStr for Point {
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.splitn(5, ' ').collect();
         let [scenario, loss, when, nth, kind] = parts[..] else {
-            return Err(format!("{POINT_VARIABLE}={text:?} is no point"));
+            return Err(format!("{POINT_VARIABLE}={text:?} is not a valid crash point"));
         };
-        let wrong = || format!("{POINT_VARIABLE}: neither killed nor unplugged-SEED: {loss:?}");
-        let loss = match loss.strip_prefix("unplugged-") {
-            Some(seed) => Loss::Unplugged(seed.parse().map_err(|_| wrong())?),
+        let invalid_loss =
+            || format!("{POINT_VARIABLE}: neither killed nor power-failure-SEED: {loss:?}");
+        let loss = match loss.strip_prefix("power-failure-") {
+            Some(seed) => Loss::PowerFailure(seed.parse().map_err(|_| invalid_loss())?),
             None if loss == "killed" => Loss::Killed,
-            None => return Err(wrong()),
+            None => return Err(invalid_loss()),
         };
         let nth = nth.parse().map_err(|error| format!("{POINT_VARIABLE}: {nth:?}: {error}"))?;
         let (scenario, when, kind) = (scenario.to_owned(), when.to_owned(), kind.to_owned());
@@ -82,74 +85,74 @@ impl FromStr for Point {
 
 /// The recorded steps of a node.
 pub struct Steps {
-    /// What it was doing.
+    /// The name of the scenario that the node ran.
     pub scenario: String,
-    /// All of them, in order.
-    pub made: Vec<String>,
-    /// The position of the first step at which the node may end.
-    pub from: usize,
+    /// The labels of all steps, in order.
+    pub labels: Vec<String>,
+    /// The index of the first step that may be chosen as a crash point.
+    pub first_eligible: usize,
 }
 
 /// The points to try, as set in the environment.
 pub struct Plan {
-    one: Option<Point>,
-    /// `None` means all.
+    requested: Option<Point>,
+    /// The number of points to test, or `None` to test all of them.
     count: Option<usize>,
     seed: u64,
 }
 
 impl Plan {
-    /// Reads the environment. By default, a new seed chooses `count` points.
+    /// Reads the plan from the environment. `count` is the default number of points.
     pub fn read(count: usize) -> Self {
         let variable = |name| std::env::var(name).ok();
-        let one = variable(POINT_VARIABLE)
+        let requested = variable(POINT_VARIABLE)
             .map(|text| text.parse().unwrap_or_else(|error| panic!("{error}")));
         let count = match variable(COUNT_VARIABLE).as_deref() {
             None => Some(count),
             Some("all") => None,
             Some(count) => Some(count.parse().expect("CRASH_POINTS is a number or `all`")),
         };
-        let seed = variable(SEED_VARIABLE)
-            .map_or_else(rand::random, |seed| seed.parse().expect("CRASH_SEED is a number"));
-        Self { one, count, seed }
+        Self { requested, count, seed: test_seed() }
     }
 
-    /// If a single point was requested: that point, or no point if it belongs to none of
-    /// `scenarios`.
-    pub fn one(&self, scenarios: &[&str]) -> Option<Vec<Point>> {
-        let one = self.one.as_ref()?;
-        let is_here = scenarios.contains(&&one.scenario[..]);
-        Some(if is_here { vec![one.clone()] } else { Vec::new() })
+    /// Returns `None` unless `CRASH_POINT` is set. Otherwise returns that point, or an empty list if it belongs to none
+    /// of `scenarios`.
+    pub fn requested_points(&self, scenarios: &[&str]) -> Option<Vec<Point>> {
+        let requested = self.requested.as_ref()?;
+        let is_included = scenarios.contains(&&requested.scenario[..]);
+        Some(if is_included { vec![requested.clone()] } else { Vec::new() })
     }
 
-    /// Chooses among the recorded steps of each scenario. Every kind of step comes once before any
-    /// comes twice. `all` is every kind of step, before, in the midst and after, with and without a
-    /// power cut, each at a random occurrence.
+    /// Chooses crash points among the recorded steps. Every kind of step is chosen once before any is chosen twice.
+    /// `all` combines every kind of step with every crash variant, each at a random occurrence of the step.
     pub fn choose(&self, scenarios: &[Steps]) -> Vec<Point> {
-        println!("CRASH_SEED={}", self.seed);
         let mut random = StdRng::seed_from_u64(self.seed);
-        // One list for each way to end, so that the first round has every kind once.
-        let mut rounds: Vec<Vec<Point>> = vec![Vec::new(); WAYS];
-        for Steps { scenario, made, from } in scenarios {
-            assert!(!made.is_empty(), "{scenario}: no step was seen, so the shim was not loaded");
+        // Each round contains at most one point for each kind of step.
+        let mut rounds: Vec<Vec<Point>> = vec![Vec::new(); CRASH_VARIANTS];
+        for Steps { scenario, labels, first_eligible } in scenarios {
+            assert!(!labels.is_empty(), "{scenario}: no step was seen, so the shim was not loaded");
             let mut kinds = BTreeMap::<&str, (usize, usize)>::new();
-            for (position, step) in made.iter().enumerate() {
-                let (before, count) = kinds.entry(step).or_default();
-                *before += usize::from(position < *from);
+            for (position, step) in labels.iter().enumerate() {
+                let (skipped, count) = kinds.entry(step).or_default();
+                *skipped += usize::from(position < *first_eligible);
                 *count += 1;
             }
-            kinds.retain(|_, (before, count)| before < count);
-            println!("{scenario}: {} steps of {} kinds", made.len() - from, kinds.len());
-            for (kind, (before, count)) in kinds {
+            kinds.retain(|_, (skipped, count)| skipped < count);
+            println!(
+                "{scenario}: {} steps of {} kinds",
+                labels.len() - first_eligible,
+                kinds.len()
+            );
+            for (kind, (skipped, count)) in kinds {
                 let is_write = kind.starts_with("write ") || kind.starts_with("copy ");
                 let mut points = Vec::new();
-                for when in ["before", "midst", "after"] {
-                    if when == "midst" && !is_write {
+                for when in ["before", "during", "after"] {
+                    if when == "during" && !is_write {
                         continue;
                     }
                     let seed = random.random_range(1..1_000_000);
-                    for loss in [Loss::Killed, Loss::Unplugged(0), Loss::Unplugged(seed)] {
-                        let nth = random.random_range(before + 1..=count);
+                    for loss in [Loss::Killed, Loss::PowerFailure(0), Loss::PowerFailure(seed)] {
+                        let nth = random.random_range(skipped + 1..=count);
                         let (scenario, when) = (scenario.clone(), when.to_owned());
                         points.push(Point { scenario, loss, when, nth, kind: kind.to_owned() });
                     }

@@ -1,4 +1,4 @@
-//! Simulates a power cut on the files of a killed node.
+//! Simulates a power failure on the files of a killed node.
 //!
 //! `steps.c` has recorded each change, and each sync with the changes that it covers. Changes that the last sync of a
 //! file or a directory does not cover are undone, the newest first: back to that sync or, because a disk may have
@@ -20,86 +20,87 @@ use std::path::{Path, PathBuf};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// A file or a directory: its inode, and how many directories had that inode before.
-type Key = (u64, u32);
+/// Identifies a file or a directory by its inode, and by the number of removed directories that had the same inode.
+type FileId = (u64, u32);
 
 /// A disk writes a page completely or not at all.
 const PAGE_BYTES: usize = 4096;
 
-const HEAD_NUMBERS: usize = 8;
-const HEAD_BYTES: usize = HEAD_NUMBERS * 8;
+const HEADER_FIELDS: usize = 8;
+const HEADER_BYTES: usize = HEADER_FIELDS * 8;
 
-/// A change of the disk, or a sync; see `steps.c`.
+/// A record of the journal that `steps.c` writes.
 enum Change {
-    /// Bytes from `offset` on were written over `old`, in a file that had `size` bytes.
-    Data { file: Key, offset: u64, old: Vec<u8>, size: u64 },
+    /// A write replaced the bytes `old` at `offset`, in a file whose previous length was `size`.
+    Data { file: FileId, offset: u64, old: Vec<u8>, size: u64 },
     /// The changes before record `covered` are durable.
-    Sync { of: Key, covered: usize },
-    /// A name was added.
-    Added { what: Key, folder: Key, name: String },
-    /// A name was removed. For a file, the link `kept` remains.
-    Removed { what: Key, folder: Key, name: String, kept: Option<u64> },
-    /// A name was replaced by another.
-    Renamed { what: Key, folder: Key, name: String, to: Key, next: String },
+    Sync { owner: FileId, covered: usize },
+    /// A directory entry was created.
+    Added { target: FileId, parent: FileId, name: String },
+    /// A directory entry was removed. For a file, `saved_link` is the number of the hard link that preserves it.
+    Removed { target: FileId, parent: FileId, name: String, saved_link: Option<u64> },
+    /// A directory entry was renamed.
+    Renamed { target: FileId, parent: FileId, name: String, new_parent: FileId, new_name: String },
 }
 
-/// Simulates a power cut. `data` is the directory of a killed node, `undo` has the journal. With `seed` 0, everything
-/// is lost that may be.
-pub fn cut(data: &Path, undo: &Path, seed: u64) {
+/// Simulates a power failure in `data`, the directory of a killed node, using the journal in `undo`. If `seed` is 0,
+/// all unsynced changes are lost.
+pub fn simulate_failure(data: &Path, undo: &Path, seed: u64) {
     let journal = fs::read(undo.join("journal")).expect("a journal: the shim was loaded");
-    let (changes, generations) = read(&journal);
-    let kept = kept(&changes, seed);
+    let (changes, generations) = parse_journal(&journal);
+    let first_lost = find_first_lost(&changes, seed);
     let lost: Vec<&Change> = (0..changes.len())
         .filter(|position| {
             // A rename replaces an existing name in one step, or not at all.
             let position = position + usize::from(is_replaced(&changes[*position..]));
-            !changes[position].owners().iter().any(|of| position < kept[of])
+            !changes[position].owners().iter().any(|owner| position < first_lost[owner])
         })
         .map(|position| &changes[position])
         .collect();
-    // First the bytes, while every file has a name.
+    // Undo the writes before the directory changes, while every file can still be opened by a path.
     let mut files = HashMap::new();
     walk(undo, &mut |path, inode, _| drop(files.insert(inode, path.to_owned())));
     walk(data, &mut |path, inode, _| drop(files.insert(inode, path.to_owned())));
-    let path = |file: &Key| files.get(&file.0).expect("a file, or the link that was kept");
+    let path = |file: &FileId| files.get(&file.0).expect("a file, or the link that was kept");
     let mut written = BTreeMap::<&Path, Vec<u8>>::new();
     for change in lost.iter().rev() {
         if let Change::Data { file, offset, old, size } = change {
             let path = path(file);
             written.entry(path).or_insert_with(|| fs::read(path).expect("a file of the node"));
             let file = open(path);
-            file.write_all_at(old, *offset).expect("bytes that were there");
-            file.set_len(*size).expect("a size that was there");
+            file.write_all_at(old, *offset).expect("the file is writable");
+            file.set_len(*size).expect("the file can be resized");
         }
     }
     if seed != 0 {
         let mut random = StdRng::seed_from_u64(seed);
-        written.iter().for_each(|(path, bytes)| bring_pages_back(path, bytes, &mut random));
+        written.iter().for_each(|(path, bytes)| restore_random_pages(path, bytes, &mut random));
     }
-    let mut names = Names { data, undo, generations, remade: HashMap::new() };
-    lost.iter().rev().for_each(|change| names.undo(change));
+    let mut tree = DirectoryTree { data, undo, generations, recreated: HashMap::new() };
+    lost.iter().rev().for_each(|change| tree.undo(change));
 }
 
 /// Whether the first change is the removal of a name that the next one, a rename, replaces.
 fn is_replaced(changes: &[Change]) -> bool {
-    let [Change::Removed { folder, name, .. }, Change::Renamed { to, next, .. }, ..] = changes
+    let [Change::Removed { parent, name, .. }, Change::Renamed { new_parent, new_name, .. }, ..] =
+        changes
     else {
         return false;
     };
-    folder == to && name == next
+    parent == new_parent && name == new_name
 }
 
-/// In half of the files, writes some of the lost pages of `written` again.
-fn bring_pages_back(path: &Path, written: &[u8], random: &mut StdRng) {
+/// With a probability of one half, restores random lost pages from `written`, to simulate out-of-order writeback.
+fn restore_random_pages(path: &Path, written: &[u8], random: &mut StdRng) {
     if random.random_bool(0.5) {
         return;
     }
-    let left = fs::read(path).expect("a file of the node");
+    let surviving = fs::read(path).expect("a file of the node");
     let mut offset = 0;
     for page in written.chunks(PAGE_BYTES) {
-        let is_lost = left.get(offset..offset + page.len()) != Some(page);
+        let is_lost = surviving.get(offset..offset + page.len()) != Some(page);
         if is_lost && random.random_bool(0.5) {
-            open(path).write_all_at(page, offset as u64).expect("bytes that were there");
+            open(path).write_all_at(page, offset as u64).expect("the file is writable");
         }
         offset += page.len();
     }
@@ -110,20 +111,20 @@ fn open(path: &Path) -> File {
 }
 
 /// For each file and directory, the position of the first change that it has lost.
-fn kept(changes: &[Change], seed: u64) -> BTreeMap<Key, usize> {
-    let mut unsynced = BTreeMap::<Key, Vec<usize>>::new();
+fn find_first_lost(changes: &[Change], seed: u64) -> BTreeMap<FileId, usize> {
+    let mut unsynced = BTreeMap::<FileId, Vec<usize>>::new();
     for (position, change) in changes.iter().enumerate() {
-        for of in change.owners() {
-            unsynced.entry(of).or_default().push(position);
+        for owner in change.owners() {
+            unsynced.entry(owner).or_default().push(position);
         }
-        if let Change::Sync { of, covered } = change {
-            unsynced.entry(*of).or_default().retain(|position| position >= covered);
+        if let Change::Sync { owner, covered } = change {
+            unsynced.entry(*owner).or_default().retain(|position| position >= covered);
         }
     }
     let mut random = StdRng::seed_from_u64(seed);
     let moment = |unsynced: Vec<usize>| {
-        let more = if seed == 0 { 0 } else { random.random_range(0..=unsynced.len()) };
-        unsynced.get(more).copied().unwrap_or(usize::MAX)
+        let survivors = if seed == 0 { 0 } else { random.random_range(0..=unsynced.len()) };
+        unsynced.get(survivors).copied().unwrap_or(usize::MAX)
     };
     let (keys, unsynced): (Vec<_>, Vec<_>) = unsynced.into_iter().unzip();
     keys.into_iter().zip(unsynced.into_iter().map(moment)).collect()
@@ -131,46 +132,46 @@ fn kept(changes: &[Change], seed: u64) -> BTreeMap<Key, usize> {
 
 impl Change {
     /// The files and directories whose sync makes the change durable.
-    fn owners(&self) -> Vec<Key> {
+    fn owners(&self) -> Vec<FileId> {
         match self {
             Change::Data { file, .. } => vec![*file],
             Change::Sync { .. } => Vec::new(),
-            Change::Added { folder, .. } | Change::Removed { folder, .. } => vec![*folder],
-            Change::Renamed { folder, to, .. } => vec![*folder, *to],
+            Change::Added { parent, .. } | Change::Removed { parent, .. } => vec![*parent],
+            Change::Renamed { parent, new_parent, .. } => vec![*parent, *new_parent],
         }
     }
 }
 
 /// Reads the journal. Also returns the generation of each reused inode.
-fn read(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
+fn parse_journal(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
     let mut generations = HashMap::new();
     let mut changes = Vec::new();
     while !journal.is_empty() {
-        let (head, rest) = journal.split_at(HEAD_BYTES);
-        let numbers: Vec<u64> = head
+        let (header, rest) = journal.split_at(HEADER_BYTES);
+        let numbers: Vec<u64> = header
             .chunks_exact(8)
             .map(|bytes| u64::from_ne_bytes(bytes.try_into().expect("eight bytes")))
             .collect();
-        let [kind, inode, folder, other, offset, size, name_bytes, data_bytes] = numbers[..] else {
-            unreachable!("a head has {HEAD_NUMBERS} numbers");
+        let [kind, inode, parent, other, offset, size, name_bytes, data_bytes] = numbers[..] else {
+            unreachable!("a header has {HEADER_FIELDS} fields");
         };
         let (names, rest) = rest.split_at(usize::try_from(name_bytes).expect("a short name"));
         let (old, rest) = rest.split_at(usize::try_from(data_bytes).expect("bytes of a write"));
         journal = rest;
-        let name = String::from_utf8(names.to_vec()).expect("names of UTF-8");
+        let name = String::from_utf8(names.to_vec()).expect("UTF-8 names");
         let key = |inode: u64| (inode, generations.get(&inode).copied().unwrap_or(0));
-        let (what, folder) = (key(inode), key(folder));
+        let (target, parent) = (key(inode), key(parent));
         changes.push(match kind {
-            1 => Change::Data { file: what, offset, old: old.to_vec(), size },
-            2 => Change::Sync { of: what, covered: usize::try_from(offset).expect("a count") },
-            3 => Change::Added { what, folder, name },
-            4 => Change::Removed { what, folder, name, kept: (other == 0).then_some(size) },
+            1 => Change::Data { file: target, offset, old: old.to_vec(), size },
+            2 => Change::Sync { owner: target, covered: usize::try_from(offset).expect("a count") },
+            3 => Change::Added { target, parent, name },
+            4 => Change::Removed { target, parent, name, saved_link: (other == 0).then_some(size) },
             5 => {
-                let (name, next) = name.split_once('/').expect("two names");
-                let (name, next) = (name.to_owned(), next.to_owned());
-                Change::Renamed { what, folder, name, to: key(other), next }
+                let (name, new_name) = name.split_once('/').expect("two names");
+                let (name, new_name) = (name.to_owned(), new_name.to_owned());
+                Change::Renamed { target, parent, name, new_parent: key(other), new_name }
             }
-            kind => panic!("a record of kind {kind}"),
+            kind => panic!("unknown record kind {kind}"),
         });
         if kind == 4 && other == 1 {
             *generations.entry(inode).or_default() += 1;
@@ -179,78 +180,80 @@ fn read(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
     (changes, generations)
 }
 
-/// Calls `each` with the path and the inode of everything below `dir`, and whether it is a directory.
-fn walk(dir: &Path, each: &mut impl FnMut(&Path, u64, bool)) {
+/// Calls `visit` with the path and the inode of everything below `dir`, and whether it is a directory.
+fn walk(dir: &Path, visit: &mut impl FnMut(&Path, u64, bool)) {
     for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
-        let found = path.symlink_metadata().expect("a file that nobody removes");
-        each(&path, found.ino(), found.is_dir());
+        let found = path.symlink_metadata().expect("the file exists");
+        visit(&path, found.ino(), found.is_dir());
         if found.is_dir() {
-            walk(&path, each);
+            walk(&path, visit);
         }
     }
 }
 
-/// Undoes changes of names below a node's directory.
-struct Names<'a> {
+/// Undoes the creation, removal and renaming of entries in a node's data directory.
+struct DirectoryTree<'a> {
     data: &'a Path,
     undo: &'a Path,
     generations: HashMap<u64, u32>,
     /// Removed directories that were created again, with their new inodes.
-    remade: HashMap<Key, u64>,
+    recreated: HashMap<FileId, u64>,
 }
 
-impl Names<'_> {
+impl DirectoryTree<'_> {
     fn undo(&mut self, change: &Change) {
         match change {
             Change::Data { .. } | Change::Sync { .. } => {}
-            Change::Added { what, folder, name } => {
-                // It may have a new name by now, or its directory may be gone.
-                if let Some(path) = self.path(*folder, name)
-                    && self.is_at(*what, &path)
+            Change::Added { target, parent, name } => {
+                // The entry may have been renamed, or its directory may no longer exist.
+                if let Some(path) = self.path(*parent, name)
+                    && self.is_at(*target, &path)
                 {
                     let removed = match path.is_dir() {
                         true => fs::remove_dir_all(&path),
                         false => fs::remove_file(&path),
                     };
-                    removed.expect("a name that is there");
+                    removed.expect("the path can be removed");
                 }
             }
-            Change::Removed { what, folder, name, kept } => {
-                let Some(path) = self.path(*folder, name).filter(|path| !is_there(path)) else {
+            Change::Removed { target, parent, name, saved_link } => {
+                let Some(path) = self.path(*parent, name).filter(|path| !exists(path)) else {
                     return;
                 };
-                if let Some(kept) = kept {
-                    fs::hard_link(self.undo.join(kept.to_string()), path).expect("a new link");
+                if let Some(saved_link) = saved_link {
+                    fs::hard_link(self.undo.join(saved_link.to_string()), path)
+                        .expect("a new link");
                 } else {
                     fs::create_dir(&path).expect("a new directory");
                     let inode = path.symlink_metadata().expect("a new directory").ino();
-                    self.remade.insert(*what, inode);
+                    self.recreated.insert(*target, inode);
                 }
             }
-            Change::Renamed { what, folder, name, to, next } => {
-                if let Some(path) = self.path(*to, next).filter(|path| self.is_at(*what, path))
-                    && let Some(back) = self.path(*folder, name).filter(|path| !is_there(path))
+            Change::Renamed { target, parent, name, new_parent, new_name } => {
+                if let Some(path) =
+                    self.path(*new_parent, new_name).filter(|path| self.is_at(*target, path))
+                    && let Some(old_path) = self.path(*parent, name).filter(|path| !exists(path))
                 {
-                    fs::rename(path, back).expect("a name that was there");
+                    fs::rename(path, old_path).expect("the rename can be undone");
                 }
             }
         }
     }
 
-    fn is_at(&self, what: Key, path: &Path) -> bool {
+    fn is_at(&self, target: FileId, path: &Path) -> bool {
         let found = path.symlink_metadata();
-        found.is_ok_and(|found| Some(found.ino()) == self.inode(what))
+        found.is_ok_and(|found| Some(found.ino()) == self.inode(target))
     }
 
-    fn inode(&self, key: Key) -> Option<u64> {
+    fn inode(&self, key: FileId) -> Option<u64> {
         let is_newest = self.generations.get(&key.0).copied().unwrap_or(0) == key.1;
-        self.remade.get(&key).copied().or(is_newest.then_some(key.0))
+        self.recreated.get(&key).copied().or(is_newest.then_some(key.0))
     }
 
     /// The path of `name` in a directory, if that directory exists.
-    fn path(&self, folder: Key, name: &str) -> Option<PathBuf> {
-        let wanted = self.inode(folder)?;
+    fn path(&self, parent: FileId, name: &str) -> Option<PathBuf> {
+        let wanted = self.inode(parent)?;
         if self.data.symlink_metadata().expect("the data directory").ino() == wanted {
             return Some(self.data.join(name));
         }
@@ -264,6 +267,6 @@ impl Names<'_> {
     }
 }
 
-fn is_there(path: &Path) -> bool {
+fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }

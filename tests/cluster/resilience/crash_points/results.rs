@@ -1,4 +1,4 @@
-//! The outcomes of the points.
+//! Runs crash points and collects their outcomes.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -9,37 +9,37 @@ use tokio::task::{JoinError, spawn_local};
 use super::point::{Loss, Point};
 use super::subject::Subject;
 
-/// The remaining points, and the outcomes of the others.
+/// The queue of untested crash points, and the outcomes of the tested ones.
 pub struct Results {
-    left: RefCell<VecDeque<Point>>,
+    remaining: RefCell<VecDeque<Point>>,
     tried: RefCell<Vec<(Point, bool)>>,
     failures: RefCell<Vec<String>>,
 }
 
 impl Results {
-    /// All of these points remain.
+    /// Creates a queue of `points`, which several subjects can share.
     pub fn new(points: Vec<Point>) -> Rc<Self> {
-        let left = RefCell::new(points.into());
-        Rc::new(Self { left, tried: RefCell::default(), failures: RefCell::default() })
+        let remaining = RefCell::new(points.into());
+        Rc::new(Self { remaining, tried: RefCell::default(), failures: RefCell::default() })
     }
 
     /// Tests a subject at one point after another. Returns the subject when no point is left, or `None` after a
     /// failure.
-    pub async fn along<S: Subject + 'static>(self: Rc<Self>, mut subject: S) -> Option<S> {
+    pub async fn check_points<S: Subject + 'static>(self: Rc<Self>, mut subject: S) -> Option<S> {
         while let Some(point) = self.next() {
             let tried = point.clone();
             let checked = spawn_local(async move {
-                let is_reached = subject.check(&tried).await;
-                (subject, is_reached)
+                let was_reached = subject.check(&tried).await;
+                (subject, was_reached)
             });
             match checked.await {
-                Ok((same, is_reached)) => {
-                    subject = same;
-                    self.note(point, is_reached);
+                Ok((returned, was_reached)) => {
+                    subject = returned;
+                    self.record_success(point, was_reached);
                 }
-                // The subject's nodes have ended, and their logs were printed.
+                // The panic has dropped the subject, which killed its nodes and printed their logs.
                 Err(error) => {
-                    self.fail(&point, error);
+                    self.record_failure(&point, error);
                     return None;
                 }
             }
@@ -48,15 +48,15 @@ impl Results {
     }
 
     fn next(&self) -> Option<Point> {
-        self.left.borrow_mut().pop_front()
+        self.remaining.borrow_mut().pop_front()
     }
 
-    fn note(&self, point: Point, is_reached: bool) {
-        println!("{point}{}", if is_reached { "" } else { " (not reached)" });
-        self.tried.borrow_mut().push((point, is_reached));
+    fn record_success(&self, point: Point, was_reached: bool) {
+        println!("{point}{}", if was_reached { "" } else { " (not reached)" });
+        self.tried.borrow_mut().push((point, was_reached));
     }
 
-    fn fail(&self, point: &Point, error: JoinError) {
+    fn record_failure(&self, point: &Point, error: JoinError) {
         let message = match error.try_into_panic().map(|panic| panic.downcast::<String>()) {
             Ok(Ok(message)) => *message,
             _ => "see above".to_owned(),
@@ -66,19 +66,19 @@ impl Results {
         self.failures.borrow_mut().push(failure);
     }
 
-    /// Asserts that all points were tried and held, and that enough of them were reached.
-    pub fn conclude(&self) {
+    /// Asserts that all points were tested and passed, and that the node actually crashed at enough of them.
+    pub fn assert_passed(&self) {
         let failures = self.failures.borrow();
         assert!(failures.is_empty(), "{}", failures.join("\n"));
-        assert!(self.next().is_none(), "points are left");
+        assert!(self.next().is_none(), "some points were not tested");
         let tried = self.tried.borrow();
         let mut kinds = BTreeMap::<&str, [usize; 2]>::new();
-        for (point, _) in tried.iter().filter(|(_, is_reached)| *is_reached) {
+        for (point, _) in tried.iter().filter(|(_, was_reached)| *was_reached) {
             kinds.entry(&point.kind).or_default()[usize::from(point.loss != Loss::Killed)] += 1;
         }
-        println!("killed unplugged step");
-        for (kind, [killed, unplugged]) in &kinds {
-            println!("{killed:6} {unplugged:9} {kind}");
+        println!("killed power-failure step");
+        for (kind, [killed, power_failures]) in &kinds {
+            println!("{killed:6} {power_failures:13} {kind}");
         }
         let reached: usize = kinds.values().flatten().sum();
         println!("{} points, {reached} reached, of {} kinds", tried.len(), kinds.len());

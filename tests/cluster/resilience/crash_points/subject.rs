@@ -1,4 +1,4 @@
-//! The nodes that are tested at points, and the checks after each of them.
+//! The interface and the shared assertions of the crash scenarios.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -7,23 +7,23 @@ use super::point::Point;
 
 const SIGKILL: i32 = 9;
 
-/// Nodes, one of which ends at each point.
+/// A cluster in which one node can be crashed repeatedly.
 pub trait Subject {
-    /// Ends a node at a point, starts it again and checks it. Returns whether the point was reached. If it was not, the
-    /// node was stopped instead, and is checked all the same.
+    /// Crashes a node at `point`, restarts it, and verifies its state. Returns whether the point was reached. If it was
+    /// not, the node exits normally and is still verified.
     async fn check(&mut self, point: &Point) -> bool;
 }
 
-/// Whether a node was killed at its point, and not stopped.
-pub fn is_killed(status: ExitStatus) -> bool {
-    let is_killed = status.signal() == Some(SIGKILL);
-    assert!(is_killed || status.code() == Some(0), "the node ended with {status}");
-    is_killed
+/// Returns true if the process was killed, and false if it exited successfully. Panics on any other status.
+pub fn was_killed(status: ExitStatus) -> bool {
+    let was_killed = status.signal() == Some(SIGKILL);
+    assert!(was_killed || status.code() == Some(0), "the node exited with {status}");
+    was_killed
 }
 
 /// Asserts that a node's log reports neither an error nor corruption.
-pub fn is_well(log: &str) {
-    let words = [" ERROR ", "panicked", "corrupt"];
-    let bad = log.lines().find(|line| words.iter().any(|word| line.contains(word)));
-    assert!(bad.is_none(), "the node told of an error: {bad:?}");
+pub fn assert_no_errors(log: &str) {
+    let markers = [" ERROR ", "panicked", "corrupt"];
+    let error = log.lines().find(|line| markers.iter().any(|word| line.contains(word)));
+    assert!(error.is_none(), "the node logged an error: {error:?}");
 }

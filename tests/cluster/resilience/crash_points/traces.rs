@@ -1,4 +1,4 @@
-//! What the library that counts a node's steps needs, and leaves behind.
+//! The environment variables and the output files of `steps.c`.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -8,7 +8,7 @@ use super::point::{Loss, Point};
 use super::power;
 use crate::support::Shim;
 
-/// The files of one node's shim: beside the node's data, and never in it.
+/// The files that the shim writes for one node. They are stored outside the node's data directory.
 pub struct Traces {
     data: PathBuf,
     steps: PathBuf,
@@ -17,29 +17,29 @@ pub struct Traces {
 
 impl Traces {
     /// The traces of the node whose data directory is `data`.
-    pub fn of(data: &Path) -> Self {
+    pub fn new(data: &Path) -> Self {
         let parent = data.parent().expect("a data directory is in a directory");
-        // The kernel names files by their true paths, the node by the configured ones.
-        let real = parent.canonicalize().expect("a directory that is there");
-        assert_eq!(real, parent, "TMPDIR must be without symbolic links");
+        // The shim compares canonical paths from the kernel with the configured path, so the two must be equal.
+        let real = parent.canonicalize().expect("the directory exists");
+        assert_eq!(real, parent, "TMPDIR must not contain symbolic links");
         Self { data: data.to_owned(), steps: parent.join("steps"), undo: parent.join("undo") }
     }
 
     /// Deletes the traces of an earlier run.
     pub fn clear(&self) {
         if self.undo.exists() {
-            fs::remove_dir_all(&self.undo).expect("a directory of ours");
+            fs::remove_dir_all(&self.undo).expect("the test directory is writable");
         }
         fs::create_dir(&self.undo).expect("a new directory");
-        fs::write(&self.steps, "").expect("a file of ours");
+        fs::write(&self.steps, "").expect("the steps file is accessible");
     }
 
-    /// The environment of a node that counts its steps, and ends at `point` if there is one.
+    /// Returns the environment that makes a node record its steps and, if `point` is given, crash there.
     pub fn environment(&self, shim: &Shim, point: Option<&Point>) -> Vec<(&'static str, OsString)> {
         let path = |path: &Path| path.as_os_str().to_owned();
         let mut environment = vec![
             ("LD_PRELOAD", path(shim.path())),
-            ("CRASH_FOLDER", path(&self.data)),
+            ("CRASH_DIR", path(&self.data)),
             ("CRASH_STEPS", path(&self.steps)),
         ];
         if let Some(point) = point {
@@ -51,22 +51,24 @@ impl Traces {
         environment
     }
 
-    /// The steps that were made so far.
+    /// Returns the labels of the steps that have been recorded so far.
     pub fn steps(&self) -> Vec<String> {
-        let text = fs::read_to_string(&self.steps).expect("a file of ours");
+        let text = fs::read_to_string(&self.steps).expect("the steps file is accessible");
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Applies the loss to the node's files: a power cut undoes what was not synced.
-    pub fn lose(&self, loss: Loss) {
+    /// Applies the loss to the node's files: a power failure undoes what was not synced.
+    pub fn apply_loss(&self, loss: Loss) {
         match loss {
             Loss::Killed => {}
-            Loss::Unplugged(seed) => power::cut(&self.data, &self.undo, seed),
+            Loss::PowerFailure(seed) => power::simulate_failure(&self.data, &self.undo, seed),
         }
     }
 }
 
-/// An environment in the form that [`std::process::Command`] accepts.
-pub fn borrowed<'a>(environment: &'a [(&'static str, OsString)]) -> Vec<(&'a str, &'a OsStr)> {
+/// Converts an owned environment to the borrowed form that the test fixtures accept.
+pub fn borrow_environment<'a>(
+    environment: &'a [(&'static str, OsString)],
+) -> Vec<(&'a str, &'a OsStr)> {
     environment.iter().map(|(name, value)| (*name, value.as_os_str())).collect()
 }

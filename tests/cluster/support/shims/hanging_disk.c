@@ -1,4 +1,4 @@
-// A disk on which no sync ends while the file that HANGS_WHILE names exists.
+// Simulates a hung disk: fdatasync blocks as long as the file named by HANGS_WHILE exists.
 
 #define _GNU_SOURCE
 #include <stdlib.h>

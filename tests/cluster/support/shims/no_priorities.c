@@ -1,4 +1,4 @@
-// A process that may not set priorities, as under a systemd unit that forbids @resources.
+// Makes setpriority fail with EPERM, as it does under a systemd unit that forbids @resources.
 
 #include <errno.h>
 #include <linux/filter.h>
@@ -8,7 +8,7 @@
 #include <sys/prctl.h>
 #include <sys/syscall.h>
 
-__attribute__((constructor)) static void forbid(void) {
+__attribute__((constructor)) static void deny_setpriority(void) {
   struct sock_filter filter[] = {
       BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
       BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_setpriority, 0, 1),

@@ -1,4 +1,5 @@
-// A process whose files close slowly, and which takes long to end after its last destructor.
+// Delays the closing of databases, and keeps the process alive after its static destructors have
+// run.
 //
 // RocksDB unlocks a file when a database is closed, and locks a global mutex for it. That mutex has a destructor.
 
@@ -8,20 +9,21 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-// For each of a node's two databases. The process ends meanwhile.
-#define CLOSE_US 1000000
-// Longer than both need, so that the second one is closed after the global mutex has been destroyed.
-#define END_US 3000000
+// The delay for each of a node's two databases. The process begins to exit during this time.
+#define CLOSE_DELAY_US 1000000
+// This exceeds both delays together, so that the second database is closed after the global mutex
+// has been destroyed.
+#define EXIT_DELAY_US 3000000
 
 int fcntl64(int file, int command, ...) {
   va_list arguments;
   va_start(arguments, command);
   void *argument = va_arg(arguments, void *);
   va_end(arguments);
-  if (command == F_SETLK && ((struct flock *)argument)->l_type == F_UNLCK) usleep(CLOSE_US);
+  if (command == F_SETLK && ((struct flock *)argument)->l_type == F_UNLCK) usleep(CLOSE_DELAY_US);
   return syscall(SYS_fcntl, file, command, argument);
 }
 
 int fcntl(int, int, ...) __attribute__((alias("fcntl64")));
 
-__attribute__((destructor)) static void end(void) { usleep(END_US); }
+__attribute__((destructor)) static void delay_exit(void) { usleep(EXIT_DELAY_US); }

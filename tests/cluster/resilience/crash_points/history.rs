@@ -1,8 +1,8 @@
 //! One client's requests to one node, and their responses, over all restarts of that node.
 //!
-//! A client sends one request after another, so it always knows what must hold: an acknowledged entry exists, and a
-//! limiter's count is one of a few, depending on requests whose outcome is unknown. A response that contradicts this
-//! fails the test at once.
+//! A client sends its requests sequentially, so the expected state is known: every acknowledged entry exists, and each
+//! limiter has one of a few possible counts, depending on the requests with an unknown outcome. A response that
+//! contradicts this fails the test immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,70 +12,73 @@ use serde_json::{Value, json};
 
 use crate::support::{Api, Response, check_body};
 
-/// The node of a cluster of one.
+/// The id of the only node.
 const NODE: u64 = 1;
-/// Longer than any test.
+/// The window is longer than any test, so counts never expire.
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
-/// Limits of the limiters: one is soon reached, one never.
+/// The limit of each limiter. The first is reached quickly, and the last is never reached.
 const LIMITS: [u64; 3] = [3, 40, 1_000_000];
-/// One of this many requests to limiters is a reset.
+/// Every nth limiter request is a reset.
 const RESET_EVERY: usize = 23;
-/// The size of each entry's filling. It fills the log, so that it is soon cut.
-const FILLING_BYTES: usize = 700;
+/// Entries are padded so that the Raft log soon grows large enough to be truncated.
+const PADDING_BYTES: usize = 700;
 
 /// The state that the clients of a load share.
 #[derive(Default)]
-pub struct Desk {
+pub struct LoadState {
     /// Number of requests that got a response.
-    pub answered: AtomicUsize,
+    pub responses: AtomicUsize,
     /// Set when the clients must stop.
-    pub closed: AtomicBool,
+    pub should_stop: AtomicBool,
 }
 
-/// What one client knows.
+/// The state that one client expects, given the responses that it has received.
 #[derive(Clone)]
-pub struct Book {
-    /// The type of its entries, and the start of its limiters' identifiers.
+pub struct History {
+    /// The `type` of the client's entries, and the prefix of its limiter identifiers.
     name: String,
     /// The id of each entry, by the entry's number; `None` if its outcome is unknown.
     entries: Vec<Option<String>>,
     /// For each limiter, how many requests it may have admitted since its last reset.
     counts: [BTreeSet<u64>; LIMITS.len()],
-    turns: usize,
+    limiter_requests: usize,
 }
 
-/// A response or, without one, whether the request may have been applied.
-enum Fate {
-    Answered(Response),
+/// The outcome of a request: it got a response, it had no effect, or it may have been applied.
+enum Outcome {
+    Responded(Response),
     Unchanged,
     Unknown,
 }
 
-impl Book {
-    /// The book of a client that has sent nothing.
+impl History {
+    /// Creates an empty history.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             entries: Vec::new(),
             counts: std::array::from_fn(|_| BTreeSet::from([0])),
-            turns: 0,
+            limiter_requests: 0,
         }
     }
 
-    /// Alternately sends an entry and a request to a limiter, until the desk is closed or a request gets no response.
-    pub async fn send(&mut self, api: &Api, desk: &Desk) {
-        while !desk.closed.load(Ordering::Relaxed) {
-            if !self.log(api).await || !self.limit(api).await {
+    /// Alternates between log and limiter requests, until the load is stopped or a request fails.
+    pub async fn send(&mut self, api: &Api, load: &LoadState) {
+        while !load.should_stop.load(Ordering::Relaxed) {
+            if !self.log(api).await || !self.check_or_reset(api).await {
                 return;
             }
-            desk.answered.fetch_add(2, Ordering::Relaxed);
+            load.responses.fetch_add(2, Ordering::Relaxed);
         }
     }
 
     /// Sends a few more requests of each kind, then compares the node's entries with all that were sent.
     pub async fn verify(&mut self, api: &Api) {
         for _ in 0..LIMITS.len() {
-            assert!(self.log(api).await && self.limit(api).await, "the node serves again");
+            assert!(
+                self.log(api).await && self.check_or_reset(api).await,
+                "a request failed after the restart"
+            );
         }
         let path = format!("/export?format=ndjson&order=asc&type={}", self.name);
         let export =
@@ -90,7 +93,11 @@ impl Book {
             assert!(last_id < id && last_ms <= at_ms, "{id} after {last_id}");
             let number = entry["details"]["number"].as_u64().expect("a number");
             let number = usize::try_from(number).expect("a small number");
-            assert_eq!(entry["details"]["filling"], filling(number), "the bytes of {number}");
+            assert_eq!(
+                entry["details"]["padding"],
+                padding(number),
+                "the content of entry {number}"
+            );
             found.entry(number).or_default().push(id.clone());
             (last_id, last_ms) = (id, at_ms);
         }
@@ -103,75 +110,78 @@ impl Book {
                     "entry {number} of {}, which was acknowledged",
                     self.entries.len()
                 ),
-                None => assert!(ids.len() <= 1, "entry {number} is there twice: {ids:?}"),
+                None => assert!(ids.len() <= 1, "entry {number} is duplicated: {ids:?}"),
             }
         }
-        assert!(found.is_empty(), "entries that nobody sent: {found:?}");
+        assert!(found.is_empty(), "found entries that were never sent: {found:?}");
         let ids: Vec<_> = self.entries.iter().flatten().collect();
-        assert!(ids.is_sorted_by(|a, b| a < b), "ids in the order of the requests");
+        assert!(ids.is_sorted_by(|a, b| a < b), "ids are not in request order");
     }
 
     /// Logs an entry. Returns whether it was acknowledged.
     async fn log(&mut self, api: &Api) -> bool {
         let number = self.entries.len();
-        let details = json!({"number": number, "filling": filling(number)});
+        let details = json!({"number": number, "padding": padding(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
-        // Further entries complete a block after every 32 requests, so that crashes hit packed entries and their packing.
+        // With the filler entries, every 32 requests complete a block, so crashes also occur while blocks are packed.
         let mut entries = vec![json!({"type": "filler", "action": "entry"}); 8];
         entries[0] = body;
-        let fate = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
-        if let Fate::Answered(response) = &fate {
+        let outcome = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
+        if let Outcome::Responded(response) = &outcome {
             assert_eq!(response.status, 200, "{}", response.text());
             let id = response.json()["results"][0]["id"].as_str().expect("an id").to_owned();
             self.entries.push(Some(id));
             return true;
         }
         // An entry that was not applied must not exist. The next entry has the same number, so `verify` would find two.
-        if matches!(fate, Fate::Unknown) {
+        if matches!(outcome, Outcome::Unknown) {
             self.entries.push(None);
         }
         false
     }
 
     /// Checks or resets the next limiter. Returns whether there was a response.
-    async fn limit(&mut self, api: &Api) -> bool {
-        self.turns += 1;
-        let (position, is_reset) =
-            (self.turns % LIMITS.len(), self.turns.is_multiple_of(RESET_EVERY));
+    async fn check_or_reset(&mut self, api: &Api) -> bool {
+        self.limiter_requests += 1;
+        let (position, is_reset) = (
+            self.limiter_requests % LIMITS.len(),
+            self.limiter_requests.is_multiple_of(RESET_EVERY),
+        );
         let (limit, counts) = (LIMITS[position], &mut self.counts[position]);
         let identifier = format!("{}-{position}", self.name);
-        let fate = if is_reset {
+        let outcome = if is_reset {
             post(api, "/reset", json!({"identifier": identifier}).to_string()).await
         } else {
             post(api, "/check", check_body(&identifier, limit, WINDOW_MS)).await
         };
-        let count = match (fate, is_reset) {
-            (Fate::Unchanged, _) => return false,
-            (Fate::Unknown, true) => {
+        let count = match (outcome, is_reset) {
+            (Outcome::Unchanged, _) => return false,
+            (Outcome::Unknown, true) => {
                 counts.insert(0);
                 return false;
             }
-            (Fate::Unknown, false) => {
-                let more: Vec<u64> = counts.iter().map(|count| (count + 1).min(limit)).collect();
-                counts.extend(more);
+            (Outcome::Unknown, false) => {
+                let incremented: Vec<u64> =
+                    counts.iter().map(|count| (count + 1).min(limit)).collect();
+                counts.extend(incremented);
                 return false;
             }
-            (Fate::Answered(response), true) => {
+            (Outcome::Responded(response), true) => {
                 assert_eq!(response.status, 200, "{}", response.text());
                 0
             }
-            (Fate::Answered(response), false) if response.status == 200 => {
+            (Outcome::Responded(response), false) if response.status == 200 => {
                 let remaining = response.json()["remaining"].as_u64().expect("a remaining");
                 let count = limit - remaining;
                 assert!(
                     counts.contains(&(count - 1)),
-                    "{identifier}: {remaining} of {limit} are left, and there were {counts:?}"
+                    "{identifier}: {remaining} of {limit} remain, but the possible counts were {counts:?}"
                 );
                 count
             }
-            (Fate::Answered(response), false) => {
+            (Outcome::Responded(response), false) => {
                 assert_eq!(response.status, 429, "{}", response.text());
-                assert!(counts.contains(&limit), "{identifier} refused after {counts:?}");
+                assert!(counts.contains(&limit), "{identifier} was denied at counts {counts:?}");
                 limit
             }
         };
@@ -180,23 +190,23 @@ impl Book {
     }
 }
 
-/// A different text for each entry.
-fn filling(number: usize) -> String {
+/// Returns padding that is unique to the entry, so that mixed-up contents are detected.
+fn padding(number: usize) -> String {
     let word = format!("{number:x}.");
-    word.repeat(FILLING_BYTES / word.len())
+    word.repeat(PADDING_BYTES / word.len())
 }
 
-async fn post(api: &Api, path: &str, body: String) -> Fate {
+async fn post(api: &Api, path: &str, body: String) -> Outcome {
     match api.try_post(NODE, path, body).await {
         Ok(response) if response.status == 503 => {
             match response.json()["code"].as_str() {
-                // The node says that it has not begun.
-                Some("no_leader" | "overloaded") => Fate::Unchanged,
-                _ => Fate::Unknown,
+                // These codes guarantee that the request was not applied.
+                Some("no_leader" | "overloaded") => Outcome::Unchanged,
+                _ => Outcome::Unknown,
             }
         }
-        Ok(response) => Fate::Answered(response),
-        Err(error) if error.is_connect() => Fate::Unchanged,
-        Err(_) => Fate::Unknown,
+        Ok(response) => Outcome::Responded(response),
+        Err(error) if error.is_connect() => Outcome::Unchanged,
+        Err(_) => Outcome::Unknown,
     }
 }
