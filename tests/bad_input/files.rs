@@ -1,4 +1,4 @@
-//! Corrupt files of a node: they either open with contents that they once had, or fail to open.
+//! Corrupts a node's files. Each store must either return data that was written to it, or report an error.
 
 use std::fs;
 use std::io;
@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc;
 
+use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use tallykeep_machine::{Effects, Table, View, Write};
@@ -16,7 +16,9 @@ use tallykeep_storage::{
     Flushed, LogStorage, LogStore, Meta, Snapshots, StateOptions, StateStorage, StateStore,
 };
 
-/// Number of corrupt data directories to test. They are the same in every run.
+use super::random_generators;
+
+/// The number of corrupt data directories to test.
 const DIRECTORIES: u64 = 60;
 const ENTRIES: u64 = 24;
 /// The log is purged up to and including this index.
@@ -70,16 +72,16 @@ fn put(key: &str, value: u64) -> Write {
 
 fn sync_log(log: &LogStore) {
     let (done, receiver) = mpsc::channel();
-    log.sync(Box::new(move |result| done.send(result).expect("the test waits"))).unwrap();
-    receiver.recv().expect("the sync thread lives").unwrap();
+    log.sync(Box::new(move |result| done.send(result).expect("the test is waiting"))).unwrap();
+    receiver.recv().expect("the sync thread is running").unwrap();
 }
 
 /// Lists all files in a directory, recursively.
-fn files(dir: &Path) -> Vec<PathBuf> {
+fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+        if path.is_dir() { found.extend(list_files(&path)) } else { found.push(path) }
     }
     found.sort();
     found
@@ -89,20 +91,20 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
     let dir = TempDir::new().unwrap();
     let source = DATA.path();
-    for file in files(source) {
+    for file in list_files(source) {
         let to = dir.path().join(file.strip_prefix(source).unwrap());
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         fs::copy(&file, to).unwrap();
     }
-    let files = files(dir.path());
-    // RocksDB never reads its info log.
+    let files = list_files(dir.path());
+    // RocksDB never reads its info log, so corrupting that file would test nothing.
     let candidates: Vec<_> = files
         .iter()
         .filter(|path| !path.ends_with("LOG") && path.metadata().unwrap().len() > 0)
         .collect();
     let file = candidates.choose(random).expect("a file");
     let mut bytes = fs::read(file).unwrap();
-    // Most of a file may be preallocated space.
+    // Most of a file may be preallocated zeros, so corrupt only the part that is in use.
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
     let mut offsets = String::new();
     for _ in 0..random.random_range(1..=3) {
@@ -119,7 +121,7 @@ fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
     (dir, format!("{name} changed at {offsets}"))
 }
 
-/// Opens the log and reads all of it. Either this fails, or everything that was on disk is there.
+/// Reads the whole log. Unless that returns an error, asserts that nothing was lost or altered.
 fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     let flushed = Flushed::default();
     flushed.advance_to(ENTRIES);
@@ -130,21 +132,21 @@ fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     let mark = log.get_meta(Meta::Purged)?;
     let expected: Vec<_> = (PURGED + 1..ENTRIES).map(|index| (index, entry(index))).collect();
     assert_eq!(purged, Some(PURGED), "{context}");
-    assert_eq!(entries, expected, "{context}: entries are gone or altered, and nobody says so");
-    assert_eq!(vote.as_deref(), Some(&b"a vote"[..]), "{context}: a vote is forgotten");
+    assert_eq!(entries, expected, "{context}: entries were silently lost or altered");
+    assert_eq!(vote.as_deref(), Some(&b"a vote"[..]), "{context}: the vote was lost");
     assert_eq!(mark.as_deref(), Some(&b"purged"[..]), "{context}");
     Ok(())
 }
 
-/// Opens the state and reads all of it. Either this fails, or it is the state after some entry.
+/// Reads the whole state. Unless that returns an error, asserts that the rows match the applied index.
 fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     let state = StateStore::open(&dir.join("state"), OPTIONS)?;
-    let marks = state.position();
+    let position = state.position();
     let mut expected = Vec::new();
     // The log no longer has the entries up to `PURGED`: if the state lacked them, the node could
     // not continue.
-    assert!(marks.index >= Some(PURGED), "{context}: the state has forgotten what the log has");
-    if let Some(index) = marks.index {
+    assert!(position.index >= Some(PURGED), "{context}: the state lacks purged entries");
+    if let Some(index) = position.index {
         assert!(index < ENTRIES, "{context}: {index}");
         expected.push((b"count".to_vec(), index.to_be_bytes().to_vec()));
         expected.extend(
@@ -153,24 +155,24 @@ fn read_state(dir: &Path, context: &str) -> io::Result<()> {
         );
     }
     let rows = state.scan(Table::Cell, &[], &[0xff], usize::MAX)?;
-    assert_eq!(rows, expected, "{context}: the state of no entry");
+    assert_eq!(rows, expected, "{context}: the rows do not match the applied index");
     Ok(())
 }
 
-/// Opens the snapshots. Either this fails, or the old snapshot is there, or none is.
+/// Opens the snapshots. Unless that returns an error, asserts that the snapshot is either intact or absent.
 fn read_snapshots(dir: &Path, context: &str) -> io::Result<()> {
     if let Some(snapshot) = Snapshots::open(dir)?.newest() {
         assert_eq!(snapshot.meta(), b"of this test", "{context}");
-        snapshot.manifest().validate().expect("it was checked");
+        snapshot.manifest().validate().expect("the manifest is valid");
     }
     Ok(())
 }
 
 #[test]
-fn corrupt_files_are_rejected_or_read_as_they_were() {
+fn corrupt_files_are_rejected_or_return_the_original_data() {
     let (mut rejected, mut read) = (0, 0);
-    for number in 0..DIRECTORIES {
-        let (dir, context) = corrupt_copy(&mut StdRng::seed_from_u64(number));
+    for (number, mut random) in random_generators(DIRECTORIES).enumerate() {
+        let (dir, context) = corrupt_copy(&mut random);
         let context = format!("directory {number}, {context}");
         for result in [
             read_log(dir.path(), &context),
@@ -186,6 +188,6 @@ fn corrupt_files_are_rejected_or_read_as_they_were() {
             }
         }
     }
-    // Both must happen, or the test shows nothing.
+    // The test is meaningful only if some reads fail and others succeed.
     assert!(rejected > 0 && read > 0, "{rejected} rejected, {read} read");
 }

@@ -6,8 +6,7 @@ use rand::seq::IndexedRandom;
 
 /// Maximum number of changes to one input.
 const CHANGES_MAX: usize = 4;
-/// Pieces for which decoders have special cases: lengths, ends of ranges, and the tokens of JSON
-/// and paths.
+/// Byte sequences that decoders treat specially: length prefixes, boundary values, and the tokens of JSON and URLs.
 const PIECES: &[&[u8]] = &[
     b"\x00",
     b"\xff",
@@ -49,7 +48,7 @@ const PIECES: &[&[u8]] = &[
     b" ",
 ];
 
-/// A copy of one of `seeds` with a few changes.
+/// Returns a copy of one of `seeds` with a few random changes.
 pub fn mutate(random: &mut StdRng, seeds: &[&[u8]]) -> Vec<u8> {
     let mut input = seeds.choose(random).expect("a seed").to_vec();
     for _ in 0..random.random_range(1..=CHANGES_MAX) {

@@ -1,8 +1,8 @@
-//! Replicas agree, whatever the log contains.
+//! Tests that replicas reach the same state, whatever the log contains.
 //!
-//! The input is batches of commands that no node would send, with times that no clock shows, and batches with changed
-//! bytes. They are applied in memory and on disk. The node on disk is restarted, killed and recovered from its log, and
-//! replaced by another node that installs its snapshot.
+//! The input consists of batches with invalid commands, extreme timestamps and corrupt bytes. They are applied both in
+//! memory and on disk. The node on disk is restarted, killed and recovered from its log, and replaced by another node
+//! that installs its snapshot.
 
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ use tallykeep_primitives::terms::{
 };
 use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
 
+use super::seeded;
 use super::targets::assert_deterministic;
 
 const OPTIONS: StateOptions = StateOptions {
@@ -41,10 +42,9 @@ const END: [u8; 64] = [0xff; 64];
 
 // --- batches ----------------------------------------------------------------------------------
 //
-// Strategies with many parts are boxed. Otherwise they, and the values that they make, need more than the stack of a
-// test's thread.
+// Large strategies are boxed, because they and their values would otherwise overflow the test thread's stack.
 
-/// Numbers, including those that often cause errors.
+/// Generates mostly small numbers, and some boundary values that may cause overflows.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => 0..4u64,
@@ -55,7 +55,7 @@ fn number() -> impl Strategy<Value = u64> {
     ]
 }
 
-/// Few objects, so that commands often share one.
+/// Generates objects from a small set, so that commands often address the same one.
 fn object() -> impl Strategy<Value = ObjectRef> {
     let byte = || prop::sample::select(vec![0u8, 1, 0xff]);
     let name = prop::option::of(prop::sample::select(vec!["", "a", "2024-01-15", "\0é"]));
@@ -70,7 +70,7 @@ fn identifier() -> impl Strategy<Value = String> {
     prop::sample::select(vec!["", "a", "\0", "\u{10ffff}\u{7f}", "ab"]).prop_map(str::to_owned)
 }
 
-/// Limits, including ones that no node accepts.
+/// Generates limits, including ones that request validation would reject.
 fn limit() -> impl Strategy<Value = Limit> {
     let name = prop::option::weighted(0.3, identifier());
     let algorithm = prop_oneof![
@@ -96,7 +96,7 @@ fn limits() -> BoxedStrategy<Limits> {
     let several = prop::collection::vec(limit(), 1..4);
     prop_oneof![
         3 => limit().prop_map(Limits::from),
-        1 => several.prop_filter_map("limits that belong together", |mut limits| {
+        1 => several.prop_filter_map("a valid combination of limits", |mut limits| {
             limits.sort_by(|one, other| one.name.cmp(&other.name));
             limits.dedup_by(|one, other| one.name == other.name);
             Limits::new(limits).ok()
@@ -105,7 +105,7 @@ fn limits() -> BoxedStrategy<Limits> {
     .boxed()
 }
 
-/// The frequent operations, on any of the objects.
+/// Generates checks, reservations, charges, resets, refunds and log entries for arbitrary objects.
 fn frequent_operation() -> BoxedStrategy<Operation> {
     let by_limit = prop_oneof![2 => limits().prop_map(CheckLimits::Own), 1 => identifier().prop_map(CheckLimits::Policy)];
     let cost = prop_oneof![4 => Just(1), 1 => number()].prop_map(Cost::new);
@@ -174,11 +174,11 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     )
 }
 
-/// The type, the identifier, the limit and the grant of every [`subscription`].
+/// The name that every [`subscription`] uses for its type, identifier, limit and grant.
 const NAME: &str = "a";
 const NAMESPACE: NamespaceId = NamespaceId([0; 8]);
 
-/// Operations on one identifier under one policy. With random names, nearly all of them would be rejected.
+/// Generates billing operations for one identifier under one policy. With random names, nearly all would be rejected.
 fn subscription() -> BoxedStrategy<Command> {
     let policy = prop::option::of((limit(), prop::bool::weighted(0.8))).prop_map(|limit| {
         let (limit, metered) = limit?;
@@ -210,7 +210,7 @@ fn plan_name() -> impl Strategy<Value = &'static str> {
     prop::sample::select(vec!["free", "pro"])
 }
 
-/// Changes of limits, including ones that do not fit their limit, or name none.
+/// Generates changes to limits, including invalid changes and changes to limits that do not exist.
 fn limit_changes() -> BoxedStrategy<LimitChanges> {
     let maybe = || prop::option::of(number());
     let percents = prop::option::of(prop::collection::vec(any::<u16>(), 0..3));
@@ -301,7 +301,7 @@ fn billed_operation() -> BoxedStrategy<Operation> {
     (number(), prop::option::of(number()), 0..6u8).prop_map(operation).boxed()
 }
 
-/// Few keys, so that other requests use them again.
+/// Generates idempotency keys from a small set, so that different requests reuse them.
 fn key() -> impl Strategy<Value = IdempotencyKey> {
     (0..3u8, 0..2u8, prop::option::of(number())).prop_map(|(id, fingerprint, ttl_ms)| {
         let client = [id % 2; 16];
@@ -309,7 +309,7 @@ fn key() -> impl Strategy<Value = IdempotencyKey> {
     })
 }
 
-/// Imports of any day and time, including bodies that no node produces.
+/// Generates imports with arbitrary days and times, some of which have malformed bodies.
 fn import() -> BoxedStrategy<Operation> {
     let body = prop_oneof![
         4 => prop::sample::select(vec![r#"{"id":"a"}"#, r#"{"id":"b"}"#, r#"{"id":"b"} "#])
@@ -328,7 +328,7 @@ fn import() -> BoxedStrategy<Operation> {
         .boxed()
 }
 
-/// Few ids and names, so that tokens collide, and scopes that do not exist.
+/// Generates token operations with colliding ids and names, and with undefined scopes.
 fn token() -> BoxedStrategy<Operation> {
     let id = || (0..3u8).prop_map(|byte| TokenId([byte; 8]));
     let texts = || prop::collection::vec(identifier(), 0..3);
@@ -420,16 +420,16 @@ fn group() -> BoxedStrategy<Group> {
     let below = prop_oneof![8 => Just(0u64), 1 => number()];
     let inside = (session, number(), below, prop::collection::vec(command(), 0..6));
     prop_oneof![1 => opening.boxed(), 2 => outside.boxed(), 6 => inside.boxed()]
-        .prop_map(|(session, sequence, answered_below, commands)| Group {
+        .prop_map(|(session, sequence, acked_below, commands)| Group {
             session,
-            sequence,
+            acked_below,
             acked_below: answered_below,
             commands: Arc::new(commands),
         })
         .boxed()
 }
 
-/// Batches whose times mostly advance a little, so that most of them are applied.
+/// Generates batches whose timestamps usually increase by a small step, so that most batches are applied.
 fn batches() -> impl Strategy<Value = Vec<Batch>> {
     let step = prop_oneof![
         8 => 0..3i128,
@@ -449,7 +449,7 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
                 Batch { at_ms, random: [1; RANDOM_BYTES], groups }
             })
             .collect();
-        // The last possible time: only the same time can follow.
+        // Batches with the maximum timestamp come last, because time cannot advance after them.
         for group in end.into_iter().flatten() {
             batches.push(Batch { at_ms: u64::MAX, random: [2; RANDOM_BYTES], groups: vec![group] });
         }
@@ -458,17 +458,16 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(48) })]
+    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..seeded::config() })]
 
-    /// In memory, also if the machine is loaded again before every batch, or every group has its own batch.
+    /// The result must not change if the machine is reloaded before every batch, or if every group has its own batch.
     #[test]
-    fn hostile_batches_come_to_the_same_everywhere(batches in batches()) {
+    fn arbitrary_batches_are_applied_deterministically(batches in batches()) {
         assert_deterministic(&batches);
     }
 
-    /// Corrupt or random bytes that still decode to a list of batches.
     #[test]
-    fn whatever_decodes_comes_to_the_same_everywhere(
+    fn corrupt_batches_that_still_decode_are_applied_deterministically(
         batches in batches(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
@@ -485,24 +484,24 @@ proptest! {
 
 // --- on disk ----------------------------------------------------------------------------------
 
-/// What happens to a node between two batches.
+/// An event that affects a node between two batches.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Nothing,
-    /// Stopped and started.
+    /// The node stops cleanly and starts again.
     Restart,
-    /// Its state is saved to disk, and it continues.
-    Keep,
-    /// Killed: the log entries after the saved state are applied again.
+    /// The node builds a snapshot and keeps running.
+    Snapshot,
+    /// The node crashes, and replays the log entries that follow its last snapshot.
     Kill,
-    /// Another node replaces it, with nothing but its snapshot.
+    /// A new node replaces this one by installing its snapshot.
     Replace,
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
         12 => Just(Event::Nothing),
-        2 => Just(Event::Keep),
+        2 => Just(Event::Snapshot),
         1 => Just(Event::Restart),
         1 => Just(Event::Kill),
         1 => Just(Event::Replace),
@@ -510,7 +509,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(event, 24)
 }
 
-/// A node's state machine on its disk.
+/// A state machine whose state is stored on disk.
 struct Node {
     machine: Machine,
     store: StateStore,
@@ -529,7 +528,7 @@ impl Node {
         outcomes
     }
 
-    /// The index of the first batch that is not in the state.
+    /// Returns the index of the first batch that has not been applied.
     fn next_index(&self) -> u64 {
         self.store.position().index.map_or(0, |index| index + 1)
     }
@@ -545,22 +544,24 @@ impl Node {
         snapshots.build(|path| self.store.checkpoint(path).map(|_| Vec::new())).unwrap();
     }
 
-    /// A node with the newest snapshot and nothing else.
+    /// Creates an empty node, and installs the newest snapshot if there is one.
     fn from_snapshot(snapshots: &Snapshots) -> Self {
         let node = Self::open(TempDir::new().unwrap());
-        if let Some(kept) = snapshots.newest() {
-            node.store.install(kept.path()).unwrap();
+        if let Some(snapshot) = snapshots.newest() {
+            node.store.install(snapshot.path()).unwrap();
         }
         Self { machine: Machine::load(&node.store).unwrap(), ..node }
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(8) })]
+    #![proptest_config(ProptestConfig { cases: 8, failure_persistence: None, ..seeded::config() })]
 
-    /// The state on disk equals the state in memory, through restarts, crashes and snapshots.
     #[test]
-    fn a_node_on_disk_comes_to_what_one_in_memory_does(batches in batches(), events in events()) {
+    fn state_on_disk_matches_memory_across_restarts_crashes_and_snapshots(
+        batches in batches(),
+        events in events(),
+    ) {
         let (expected, rows) = assert_deterministic(&batches);
         let dir = TempDir::new().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
@@ -569,19 +570,19 @@ proptest! {
             let outcomes = node.apply(index, batch);
             node = match event {
                 Event::Nothing => node,
-                Event::Keep => {
+                Event::Snapshot => {
                     node.build_snapshot(&snapshots);
                     node
                 }
                 Event::Restart => node.restarted(),
                 Event::Kill => {
-                    let mut after = Node::from_snapshot(&snapshots);
-                    for again in after.next_index()..=index {
-                        let position = usize::try_from(again).unwrap();
-                        let replayed = after.apply(again, &batches[position]);
-                        prop_assert!(again < index || replayed == outcomes, "a different outcome");
+                    let mut recovered = Node::from_snapshot(&snapshots);
+                    for replay_index in recovered.next_index()..=index {
+                        let position = usize::try_from(replay_index).unwrap();
+                        let replayed = recovered.apply(replay_index, &batches[position]);
+                        prop_assert!(replay_index < index || replayed == outcomes, "a different outcome");
                     }
-                    after
+                    recovered
                 }
                 Event::Replace => {
                     node.build_snapshot(&snapshots);

@@ -1,5 +1,5 @@
-//! The first inputs of the corpus, as values. After a change of the encoding or of a message, write them again: `cargo
-//! nextest run --release write_seeds --run-ignored all`.
+//! Generates the seed inputs of the fuzz corpus. After changing the encoding or a message, regenerate them with
+//! `cargo nextest run --release write_seeds --run-ignored all`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -61,10 +61,10 @@ fn write_seeds() {
 }
 
 #[test]
-fn the_corpus_holds_the_seeds_as_they_are_now() {
+fn fuzz_corpus_contains_the_current_seeds() {
     for (target, name, bytes) in all_seeds() {
-        let kept = fs::read(corpus::directory(target).join(name)).ok();
-        assert_eq!(kept.as_ref(), Some(&bytes), "{target}/{name}: see the top of seeds.rs");
+        let stored = fs::read(corpus::directory(target).join(name)).ok();
+        assert_eq!(stored.as_ref(), Some(&bytes), "{target}/{name}: see the top of seeds.rs");
     }
 }
 
@@ -74,7 +74,7 @@ fn is_accepted(target: &str, bytes: &[u8]) -> bool {
 }
 
 #[test]
-fn every_request_and_reply_with_content_has_a_valid_seed() {
+fn every_peer_message_with_a_payload_has_a_valid_fuzz_seed() {
     let seeds = all_seeds();
     let services = [
         calls::DECODERS,
@@ -92,7 +92,7 @@ fn every_request_and_reply_with_content_has_a_valid_seed() {
     }
 }
 
-/// The samples of all releases. See `tests/data/formats/README.md`.
+/// The directory that contains each release's format samples. See `tests/data/formats/README.md`.
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
 /// Each line contains a seed's target, its name, and its bytes in hexadecimal.
 const SAMPLES: &str = "messages.txt";
@@ -110,11 +110,11 @@ fn write_samples() {
 }
 
 #[test]
-fn the_messages_and_stored_values_of_a_release_are_decoded() {
+fn messages_and_stored_values_of_every_release_can_be_decoded() {
     let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(SAMPLES));
     let text: String =
         paths.filter(|path| path.exists()).map(|path| fs::read_to_string(path).unwrap()).collect();
-    assert!(!text.is_empty(), "a release has samples");
+    assert!(!text.is_empty(), "no samples were found");
     for line in text.lines() {
         let words: Vec<_> = line.split(' ').collect();
         assert!(is_accepted(words[0], &hex::decode(words[2]).unwrap()), "{line}");
@@ -122,7 +122,7 @@ fn the_messages_and_stored_values_of_a_release_are_decoded() {
 }
 
 #[test]
-fn the_corpus_stays_small() {
+fn fuzz_corpus_does_not_exceed_200_kib() {
     let targets = TARGETS.into_iter().map(|(target, _)| target);
     let inputs = targets.flat_map(corpus::read_inputs);
     let bytes: usize = inputs.map(|(_, input)| input.len()).sum();
@@ -133,12 +133,12 @@ fn all_seeds() -> Vec<Seed> {
     [texts(), messages(), values(), manifests(), cursors(), archives()].concat()
 }
 
-/// The body of a change that sets every term. The plan and the override are for the limit `tokens`.
+/// A request body that sets all of a customer's terms. The plan and the override apply to the limit `tokens`.
 const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan":{"plan":null,"time":3000},
 "overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
 "billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;
 
-/// Texts that are computed. All others exist only as files in `fuzz/corpus`.
+/// Returns the generated text seeds. The handwritten ones exist only as files in `fuzz/corpus`.
 fn texts() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = Vec::new();
     let limiters = Namespace::new("script-RateLimiter");
@@ -250,8 +250,8 @@ fn messages() -> Vec<Seed> {
     };
     add("hello", 0, encoded(&Identity::new("black-box", 2, None).build_hello(1)));
     add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::HelloRejection>(None)));
-    let refusal = tallykeep_peer::HelloRejection::from("this is node 1".to_owned());
-    add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(refusal)));
+    let rejection = tallykeep_peer::HelloRejection::from("this is node 1".to_owned());
+    add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(rejection)));
     let append = wire::AppendRequest {
         vote: vote(),
         previous: Some(log_id(6)),
@@ -270,7 +270,7 @@ fn messages() -> Vec<Seed> {
     add("vote", calls::VOTE.kind(), encoded(&vote_request));
     let transfer = wire::TransferRequest { vote: vote(), successor: 2, last: Some(log_id(9)) };
     add("transfer", calls::TRANSFER_LEADER.kind(), encoded(&transfer));
-    add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), encoded(&(vote(), files())));
+    add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), encoded(&(vote(), snapshot_manifest())));
     let chunk = ("000012.sst", 1_048_576u64, Bytes::from_static(b"a piece of a table"));
     add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), encoded(&chunk));
     add("snapshot-end", calls::SNAPSHOT_END.kind(), encoded(&vote()));
@@ -279,9 +279,9 @@ fn messages() -> Vec<Seed> {
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
     add("change", calls::CHANGE.kind(), encoded(&change));
     add("unknown-kind", 99, Vec::new());
-    // Its length field claims a name of 2^30 bytes.
+    // This chunk's length prefix declares a file name of 2^30 bytes.
     add("claims-a-gigabyte", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 64, 1]);
-    // It claims 32 MiB, which would fit in a frame, but this frame is shorter.
+    // This length prefix declares 32 MiB, which is within the frame limit but exceeds the actual payload.
     add("claims-a-frame", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 2, 1]);
 
     let reply = |kind: u8| kind | REPLY;
@@ -346,8 +346,8 @@ fn messages() -> Vec<Seed> {
     add("rejoin", reply(calls::REJOIN.kind()), encoded(&Some((3u64, 9u64, Some(0xa5u128)))));
     let decided = Ok::<_, SubmitError>(GroupOutcome::Done(outcomes()));
     add("decided", reply(FORWARD.kind()), encoded(&decided));
-    let refused = Err::<GroupOutcome, _>(SubmitError::NotLeader);
-    add("refused", reply(FORWARD.kind()), encoded(&refused));
+    let rejected = Err::<GroupOutcome, _>(SubmitError::NotLeader);
+    add("refused", reply(FORWARD.kind()), encoded(&rejected));
     add("pre-vote", calls::PRE_VOTE.kind(), encoded(&vote_request));
     add("pre-voted", reply(calls::PRE_VOTE.kind()), encoded(&voted));
     add("leader-gone", reply(calls::LEADER_GONE.kind()), status);
@@ -365,7 +365,7 @@ fn messages() -> Vec<Seed> {
     seeds
 }
 
-fn files() -> Manifest {
+fn snapshot_manifest() -> Manifest {
     let file = |name: &str, bytes| FileEntry { name: name.to_owned(), bytes, crc32c: 42 };
     let meta = wire::SnapshotMeta { last: Some(log_id(9)), membership: Some(stored_membership()) };
     let files = vec![file("000012.sst", 300_000), file("CURRENT", 16), file("MANIFEST-000005", 99)];
@@ -374,12 +374,12 @@ fn files() -> Manifest {
 
 fn manifests() -> Vec<Seed> {
     let other = |change: fn(&mut Manifest)| {
-        let mut manifest = files();
+        let mut manifest = snapshot_manifest();
         change(&mut manifest);
         encoded(&manifest)
     };
     vec![
-        ("manifest", "plain", encoded(&files())),
+        ("manifest", "plain", encoded(&snapshot_manifest())),
         ("manifest", "empty", other(|list| list.files.clear())),
         ("manifest", "large", other(|list| list.files.iter_mut().for_each(|f| f.bytes = u64::MAX))),
         ("manifest", "twice", other(|list| list.files.push(list.files[2].clone()))),
@@ -416,19 +416,19 @@ fn archives() -> Vec<Seed> {
         backup::write(contents, |_| Ok(bodies.next().unwrap()), &mut bytes).unwrap();
         bytes
     };
-    let whole = archive(&contents);
-    let mut flipped = whole.clone();
-    flipped[whole.len() / 2] ^= 1;
+    let intact = archive(&contents);
+    let mut flipped = intact.clone();
+    flipped[intact.len() / 2] ^= 1;
     let later = backup::BackupManifest { format: backup::FORMAT + 1, ..contents.clone() };
-    let mut elsewhere = whole.clone();
-    let name = whole.windows(7).position(|window| window == b"CURRENT").unwrap();
-    elsewhere[name..name + 7].copy_from_slice(b"../../x");
+    let mut path_traversal = intact.clone();
+    let name = intact.windows(7).position(|window| window == b"CURRENT").unwrap();
+    path_traversal[name..name + 7].copy_from_slice(b"../../x");
     vec![
-        ("archive", "cut", whole[..whole.len() - 1].to_vec()),
+        ("archive", "cut", intact[..intact.len() - 1].to_vec()),
         ("archive", "flipped", flipped),
         ("archive", "later", archive(&later)),
-        ("archive", "elsewhere", elsewhere),
-        ("archive", "whole", whole),
+        ("archive", "elsewhere", path_traversal),
+        ("archive", "whole", intact),
     ]
 }
 
@@ -482,20 +482,21 @@ fn outcomes() -> Vec<Outcome> {
 
 fn values() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = Vec::new();
-    let mut add = |name, sort: u8, value: Vec<u8>| {
-        seeds.push(("stored_value", name, [&[sort][..], &value].concat()));
+    let mut add = |name, kind: u8, value: Vec<u8>| {
+        seeds.push(("stored_value", name, [&[kind][..], &value].concat()));
     };
     let window = Window { count: 3, start_ms: 1_000, ends_ms: 61_000, ..Window::default() };
     let counter = Counter::FixedWindow(window);
     let until_ms = BTreeMap::from([(61_000, 2)]);
     let jobs = Counter::Concurrency(Concurrency { first: 1, until_ms });
-    let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
-    let tallies = tallies.map(|(limit, counter)| LimitCounter {
+    let counters =
+        [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
+    let counters = counters.map(|(limit, counter)| LimitCounter {
         limit: limit.parse().expect("a limit"),
         is_guide: false,
         counter,
     });
-    let counters = Counters(tallies.into());
+    let counters = Counters(counters.into());
     add("cell", 0, encoded(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
     let limiter = LimiterSize { cells: 2, bytes: 150 };
@@ -523,7 +524,7 @@ fn values() -> Vec<Seed> {
     let terms = [Some("t"), None, Some("é"), None, None, None];
     add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
     add("short-entry", 4, vec![0; 10]);
-    let store = sessions();
+    let store = store_with_session();
     let registers = store.get(Table::Register, keys::MACHINE).unwrap().expect("registers");
     add("registers", 5, registers);
     for (name, entry) in ["blank", "batch", "membership"].into_iter().zip(entries()) {
@@ -548,8 +549,8 @@ fn values() -> Vec<Seed> {
     add("vote", 7, encoded(&vote()));
     add("applied", 8, encoded(&log_id(9)));
     add("stored-membership", 9, encoded(&stored_membership()));
-    add("snapshot-meta", 10, files().meta);
-    let kept = KeyRecord {
+    add("snapshot-meta", 10, snapshot_manifest().meta);
+    let stored = KeyRecord {
         fingerprint: [2; 16],
         client: [3; 16],
         expires_ms: 61_000,
@@ -560,7 +561,7 @@ fn values() -> Vec<Seed> {
             (2, Outcome::Reset { existed: true }),
         ]),
     };
-    add("kept", 11, encoded(&kept));
+    add("kept", 11, encoded(&stored));
     let keys = KeyTotals { alarms: 3, from_ms: 1_000, ..KeyTotals::default() };
     add("keys", 12, encoded(&keys));
     add("account", 19, encoded(&Account::default()));
@@ -583,12 +584,12 @@ fn values() -> Vec<Seed> {
     seeds
 }
 
-/// Encodes a value as version 1, which all kinds have so far.
+/// Encodes a value with format version 1, which is the only version so far.
 fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
     codec::encode_versioned(1, value)
 }
 
-fn sessions() -> Memory {
+fn store_with_session() -> Memory {
     let mut store = Memory::default();
     let mut machine = Machine::load(&store).unwrap();
     let (_, effects) = machine.apply(&store, &plain_batch()).unwrap();
@@ -613,7 +614,7 @@ fn reset() -> Operation {
     })
 }
 
-/// A metered policy, with a plan, terms, a grant, a check that draws on it, a refund and a partial revocation.
+/// Returns operations that create a metered policy, a plan, terms and a grant, and then spend, refund and revoke credits.
 fn subscription() -> Vec<Operation> {
     let Check { object, identifier, .. } = check(1, 1);
     let (namespace, type_, author) = (object.namespace, "wix".to_owned(), Some("shop".to_owned()));

@@ -1,4 +1,4 @@
-//! `tallykeep config`: shows what a configuration means, or what is wrong with it, without a node.
+//! Tests `tallykeep config`, which validates a configuration and prints the effective settings without starting a node.
 
 use std::fs;
 use std::path::Path;
@@ -22,23 +22,27 @@ fn tallykeep(arguments: &[&str], variables: Variables) -> Output {
     command.args(arguments).envs(variables.iter().copied()).output().expect("the program starts")
 }
 
-fn check(path: &Path, more: &[&str]) -> Output {
-    check_with(path, more, &[])
+fn check(path: &Path, options: &[&str]) -> Output {
+    check_with(path, options, &[])
 }
 
-fn check_with(path: &Path, more: &[&str], variables: Variables) -> Output {
-    tallykeep(&[&["config", "check", path.to_str().unwrap()], more].concat(), variables)
+fn check_with(path: &Path, options: &[&str], variables: Variables) -> Output {
+    tallykeep(&[&["config", "check", path.to_str().unwrap()], options].concat(), variables)
 }
 
-/// The settings in force, and the log.
-fn in_force(path: &Path, more: &[&str], variables: Variables) -> (serde_json::Value, String) {
-    let output = check_with(path, &[&["--json"], more].concat(), variables);
+/// Runs `config check`, which must succeed, and returns the effective settings and stderr.
+fn read_effective_settings(
+    path: &Path,
+    options: &[&str],
+    variables: Variables,
+) -> (serde_json::Value, String) {
+    let output = check_with(path, &[&["--json"], options].concat(), variables);
     let log = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(0), "{log}");
     (serde_json::from_slice(&output.stdout).unwrap(), log)
 }
 
-/// The error for an invalid file. Nothing may be printed on standard output.
+/// Writes an invalid configuration, asserts that `config check` fails with empty stdout, and returns stderr.
 fn config_error(path: &Path, text: &str) -> String {
     fs::write(path, text).unwrap();
     let output = check(path, &[]);
@@ -48,9 +52,9 @@ fn config_error(path: &Path, text: &str) -> String {
 }
 
 #[test]
-fn what_is_in_force_is_printed_as_a_file_that_means_the_same() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+fn config_check_prints_effective_settings_as_an_equivalent_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
     fs::write(&path, FILE).unwrap();
     let output = check(&path, &[]);
     assert_eq!(output.status.code(), Some(0));
@@ -58,23 +62,26 @@ fn what_is_in_force_is_printed_as_a_file_that_means_the_same() {
     for line in
         ["cluster = \"test\"", "disk_reserve_bytes = 1073741824", "[raft]", "election_max_ms = 450"]
     {
-        assert!(text.lines().any(|told| told == line), "no {line} in\n{text}");
+        assert!(text.lines().any(|printed| printed == line), "no {line} in\n{text}");
     }
-    let again = folder.path().join("again.toml");
-    fs::write(&again, &text).unwrap();
-    assert_eq!(in_force(&path, &[], &[]).0, in_force(&again, &[], &[]).0);
+    let printed_path = directory.path().join("again.toml");
+    fs::write(&printed_path, &text).unwrap();
+    assert_eq!(
+        read_effective_settings(&path, &[], &[]).0,
+        read_effective_settings(&printed_path, &[], &[]).0
+    );
 
-    let (json, _) = in_force(&path, &["--data", "/elsewhere"], &[]);
+    let (json, _) = read_effective_settings(&path, &["--data", "/elsewhere"], &[]);
     assert_eq!(json["data"], "/elsewhere");
     assert_eq!(json["nodes"][0]["peer"], "127.0.0.1:7101");
-    assert!(!folder.path().join("data").exists(), "no data is touched");
+    assert!(!directory.path().join("data").exists(), "the data directory was created");
 }
 
 #[test]
 fn invalid_settings_are_reported_with_their_location() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
-    for (text, told) in [
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
+    for (text, expected) in [
         (FILE.replace("id = 1\ndata", "id = \"one\"\ndata"), "line 2"),
         (FILE.replace("data =", "dat ="), "line 3"),
         (format!("retention = \"1ms\"\n{FILE}"), "retention must be from"),
@@ -82,8 +89,8 @@ fn invalid_settings_are_reported_with_their_location() {
         (format!("http_listen = \"0.0.0.0:7001\"\n{FILE}"), "0.0.0.0:7001"),
         (format!("{FILE}\n[tls.clients]\ncertificate = \"none.crt\"\nkey = \"none.key\""), "none."),
     ] {
-        let said = config_error(&path, &text);
-        assert!(said.contains(told) && said.contains("node.toml"), "{text}\n{said}");
+        let stderr = config_error(&path, &text);
+        assert!(stderr.contains(expected) && stderr.contains("node.toml"), "{text}\n{stderr}");
     }
     fs::write(&path, format!("http_listen = \"0.0.0.0:7001\"\n{FILE}")).unwrap();
     assert_eq!(check(&path, &["--insecure"]).status.code(), Some(0));
@@ -94,8 +101,8 @@ fn invalid_settings_are_reported_with_their_location() {
 
 #[test]
 fn the_environment_overrides_the_file_and_options_override_both() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
     fs::write(&path, format!("{FILE}[raft]\nheartbeat_ms = 10\nelection_max_ms = 900\n")).unwrap();
     let nodes = r#"[{ id = 2, http = "[::1]:1", peer = "[::1]:2" }, { id = 3, http = "[::1]:3", peer = "[::1]:4" }]"#;
     let variables = [
@@ -106,38 +113,38 @@ fn the_environment_overrides_the_file_and_options_override_both() {
         ("TALLYKEEP__RAFT__HEARTBEAT_MS", "20"),
         ("TALLYKEEP__LEDGER__INTERVAL", "1m 30s"),
     ];
-    let (json, log) = in_force(&path, &[], &variables);
+    let (json, log) = read_effective_settings(&path, &[], &variables);
     assert_eq!(json["http_listen"], "[::1]:1");
     assert_eq!(json["cluster"], "007");
-    assert_eq!(json["data"], folder.path().join("there").to_str().unwrap());
+    assert_eq!(json["data"], directory.path().join("there").to_str().unwrap());
     assert_eq!(json["raft"]["heartbeat_ms"], 20);
     assert_eq!(json["raft"]["election_max_ms"], 900);
     assert_eq!(json["ledger"]["interval"], "90s");
     assert!(log.contains("data is set by TALLYKEEP__DATA") && !log.contains("there"), "{log}");
 
-    let (json, _) = in_force(&path, &["--id", "3", "--data", "here"], &variables);
+    let (json, _) = read_effective_settings(&path, &["--id", "3", "--data", "here"], &variables);
     assert_eq!(json["http_listen"], "[::1]:3");
     assert_eq!(json["data"], "here");
 }
 
 #[test]
-fn variables_of_commands_scripts_and_kubernetes_change_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+fn unrelated_environment_variables_do_not_change_settings() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
     fs::write(&path, FILE).unwrap();
     let names = "ENDPOINT TOKEN BIN DATA ID PORT PORT_7001_TCP SERVICE_HOST PEERS_SERVICE_PORT";
     let names: Vec<_> = names.split(' ').map(|name| format!("TALLYKEEP_{name}")).collect();
     let variables: Vec<_> = names.iter().map(|name| (name.as_str(), "2")).collect();
-    let (json, log) = in_force(&path, &["--data", "here"], &variables);
-    assert_eq!(json, in_force(&path, &["--data", "here"], &[]).0);
+    let (json, log) = read_effective_settings(&path, &["--data", "here"], &variables);
+    assert_eq!(json, read_effective_settings(&path, &["--data", "here"], &[]).0);
     assert!(log.contains("TALLYKEEP_ID is ignored; to set id, use TALLYKEEP__ID"), "{log}");
     assert_eq!(log.lines().count(), 1, "{log}");
 }
 
 #[test]
-fn an_error_names_its_variable_and_shows_no_secret() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+fn config_error_names_the_environment_variable_and_hides_secrets() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
     fs::write(&path, FILE).unwrap();
     let witness = r#"[{ url = "http://u:secret@w", key = "k", name = "w" }]"#;
     for (name, value, expected) in [
@@ -159,22 +166,22 @@ fn an_error_names_its_variable_and_shows_no_secret() {
     ] {
         let variable = format!("TALLYKEEP__{name}");
         let output = check_with(&path, &[], &[(&variable, value)]);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{variable}: {said}");
-        assert!(said.contains(&variable) && said.contains(expected), "{variable}: {said}");
-        assert!(!said.contains("secret"), "{said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{variable}: {stderr}");
+        assert!(stderr.contains(&variable) && stderr.contains(expected), "{variable}: {stderr}");
+        assert!(!stderr.contains("secret"), "{stderr}");
     }
-    // An error in the file keeps its line.
+    // An error in the file still reports its line number when a variable overrides a setting.
     fs::write(&path, format!("{FILE}[raft]\nhearbeat_ms = 10\n")).unwrap();
     let output = check_with(&path, &[], &[("TALLYKEEP__RAFT__HEARTBEAT_MS", "20")]);
     assert!(String::from_utf8(output.stderr).unwrap().contains("line 10"));
 }
 
 #[test]
-fn all_commands_with_a_configuration_see_the_same_settings() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
-    // Without the variable this is an error too, so that no node starts if a command ignores it.
+fn every_command_that_reads_the_configuration_applies_overrides() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
+    // The file is invalid on its own, so no node starts even if a command ignores the overrides.
     fs::write(&path, FILE.replace("cluster = \"test\"", "")).unwrap();
     for command in
         ["serve --config", "recover --config", "restore none.tar --drill --config", "config check"]
@@ -182,16 +189,16 @@ fn all_commands_with_a_configuration_see_the_same_settings() {
         let arguments = command.split(' ').chain([path.to_str().unwrap(), "--id", "9"]);
         let variables = [("TALLYKEEP__CLUSTER", "test")];
         let output = tallykeep(&arguments.collect::<Vec<_>>(), &variables);
-        let said = String::from_utf8(output.stderr).unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(
-            said.contains("TALLYKEEP__CLUSTER, --id: id 9 is not listed in [[nodes]]"),
-            "{said}"
+            stderr.contains("TALLYKEEP__CLUSTER, --id: id 9 is not listed in [[nodes]]"),
+            "{stderr}"
         );
     }
 }
 
 #[test]
-fn the_reference_is_the_page() {
+fn settings_page_matches_the_output_of_config_settings() {
     let output = tallykeep(&["config", "settings"], &[]);
     assert_eq!(output.status.code(), Some(0));
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
@@ -199,16 +206,15 @@ fn the_reference_is_the_page() {
     assert!(fs::read_to_string(page).unwrap().contains(&reference));
 }
 
-/// The example configurations in `cluster/`.
 #[test]
-fn every_example_is_good() {
+fn example_configurations_are_valid() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster");
     for path in ["node1", "node2", "node3", "debian/node"] {
-        in_force(&root.join(format!("{path}.toml")), &[], &[]);
+        read_effective_settings(&root.join(format!("{path}.toml")), &[], &[]);
     }
     let compose = fs::read_to_string(root.join("docker/compose.yaml")).unwrap();
     for id in ["1", "2", "3"] {
         assert!(compose.contains(&format!("TALLYKEEP__ID: \"{id}\"")));
-        in_force(&root.join("docker/node.toml"), &[], &[("TALLYKEEP__ID", id)]);
+        read_effective_settings(&root.join("docker/node.toml"), &[], &[("TALLYKEEP__ID", id)]);
     }
 }

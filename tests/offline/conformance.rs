@@ -1,4 +1,4 @@
-//! openraft's storage suite over our log and state machine, on the real RocksDB.
+//! Runs openraft's storage test suite against our log and state machine, backed by RocksDB.
 
 use std::sync::Arc;
 
@@ -35,6 +35,6 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_storage_suite_passes() {
+async fn storage_passes_the_openraft_conformance_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! The manual in `docs/`: its links work both in the repository and in the built book, and the files that it names exist.
+//! Tests that the manual's links work both in the repository and in mdBook's output, and that the files it mentions exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,21 +9,22 @@ use regex_lite::Regex;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// All files of the repository, relative to its root, without what builds and tests leave there.
-fn files() -> Vec<PathBuf> {
+/// Returns the paths of the repository's files relative to its root, excluding generated files.
+fn list_files() -> Vec<PathBuf> {
     const GENERATED: [&str; 6] = ["target", "node_modules", "dist", "build", "data", "corpus"];
-    let (mut files, mut folders) = (Vec::new(), vec![PathBuf::new(), PathBuf::from(".ci")]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(Path::new(ROOT).join(&folder)).unwrap() {
+    let (mut files, mut directories) = (Vec::new(), vec![PathBuf::new(), PathBuf::from(".ci")]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(Path::new(ROOT).join(&directory)).unwrap() {
             let entry = entry.unwrap();
             let name = entry.file_name().into_string().unwrap();
             if entry.file_type().unwrap().is_file() {
-                files.push(folder.join(name));
+                files.push(directory.join(name));
             } else if entry.path().is_dir()
                 && !name.starts_with('.')
-                && !GENERATED.contains(&&*name)
+                && (!GENERATED.contains(&&*name)
+                    || directory.join(&name) == Path::new("tests/data"))
             {
-                folders.push(folder.join(name));
+                directories.push(directory.join(name));
             }
         }
     }
@@ -41,7 +42,7 @@ fn read(file: &Path) -> String {
 #[derive(Default)]
 struct Page {
     anchors: BTreeSet<String>,
-    /// Links and images within the repository: the file, relative to the root, and the anchor or "".
+    /// The targets of local links and images. Each has a path relative to the root, and an anchor that may be empty.
     links: Vec<(PathBuf, String)>,
     code_spans: Vec<String>,
 }
@@ -71,7 +72,7 @@ impl Page {
     }
 }
 
-/// As GitHub and mdBook derive it.
+/// Converts a heading to its anchor in the same way as GitHub and mdBook.
 fn anchor(heading: &str) -> String {
     let kept = heading.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
     kept.to_lowercase().replace(' ', "-")
@@ -90,18 +91,18 @@ fn resolve(page: &Path, link: &str) -> PathBuf {
     target
 }
 
-/// Whether there is such a file or directory, with such a heading.
+/// Returns whether `target` exists and, unless `anchor` is empty, contains a heading with that anchor.
 fn exists(target: &Path, anchor: &str) -> bool {
     Path::new(ROOT).join(target).exists()
         && (anchor.is_empty() || Page::read(target).anchors.contains(anchor))
 }
 
 fn pages() -> impl Iterator<Item = PathBuf> {
-    files().into_iter().filter(|file| has_extension(file, &["md"]))
+    list_files().into_iter().filter(|file| has_extension(file, &["md"]))
 }
 
 #[test]
-fn every_link_has_its_target() {
+fn markdown_links_point_to_existing_files_and_headings() {
     let mut broken = Vec::new();
     for file in pages() {
         for (target, anchor) in Page::read(&file).links {
@@ -110,8 +111,9 @@ fn every_link_has_its_target() {
             if !exists(&target, &anchor) {
                 broken.push(format!("{file_name}: there is no {target_name}#{anchor}"));
             } else if file.starts_with("docs") && !is_in_book {
-                broken
-                    .push(format!("{file_name}: the book cannot link to `{target_name}`; name it"));
+                broken.push(format!(
+                    "{file_name}: the book cannot link to `{target_name}`; use a code span"
+                ));
             }
         }
     }
@@ -119,28 +121,28 @@ fn every_link_has_its_target() {
 }
 
 #[test]
-fn every_page_is_in_the_summary() {
+fn table_of_contents_lists_every_manual_page() {
     let summary = Path::new("docs/SUMMARY.md");
     let listed: BTreeSet<_> = Page::read(summary).links.into_iter().map(|link| link.0).collect();
-    let there = pages().filter(|page| page.starts_with("docs") && page != summary).collect();
-    let differing: Vec<_> = listed.symmetric_difference(&there).collect();
+    let existing = pages().filter(|page| page.starts_with("docs") && page != summary).collect();
+    let differing: Vec<_> = listed.symmetric_difference(&existing).collect();
     assert!(!listed.is_empty() && differing.is_empty(), "{differing:?}");
 }
 
-/// A page may shorten a path from the left, as in `storage/log/mod.rs`.
+/// A page may omit the leading directories of a path, as in `storage/log/mod.rs`.
 #[test]
-fn source_files_that_the_manual_names_exist() {
+fn source_files_mentioned_in_the_manual_exist() {
     let path =
         r"^((src|tests|scripts|tools|clients|examples|\.ci)/[\w./+-]*|[\w./-]+\.(rs|sh))($|[ :])";
-    let (path, files) = (Regex::new(path).unwrap(), files());
+    let (path, files) = (Regex::new(path).unwrap(), list_files());
     let mut missing = Vec::new();
-    // The comparison cites the sources of other projects.
+    // Skip `comparison.md`, which cites source files of other projects.
     for page in pages().filter(|page| page.starts_with("docs") && !page.ends_with("comparison.md"))
     {
         for span in Page::read(&page).code_spans {
-            let Some(named) = path.captures(&span) else { continue };
-            if !files.iter().any(|file| file.ancestors().any(|part| part.ends_with(&named[1]))) {
-                missing.push(format!("{}: {}", page.display(), &named[1]));
+            let Some(mention) = path.captures(&span) else { continue };
+            if !files.iter().any(|file| file.ancestors().any(|part| part.ends_with(&mention[1]))) {
+                missing.push(format!("{}: {}", page.display(), &mention[1]));
             }
         }
     }
@@ -148,17 +150,19 @@ fn source_files_that_the_manual_names_exist() {
 }
 
 #[test]
-fn pages_that_comments_and_messages_name_exist() {
+fn manual_pages_mentioned_in_source_files_exist() {
     let reference = Regex::new(r"[^/\w](docs/[\w/-]+\.md)(?:#([\w-]+))?").unwrap();
     let sources = ["rs", "py", "js", "ts", "sh", "toml", "yml", "yaml", "json"];
     let mut missing = Vec::new();
-    for file in files().into_iter().filter(|file| has_extension(file, &sources)) {
+    for file in list_files().into_iter().filter(|file| has_extension(file, &sources)) {
         let text = read(&file);
         for line in text.lines().filter(|line| line.contains("docs/")) {
-            for named in reference.captures_iter(line) {
-                if !exists(Path::new(&named[1]), named.get(2).map_or("", |anchor| anchor.as_str()))
-                {
-                    missing.push(format!("{}: {}", file.display(), &named[0]));
+            for mention in reference.captures_iter(line) {
+                if !exists(
+                    Path::new(&mention[1]),
+                    mention.get(2).map_or("", |anchor| anchor.as_str()),
+                ) {
+                    missing.push(format!("{}: {}", file.display(), &mention[0]));
                 }
             }
         }

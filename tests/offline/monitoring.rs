@@ -1,5 +1,5 @@
-//! The dashboard and the alert rules of `cluster/`: they use metrics that exist, and every alert has its heading in the
-//! operators' guide. promtool tests the rules themselves (`scripts/suite.sh monitoring`).
+//! Tests that the dashboard and the alert rules in `cluster/` use existing metrics, and that every alert has a runbook.
+//! promtool tests the rules themselves (`scripts/suite.sh monitoring`).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// The metrics of docs/reference/metrics.md, which a test of `src/runtime/metrics` compares with the code.
+/// Returns the metrics in docs/reference/metrics.md, which a test of `src/runtime/metrics` compares with the code.
 fn documented_metrics() -> BTreeSet<String> {
     let page = read("docs/reference/metrics.md");
     let words = page.split('`').skip(1).step_by(2);
@@ -21,8 +21,8 @@ fn documented_metrics() -> BTreeSet<String> {
     names.filter(is_metric).map(str::to_owned).collect()
 }
 
-/// The metrics in a text, without the suffixes that a histogram adds.
-fn named(text: &str) -> BTreeSet<String> {
+/// Returns the metric names in `text`, without the suffixes that a histogram adds.
+fn extract_metrics(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let metrics = words
         .filter(|word| word.starts_with("tallykeep_") || word.starts_with("process_"))
@@ -34,18 +34,18 @@ fn named(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_is_asked_for_is_there() {
-    let told = documented_metrics();
-    assert!(told.len() > 40, "the page of metrics was not found");
+fn dashboard_and_alert_rules_use_only_documented_metrics() {
+    let documented = documented_metrics();
+    assert!(documented.len() > 40, "the page of metrics was not found");
     for file in [
         "cluster/grafana/tallykeep.json",
         "cluster/prometheus/rules.yml",
         "cluster/prometheus/rules_test.yml",
     ] {
-        let named = named(&read(file));
-        assert!(named.len() > 5, "{file}");
-        let wrong: Vec<_> = named.difference(&told).collect();
-        assert!(wrong.is_empty(), "{file} asks for what no node tells: {wrong:?}");
+        let used = extract_metrics(&read(file));
+        assert!(used.len() > 5, "{file}");
+        let unknown: Vec<_> = used.difference(&documented).collect();
+        assert!(unknown.is_empty(), "{file} uses undocumented metrics: {unknown:?}");
     }
 }
 
@@ -65,12 +65,15 @@ fn every_alert_is_tested_and_documented() {
     }
     for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {
         let is_finding = FindingKind::ALL.iter().any(|it| heading == format!("`{}`", it.code()));
-        assert!(is_finding || alerts.contains(&heading), "{heading} is no alert or finding");
+        assert!(
+            is_finding || alerts.contains(&heading),
+            "{heading} is neither an alert nor a finding"
+        );
     }
 }
 
 #[test]
-fn every_finding_is_tested_and_has_a_section() {
+fn every_health_finding_has_an_alert_test_and_a_runbook() {
     let tests = read("cluster/prometheus/rules_test.yml");
     let page = read("docs/operations/alerts.md").to_lowercase();
     for kind in FindingKind::ALL {
@@ -85,7 +88,7 @@ fn every_finding_is_tested_and_has_a_section() {
 }
 
 #[test]
-fn the_rules_name_only_existing_findings() {
+fn alert_rules_refer_only_to_existing_health_findings() {
     let rules = read("cluster/prometheus/rules.yml");
     let matcher = Regex::new(r#"finding[=!~]+"([^"]+)""#).unwrap();
     assert!(matcher.is_match(&rules), "the rules were not found");
@@ -97,13 +100,13 @@ fn the_rules_name_only_existing_findings() {
 }
 
 #[test]
-fn the_dashboard_is_json_whose_panels_ask_something() {
+fn dashboard_panels_have_unique_ids_and_at_least_one_query() {
     let text = read("cluster/grafana/tallykeep.json");
     let dashboard: serde_json::Value = serde_json::from_str(&text).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
     let mut ids = BTreeSet::new();
     for panel in panels {
-        assert!(ids.insert(panel["id"].as_u64().unwrap()), "two panels have one id");
+        assert!(ids.insert(panel["id"].as_u64().unwrap()), "two panels have the same id");
         if panel["type"] != "row" {
             let targets = panel["targets"].as_array().unwrap();
             assert!(!targets.is_empty(), "{}", panel["title"]);

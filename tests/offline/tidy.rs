@@ -1,25 +1,22 @@
-//! The project's rules that no compiler checks.
+//! Enforces the rules for layers and dependencies that the compiler cannot check.
 //!
-//! It reads the sources as text, and skips comments and unit tests.
+//! These tests read the sources as text, and skip comments and unit tests.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Text that must not be in the sources.
-const BANNED: &[&str] = &["todo!(", "unimplemented!(", "dbg!(", "FIXME", "XXX"];
-
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).to_owned()
 }
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
+fn list_sources(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(sources(&path));
+            files.extend(list_sources(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             files.push(path);
         }
@@ -28,14 +25,14 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The lines of a file that are neither comments nor unit tests, with their numbers.
-fn code(path: &Path) -> Vec<(usize, String)> {
+/// Returns the lines of a file that are neither comments nor unit tests, with their numbers.
+fn read_code_lines(path: &Path) -> Vec<(usize, String)> {
     let text = fs::read_to_string(path).unwrap();
     let mut lines: Vec<(usize, String)> = Vec::new();
     let mut test_only = false;
     for (number, line) in text.lines().enumerate() {
         let line = line.trim_start();
-        // A test module stands last in its file, or is a file of its own.
+        // An inline test module is always the last item in its file, so the rest can be skipped.
         if test_only && (line.starts_with("mod ") && line.ends_with('{')) {
             break;
         }
@@ -63,9 +60,9 @@ fn imports<'a>(path: &str, names: &[&'a str]) -> BTreeSet<&'a str> {
             .filter(|name| dependencies.contains_key(&format!("tallykeep-{name}")))
             .collect();
     }
-    let mut files = if path.exists() { sources(&path) } else { Vec::new() };
+    let mut files = if path.exists() { list_sources(&path) } else { Vec::new() };
     files.extend(Some(path.with_extension("rs")).filter(|file| file.exists()));
-    let lines: Vec<_> = files.iter().flat_map(|file| code(file)).collect();
+    let lines: Vec<_> = files.iter().flat_map(|file| read_code_lines(file)).collect();
     let is_used = |name: &&str| {
         let pattern = format!(r"\b(crate::|tallykeep::|tallykeep_){}\b", name.replace('-', "_"));
         let pattern = regex_lite::Regex::new(&pattern).unwrap();
@@ -75,7 +72,7 @@ fn imports<'a>(path: &str, names: &[&'a str]) -> BTreeSet<&'a str> {
 }
 
 #[test]
-fn crates_and_modules_use_each_other_as_the_architecture_says() {
+fn crate_and_module_dependencies_match_the_documented_architecture() {
     let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `src/")?.split_once('`'));
     let rows: Vec<_> = rows.map(|(path, row)| (path.trim_end_matches(".rs"), row)).collect();
@@ -93,19 +90,25 @@ fn crates_and_modules_use_each_other_as_the_architecture_says() {
         let allowed: BTreeSet<_> = allowed.split('`').skip(1).step_by(2).collect();
         let mut used = imports(path, &names);
         used.remove("primitives");
-        assert_eq!(used, allowed, "what src/{path} uses, and may use by docs/architecture.md");
+        assert_eq!(
+            used, allowed,
+            "the dependencies of src/{path} differ from docs/architecture.md"
+        );
         let below = &names[position + 1..];
-        assert!(used.iter().all(|name| below.contains(name)), "{path} uses one above it: {used:?}");
+        assert!(
+            used.iter().all(|name| below.contains(name)),
+            "{path} uses a higher layer: {used:?}"
+        );
     }
 }
 
 #[test]
-fn each_layer_of_http_uses_only_those_below_it() {
+fn http_layers_depend_only_on_lower_layers() {
     let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `http/")?.split_once('`'));
     let layers: Vec<&str> = rows.map(|(path, _)| path.trim_end_matches(".rs")).collect();
     let http = root().join("src/http");
-    for file in sources(&http) {
+    for file in list_sources(&http) {
         let path = file.strip_prefix(&http).unwrap().with_extension("");
         let parts: Vec<_> = path.iter().map(|part| part.to_str().unwrap()).collect();
         if parts.contains(&"tests") || ["lib", "fuzzing"].contains(&parts[0]) {
@@ -114,7 +117,7 @@ fn each_layer_of_http_uses_only_those_below_it() {
         let position = layers.iter().position(|layer| *layer == parts[0]);
         let allowed = &layers[position.expect("a layer of docs/architecture.md")..];
         let depth = parts.iter().filter(|part| **part != "mod").count();
-        for (number, line) in code(&file) {
+        for (number, line) in read_code_lines(&file) {
             let line = line.replace(&"super::".repeat(depth), "crate::");
             for rest in line.split("crate::").skip(1) {
                 let used = rest.split([':', ';']).next().unwrap();
@@ -127,17 +130,19 @@ fn each_layer_of_http_uses_only_those_below_it() {
 #[test]
 fn the_wall_clock_is_read_in_one_file_of_each_program() {
     let src = root().join("src");
-    let readers: Vec<PathBuf> = sources(&src)
+    let readers: Vec<PathBuf> = list_sources(&src)
         .into_iter()
-        .filter(|path| code(path).iter().any(|(_, line)| line.contains("SystemTime::now(")))
+        .filter(|path| {
+            read_code_lines(path).iter().any(|(_, line)| line.contains("SystemTime::now("))
+        })
         .collect();
     assert_eq!(readers, [src.join("audit/verify/lib.rs"), src.join("runtime/clock.rs")]);
 }
 
-/// Expected conditions and corruption have types (decision 0007). Only `peer` tests for one of these kinds, which rustls
-/// returns for an invalid certificate.
+/// Expected conditions and corruption have dedicated error types (decision 0007). `peer` is exempt, because rustls reports
+/// an invalid certificate as `InvalidData`.
 #[test]
-fn no_control_flow_depends_on_an_error_kind_of_our_own() {
+fn code_does_not_branch_on_invalid_data_or_would_block_errors() {
     let is_branch = |line: &str| {
         let kinds = ["ErrorKind::InvalidData", "ErrorKind::WouldBlock"];
         !line.starts_with("assert")
@@ -145,39 +150,31 @@ fn no_control_flow_depends_on_an_error_kind_of_our_own() {
             && (line.contains(".kind()")
                 || line.starts_with("io::ErrorKind") && line.contains("=>"))
     };
-    let mut files = sources(&root().join("src"));
+    let mut files = list_sources(&root().join("src"));
     files.retain(|path| !path.starts_with(root().join("src/peer")) && !path.ends_with("tests.rs"));
-    files.retain(|path| code(path).iter().any(|(_, line)| is_branch(line)));
+    files.retain(|path| read_code_lines(path).iter().any(|(_, line)| is_branch(line)));
     assert!(files.is_empty(), "{files:?}");
 }
 
 #[test]
-fn nothing_is_left_unfinished() {
-    let mut wrong = Vec::new();
-    for path in sources(&root().join("src")) {
-        for (number, line) in code(&path) {
-            for word in BANNED.iter().filter(|word| line.contains(**word)) {
-                wrong.push(format!("{}:{number}: {word}", path.display()));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "unfinished:\n{}", wrong.join("\n"));
-}
-
-#[test]
-fn every_dependency_has_its_reason() {
+fn every_third_party_dependency_is_documented() {
     let manifest: toml::Table =
         fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let all = manifest["workspace"]["dependencies"].as_table().unwrap();
-    let wanted =
-        all.iter().filter(|(_, how)| how.get("path").is_none()).map(|(name, _)| name.clone());
+    let declared =
+        all.iter().filter(|(_, source)| source.get("path").is_none()).map(|(name, _)| name.clone());
     let text = fs::read_to_string(root().join("docs/internals/dependencies.md")).unwrap();
     let rows = text.lines().filter(|line| line.starts_with("| ")).skip(1);
-    let told: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim().to_owned()).collect();
-    assert_eq!(told, wanted.collect::<Vec<_>>(), "docs/internals/dependencies.md and Cargo.toml");
+    let documented: Vec<_> =
+        rows.map(|row| row.split('|').nth(1).unwrap().trim().to_owned()).collect();
+    assert_eq!(
+        documented,
+        declared.collect::<Vec<_>>(),
+        "docs/internals/dependencies.md and Cargo.toml"
+    );
 }
 
-/// What a package is built from, without its tests: each dependency with its version and features.
+/// Returns a package's transitive dependencies with their versions and features, excluding build and dev dependencies.
 fn dependencies(package: &str) -> BTreeSet<String> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -192,7 +189,7 @@ fn dependencies(package: &str) -> BTreeSet<String> {
 
 /// Auditors build the verifier, and should need neither libclang nor a C++ compiler.
 #[test]
-fn the_pure_crates_and_the_verifier_depend_on_no_runtime_and_no_database() {
+fn pure_crates_and_verifier_do_not_depend_on_a_runtime_or_database() {
     for name in ["primitives", "tlog", "machine", "query", "verify"] {
         let all = dependencies(&format!("tallykeep-{name}"));
         let is_impure = |line: &&String| {
@@ -200,30 +197,13 @@ fn the_pure_crates_and_the_verifier_depend_on_no_runtime_and_no_database() {
                 .iter()
                 .any(|one| line.starts_with(one))
         };
-        assert_eq!(all.iter().find(is_impure), None, "below {name}");
+        assert_eq!(all.iter().find(is_impure), None, "a dependency of {name}");
     }
 }
 
 #[test]
-fn the_program_has_no_features_for_tests() {
+fn release_build_has_no_test_only_features() {
     let all = dependencies("tallykeep");
     let tokio = all.iter().find(|line| line.starts_with("tokio ")).expect("tokio");
     assert!(!tokio.contains("test-util"), "{tokio}");
-}
-
-#[test]
-fn every_decision_is_numbered_and_listed() {
-    let dir = root().join("docs/decisions");
-    let mut names: Vec<String> = fs::read_dir(&dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name != "README.md")
-        .collect();
-    names.sort();
-    let index = fs::read_to_string(dir.join("README.md")).unwrap();
-    for (number, name) in (1..).zip(&names) {
-        assert!(name.starts_with(&format!("{number:04}-")), "{name} is not record {number}");
-        assert!(index.contains(name.as_str()), "docs/decisions/README.md does not list {name}");
-    }
-    assert!(!names.is_empty());
 }

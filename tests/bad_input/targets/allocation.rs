@@ -1,15 +1,15 @@
 //! Counts a thread's allocations, so that a target can check how much memory a decoder needs for an
 //! input.
-#![allow(unsafe_code, reason = "an allocator is unsafe to write; this one hands all on")]
+#![allow(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// The system allocator, wrapped to count the memory that this thread has allocated.
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
     static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
@@ -24,10 +24,10 @@ pub struct Allowance {
     per_byte: usize,
 }
 
-/// For JSON bodies and other text: a short JSON field takes space in several lists.
+/// The allowance for JSON and other text. It is generous because even a short field is stored in several lists.
 pub const TEXT: Allowance = Allowance { fixed: 64 * 1024, per_byte: 96 };
-/// For values in tallykeep's own encoding. serde preallocates up to a megabyte for a list that
-/// claims to be long, and values have nested lists.
+/// The allowance for tallykeep's binary encoding. serde preallocates up to a megabyte for each list with a large length
+/// prefix, and lists can be nested.
 pub const VALUE: Allowance = Allowance { fixed: 5 * 1024 * 1024, per_byte: 300 };
 
 /// Runs `work`, and measures its peak memory use.
@@ -37,15 +37,19 @@ pub const VALUE: Allowance = Allowance { fixed: 5 * 1024 * 1024, per_byte: 300 }
 pub fn with_memory_limit<T>(input: &[u8], allowance: Allowance, work: impl FnOnce() -> T) -> T {
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);
-    let done = work();
-    let taken = usize::try_from(PEAK_BYTES.get() - before).unwrap_or(0);
-    let allowed = allowance.fixed + allowance.per_byte * input.len();
-    assert!(taken <= allowed, "{} bytes of input took {taken} of memory", input.len());
-    done
+    let result = work();
+    let peak_bytes = usize::try_from(PEAK_BYTES.get() - before).unwrap_or(0);
+    let allowed_bytes = allowance.fixed + allowance.per_byte * input.len();
+    assert!(
+        peak_bytes <= allowed_bytes,
+        "{} bytes of input allocated {peak_bytes} bytes",
+        input.len()
+    );
+    result
 }
 
 fn track_allocation(bytes: isize) {
-    // At the end of a thread, the counters may already be gone.
+    // While a thread exits, its thread-local counters may already have been destroyed.
     let _ = LIVE_BYTES.try_with(|live| {
         live.set(live.get() + bytes);
         let _ = PEAK_BYTES.try_with(|peak| peak.set(peak.get().max(live.get())));
@@ -56,11 +60,11 @@ fn size(bytes: usize) -> isize {
     isize::try_from(bytes).unwrap_or(isize::MAX)
 }
 
-// SAFETY: every call goes to the system's allocator as it came.
-unsafe impl GlobalAlloc for Counting {
+// SAFETY: every call is forwarded unchanged to the system allocator.
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         track_allocation(size(layout.size()));
-        // SAFETY: the caller's promises are those that the system's allocator asks for.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is all that `System` requires.
         unsafe { System.alloc(layout) }
     }
 

@@ -1,4 +1,4 @@
-//! A backup file, which may come from an untrusted source.
+//! Fuzzes the reader of backup files, which may come from an untrusted source.
 
 use std::io;
 
@@ -13,11 +13,11 @@ pub fn archive(input: &[u8]) -> Verdict {
     let read = with_memory_limit(input, VALUE, || {
         let reader = Reader::open(input)?;
         let contents = reader.manifest().clone();
-        reader.read_all(|_, offset, piece| {
+        reader.read_all(|_, offset, chunk| {
             if offset == 0 {
                 bodies.push(Vec::new());
             }
-            bodies.last_mut().expect("begun").extend_from_slice(piece);
+            bodies.last_mut().expect("a file starts at offset 0").extend_from_slice(chunk);
             Ok(())
         })?;
         Ok::<_, io::Error>(contents)
@@ -30,15 +30,15 @@ pub fn archive(input: &[u8]) -> Verdict {
             return Verdict::Rejected;
         }
     };
-    let mut again = Vec::new();
+    let mut rewritten = Vec::new();
     let mut bodies = bodies.iter();
-    // `read_all` passes on nothing for an empty file.
+    // `read_all` does not invoke its callback for an empty file, so `bodies` has no element for one.
     let open = |file: &File| {
         let body = if file.bytes > 0 { bodies.next().map(Vec::as_slice) } else { None };
         Ok(body.unwrap_or_default())
     };
-    write(&contents, open, &mut again).expect("it was read");
-    assert_eq!(again, input);
+    write(&contents, open, &mut rewritten).expect("an accepted backup can be written");
+    assert_eq!(rewritten, input);
     assert_eq!(contents.tar_size(), input.len() as u64);
     Verdict::Accepted
 }

@@ -1,4 +1,4 @@
-//! The JSON bodies of `/check`, `/refund`, `/reset`, `/log`, `/query`, `/count` and `/feed`, and of a policy, a plan and terms.
+//! Fuzzes the parsers of JSON request bodies.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use tallykeep_raft as raft;
 use super::allocation::{TEXT, with_memory_limit};
 use super::{Verdict, assert_client_error, cursors};
 
-/// The body of `/check`, which is also valid for `/reset`, or the body of a refund, a policy, a plan or terms.
+/// Parses the input as the body of a check, a reset, a refund, a policy, a plan and a change of terms.
 pub fn check(body: &[u8]) -> Verdict {
     if let Ok(refund) = with_memory_limit(body, TEXT, || api::parse_object::<Refund>(body)) {
         assert_eq!(api::parse_object(json!(refund).to_string().as_bytes()), Ok(refund));
@@ -47,7 +47,7 @@ pub fn check(body: &[u8]) -> Verdict {
         assert_eq!(
             (&reset.identifier, &reset.r#type),
             (identifier, r#type),
-            "a check's names are a reset's"
+            "a check and a reset must parse the same identifier and type"
         );
     }
     for name in [Some(identifier), r#type.as_ref()].into_iter().flatten() {
@@ -68,34 +68,34 @@ fn assert_limit(limit: &Limit) {
     assert!(limit.burst.is_none_or(|burst| (1..=REQUESTS_MAX).contains(&burst)));
 }
 
-/// The body of `/log`. The body, and the entry made from it, are also read as entries of `/admin/import`.
+/// Parses the body of `/log`. Also parses the body and the resulting entry as input for `/admin/import`.
 pub fn log(body: &[u8]) -> Verdict {
-    if let Ok(past) = with_memory_limit(body, TEXT, || fuzzing::parse_import(body)) {
-        assert_json(&past.body);
-        assert!(past.at_ms <= TIME_MS_MAX);
-        assert_eq!(fuzzing::parse_import(&past.body).as_ref(), Ok(&past));
+    if let Ok(imported) = with_memory_limit(body, TEXT, || fuzzing::parse_import(body)) {
+        assert_json(&imported.body);
+        assert!(imported.at_ms <= TIME_MS_MAX);
+        assert_eq!(fuzzing::parse_import(&imported.body).as_ref(), Ok(&imported));
     }
     let entry = match with_memory_limit(body, TEXT, || fuzzing::parse_log_body(body)) {
         Ok(entry) => entry,
         Err(error) => {
             // Only an invalid type or action is rejected, so an attacker cannot keep an entry out of the log.
             if let Ok(Value::Object(object)) = serde_json::from_slice(body) {
-                let is_good = |name: &str| object.get(name).and_then(Value::as_str) > Some("");
-                assert!(!is_good("type") || !is_good("action"), "{error}");
+                let is_valid = |name: &str| object.get(name).and_then(Value::as_str) > Some("");
+                assert!(!is_valid("type") || !is_valid("action"), "{error}");
             }
             return assert_client_error(&error, body);
         }
     };
     let LogEntry { members, terms } = &entry;
-    let most = 9 * body.len() / 4 + ALTERED_BYTES_MAX + 64;
-    assert!(members.len() <= most, "an entry is not much longer than its body");
-    assert!(!members.contains(&b'\n'), "an entry is one line");
+    let max_bytes = 9 * body.len() / 4 + ALTERED_BYTES_MAX + 64;
+    assert!(members.len() <= max_bytes, "the entry is much longer than its body");
+    assert!(!members.contains(&b'\n'), "the entry contains a newline");
 
     // The exported entry can be imported, and stays the same, byte for byte.
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
-    let past = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
-    assert_eq!(fuzzing::parse_import(&body), Ok(past));
+    let imported = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
+    assert_eq!(fuzzing::parse_import(&body), Ok(imported));
 
     // serde_json rejects a number that a double cannot hold; the log accepts every number.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
@@ -110,7 +110,7 @@ pub fn log(body: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The body of `/query`. The query also runs, over all pages.
+/// Parses the body of `/query`. If it is valid, runs the query and reads all pages.
 pub fn query(body: &[u8]) -> Verdict {
     // `/count` and `/feed` have the same filters, so they share the corpus.
     match with_memory_limit(body, TEXT, || fuzzing::parse_count(body)) {
@@ -129,7 +129,7 @@ pub fn query(body: &[u8]) -> Verdict {
     }
     let read = with_memory_limit(body, TEXT, || fuzzing::parse_query_body(body));
     let Ok(QueryBody { filter, limit, cursor }) = &read else {
-        return assert_client_error(&read.expect_err("it is no body"), body);
+        return assert_client_error(&read.expect_err("parsing failed"), body);
     };
     super::assert_within_bounds(filter);
     assert!(*limit <= QUERY_LIMIT_MAX);
@@ -161,7 +161,7 @@ pub fn query(body: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The filter `details`, if it is set. A `Value` would round its numbers.
+/// Formats the filter's `details` as JSON, if there are any. This avoids `Value`, which would round numbers.
 pub(super) fn details_json(filter: &Filter) -> Option<String> {
     let paths = Vec::from_iter(filter.details.iter().map(|(path, values)| {
         let values = Vec::from_iter(values.iter().map(Scalar::as_json));
@@ -170,7 +170,7 @@ pub(super) fn details_json(filter: &Filter) -> Option<String> {
     (!paths.is_empty()).then(|| format!("{{{}}}", paths.join(",")))
 }
 
-/// The body of `/check/batch`. The body of `/log/batch` has another field instead of `checks`.
+/// Parses the body of `/check/batch`. That of `/log/batch` has the same structure with a different field name.
 pub fn batch(body: &[u8]) -> Verdict {
     let batch = match with_memory_limit(body, TEXT, || parse_strict::<CheckBatch<'_>>(body)) {
         Ok(batch) => batch,
@@ -178,15 +178,18 @@ pub fn batch(body: &[u8]) -> Verdict {
     };
     let items: Vec<&[u8]> = batch.checks.0.iter().map(|item| item.get().as_bytes()).collect();
     assert!((1..=BATCH_ITEMS_MAX).contains(&items.len()));
-    // Each item is JSON by itself, and together they form the same batch again.
+    // Each item must be valid JSON, and joining the items must reproduce the batch.
     items.iter().for_each(|item| assert_json(item));
-    let again = [&br#"{"checks":["#[..], &items.join(&b','), b"]}"].concat();
-    let again: CheckBatch<'_> = parse_strict(&again).expect("the same batch");
-    assert_eq!(again.checks.0.iter().map(|item| item.get().as_bytes()).collect::<Vec<_>>(), items);
+    let rebuilt = [&br#"{"checks":["#[..], &items.join(&b','), b"]}"].concat();
+    let rebuilt: CheckBatch<'_> = parse_strict(&rebuilt).expect("the same batch");
+    assert_eq!(
+        rebuilt.checks.0.iter().map(|item| item.get().as_bytes()).collect::<Vec<_>>(),
+        items
+    );
     Verdict::Accepted
 }
 
-/// The body of `/admin/members`.
+/// Parses the body of `/admin/members`, and validates the membership change.
 pub fn members(body: &[u8]) -> Verdict {
     let change = match with_memory_limit(body, TEXT, || parse_strict::<Change>(body)) {
         Ok(change) => change,
@@ -206,5 +209,5 @@ pub fn members(body: &[u8]) -> Verdict {
 /// Asserts that serde_json, too, accepts the text as JSON.
 fn assert_json(text: &[u8]) {
     let read = serde_json::from_slice::<serde::de::IgnoredAny>(text);
-    assert!(read.is_ok(), "no JSON, and taken: {}", String::from_utf8_lossy(text));
+    assert!(read.is_ok(), "invalid JSON was accepted: {}", String::from_utf8_lossy(text));
 }

@@ -1,4 +1,4 @@
-//! Cursors that a client forges, some of them with a correct checksum.
+//! Fuzzes pagination with forged cursors, some of which have a correct checksum.
 
 use std::sync::{Arc, LazyLock};
 
@@ -24,10 +24,10 @@ use super::{Verdict, assert_client_error};
 const PAGES_MAX: usize = 200;
 const DAYS: u32 = 4;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-const ENTRIES_A_DAY: u64 = 12;
+const ENTRIES_PER_DAY: u64 = 12;
 const TYPES: [&str; 3] = ["red", "green", "blue"];
 
-/// An audit log of some days, with all shards in one namespace.
+/// An audit log that spans several days, with all shards in one namespace.
 struct Log {
     store: Memory,
     namespace: Namespace,
@@ -43,13 +43,13 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         let commands = Arc::new(vec![command]);
         let group = Group { session, sequence, acked_below: 0, commands };
         let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
-        let (_, effects) = machine.apply(&store, &batch).expect("a sound store");
+        let (_, effects) = machine.apply(&store, &batch).expect("the batch is applied");
         store.apply(&effects);
     };
     apply(1, 0, 0, Command::OpenSession { node: 1 });
     let mut written = Vec::new();
-    for number in 0..u64::from(DAYS) * ENTRIES_A_DAY {
-        let day = u32::try_from(number / ENTRIES_A_DAY).expect("a small number");
+    for number in 0..u64::from(DAYS) * ENTRIES_PER_DAY {
+        let day = u32::try_from(number / ENTRIES_PER_DAY).expect("a small number");
         let kind = TYPES[usize::try_from(number % 3).expect("a small number")];
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
@@ -61,7 +61,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         let at_ms = u64::from(day) * DAY_MS + 1 + number / 2;
         apply(at_ms, 1, number + 1, log);
     }
-    // Shards have the order of their days here, so the table has all entries in the order of writing.
+    // The shards were created in chronological order, so the table lists the entries in the order they were written.
     let is_ledger = |key: &[u8]| key.starts_with(&ledger::NUMBER.to_be_bytes());
     let rows = store.entries().into_iter().filter(|(key, _)| !is_ledger(key)).map(|(_, value)| {
         Bytes::copy_from_slice(EntryRecord::decode(&value).expect("an entry").body)
@@ -76,10 +76,10 @@ fn shard(namespace: &Namespace, day: u32) -> ObjectRef {
 }
 
 impl Log {
-    /// The expected result of a query: the entries of the scope and type, in the filter's order.
+    /// Returns the entries that match the day and the filter's type, in the filter's order.
     fn expected_entries(&self, day: Option<u32>, filter: &Filter) -> Vec<Bytes> {
-        let wanted = self.entries.iter().filter(|(of, kind, _)| {
-            day.is_none_or(|day| day == *of)
+        let wanted = self.entries.iter().filter(|(entry_day, kind, _)| {
+            day.is_none_or(|day| day == *entry_day)
                 && filter.texts.get(&Field::Type).is_none_or(|wanted| wanted.contains(*kind))
         });
         let mut bodies: Vec<Bytes> = wanted.map(|(_, _, body)| body.clone()).collect();
@@ -100,13 +100,15 @@ impl Log {
         let (mut entries, mut cursor) = (Vec::new(), cursor);
         for _ in 0..PAGES_MAX {
             let read = page(&self.store, scope, filter, limit, cursor.as_ref(), &mut |_| true);
-            let read = read.expect("whatever a cursor says, the log can be read");
+            let read = read.expect("no cursor makes a query fail");
             assert!(read.entries.len() <= limit);
             entries.extend(read.entries);
             let Some(text) = read.cursor else { return entries };
-            cursor = Some(Cursor::parse(&text, scope, filter, None).expect("a page's own cursor"));
+            cursor = Some(
+                Cursor::parse(&text, scope, filter, None).expect("the returned cursor is valid"),
+            );
         }
-        panic!("a query of {PAGES_MAX} pages over {} entries", self.entries.len());
+        panic!("the query exceeded {PAGES_MAX} pages for {} entries", self.entries.len());
     }
 }
 
@@ -117,7 +119,7 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
         Ok(cursor) => cursor,
         Err(error) => return assert_eq!(error.code.as_str(), "bad_cursor"),
     };
-    // A page of few entries is the harder case.
+    // Also use small pages, which exercise more page boundaries.
     for limit in [limit, limit.min(5)] {
         LOG.read(&scope, filter, limit, cursor.clone());
     }
@@ -144,9 +146,11 @@ fn assert_other_cursors(text: &str) {
     }
 }
 
-/// `scope and filter (1) ‖ entries per page (1) ‖ mode (1) ‖ …`. In mode 0 the rest is a cursor's text. In the other
-/// modes it is a position, `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`, and the target makes a cursor for it
-/// with a correct checksum for this query. In each mode, the rest is also tried as the value of the other kinds of cursors.
+/// Runs a query from a forged cursor. The first three bytes select the scope and filter, the page size, and the mode.
+///
+/// In mode 0, the remaining bytes are the cursor's text. Otherwise they are a position, for which a cursor with a correct
+/// checksum is built: `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`. In every mode, they are also parsed as a feed
+/// cursor and as a usage cursor.
 pub fn cursor(input: &[u8]) -> Verdict {
     let [selector, entries, mode, rest @ ..] = input else { return Verdict::Rejected };
     assert_other_cursors(&with_checksum(rest));
@@ -175,7 +179,7 @@ pub fn cursor(input: &[u8]) -> Verdict {
             return assert_client_error(&error, text.as_bytes());
         }
     };
-    // The pages have only entries of the query's result, in its order and each at most once.
+    // The pages must contain only entries that match the query, in order and without duplicates.
     let read = LOG.read(&scope, &filter, limit, Some(cursor));
     let mut all = LOG.expected_entries(day, &filter).into_iter();
     assert!(read.iter().all(|entry| all.any(|other| other == entry)), "{read:?}");
@@ -185,11 +189,11 @@ pub fn cursor(input: &[u8]) -> Verdict {
 /// The parts of a cursor, as encoded in its text.
 type Parts = ([u8; 8], (Option<u32>, u64, u64));
 
-/// A cursor with a correct checksum, which continues the query at `position`.
+/// Returns a cursor with a correct checksum, which continues the query at `position`.
 fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let genuine =
         page(&LOG.store, scope, filter, 1, None, &mut |_| true).expect("the log can be read");
-    let genuine = hex::decode(genuine.cursor.expect("there is more")).expect("digits");
+    let genuine = hex::decode(genuine.cursor.expect("there is a second page")).expect("digits");
     let (value, _) = genuine.split_last_chunk::<4>().expect("a checksum");
     let (query, _): Parts = codec::decode_versioned(1, value).expect("a cursor's parts");
 
@@ -203,7 +207,7 @@ fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     with_checksum(&codec::encode_versioned(1, &parts))
 }
 
-/// The text of a cursor with this value.
+/// Appends a checksum to `value`, and encodes the result as a cursor's text.
 fn with_checksum(value: &[u8]) -> String {
     hex::encode([value, &crc32fast::hash(value).to_be_bytes()].concat())
 }

@@ -1,5 +1,4 @@
-//! The state machine, with any input that decodes as batches: commands that no node sends, times
-//! that no clock shows.
+//! Fuzzes the state machine with any input that decodes as batches, including invalid commands and extreme timestamps.
 
 use serde_bytes::ByteArray;
 
@@ -13,7 +12,7 @@ use tallykeep_primitives::codec;
 use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
-/// A list of batches, in the encoding of the log.
+/// Decodes a list of batches in the Raft log's encoding, and asserts that they are applied deterministically.
 pub fn batches(input: &[u8]) -> Verdict {
     match with_memory_limit(input, VALUE, || codec::decode_versioned::<Vec<Batch>>(1, input)) {
         Ok(batches) => {
@@ -33,15 +32,15 @@ pub fn batches(input: &[u8]) -> Verdict {
 /// # Panics
 /// If one of them fails, or if their results differ.
 pub fn assert_deterministic(batches: &[Batch]) -> (Machine, Memory) {
-    let mut straight = Replica::new();
+    let mut reference = Replica::new();
     let mut restarting = Replica::new();
     let mut piecewise = Replica::new();
     for batch in batches {
-        let outcomes = straight.apply(batch);
-        restarting.machine = Machine::load(&restarting.store).expect("what it wrote itself");
+        let outcomes = reference.apply(batch);
+        restarting.machine = Machine::load(&restarting.store).expect("the state can be reloaded");
         assert_eq!(restarting.apply(batch), outcomes, "a restart changes an outcome");
-        assert_eq!(restarting.store, straight.store, "a restart changes the state");
-        assert_eq!(restarting.machine, straight.machine);
+        assert_eq!(restarting.store, reference.store, "a restart changes the state");
+        assert_eq!(restarting.machine, reference.machine);
 
         let pieces = batch.groups.iter().map(|group| vec![group.clone()]);
         // A batch without groups still advances the clock.
@@ -49,22 +48,23 @@ pub fn assert_deterministic(batches: &[Batch]) -> (Machine, Memory) {
         let outcomes_of_pieces: Vec<GroupOutcome> =
             pieces.flat_map(|groups| piecewise.apply(&Batch { groups, ..*batch })).collect();
         assert_eq!(outcomes_of_pieces, outcomes, "how groups are batched changes an outcome");
-        assert_eq!(piecewise.registers(), straight.registers());
+        assert_eq!(piecewise.registers(), reference.registers());
         let keys = |replica: &Replica| replica.store.get(Table::Register, keys::KEYS).ok();
-        assert_eq!(keys(&piecewise), keys(&straight));
+        assert_eq!(keys(&piecewise), keys(&reference));
         let policies = |replica: &Replica| policy::list(&replica.store).expect("the policies");
-        assert_eq!(policies(&piecewise), policies(&straight));
+        assert_eq!(policies(&piecewise), policies(&reference));
         let tokens = |replica: &Replica| token::list(&replica.store).expect("the tokens");
-        assert_eq!(tokens(&piecewise), tokens(&straight));
-        let usage = |replica: &Replica| quota::load_sizes(&replica.store).expect("the sums");
-        assert_eq!(usage(&piecewise), usage(&straight));
+        assert_eq!(tokens(&piecewise), tokens(&reference));
+        let usage =
+            |replica: &Replica| quota::load_sizes(&replica.store).expect("the namespace sizes");
+        assert_eq!(usage(&piecewise), usage(&reference));
         for table in Table::ALL.into_iter().filter(|table| *table != Table::Register) {
-            let [ours, theirs] = [&piecewise, &straight]
+            let [actual, expected] = [&piecewise, &reference]
                 .map(|replica| replica.store.table(table).collect::<Vec<_>>());
-            assert_eq!(ours, theirs, "how groups are batched changes {table:?}");
+            assert_eq!(actual, expected, "how groups are batched changes {table:?}");
         }
     }
-    (straight.machine, straight.store)
+    (reference.machine, reference.store)
 }
 
 struct Replica {
@@ -82,23 +82,30 @@ impl Replica {
         let before = self.machine.steady_ms();
         next_tick_ms(&self.store, u64::MAX).expect("the alarms can be read");
         let applied = self.machine.apply(&self.store, batch);
-        let (outcomes, effects) = applied.expect("no batch is a fault of the store");
+        let (outcomes, effects) = applied.expect("no batch causes a storage error");
         self.store.apply(&effects);
-        assert_eq!(outcomes.len(), batch.groups.len(), "an outcome a group");
+        assert_eq!(outcomes.len(), batch.groups.len(), "each group must have one outcome");
         for (group, outcome) in batch.groups.iter().zip(&outcomes) {
             if let GroupOutcome::Done(outcomes) = outcome
                 && group.session == 0
             {
-                assert_eq!(outcomes.len(), group.commands.len(), "an outcome a command");
+                assert_eq!(
+                    outcomes.len(),
+                    group.commands.len(),
+                    "each command must have one outcome"
+                );
             }
         }
-        assert!(self.machine.steady_ms() >= before, "steady time never goes back");
+        assert!(self.machine.steady_ms() >= before, "steady time decreased");
         outcomes
     }
 
-    /// All registers except the hash, which is a chain over the batches as they arrived.
+    /// Returns all registers except the state hash, which depends on how the groups were batched.
     fn registers(&self) -> Option<Registers> {
-        let value = self.store.get(Table::Register, keys::MACHINE).expect("it is in memory")?;
+        let value = self
+            .store
+            .get(Table::Register, keys::MACHINE)
+            .expect("reading from memory cannot fail")?;
         let (registers, _): (Registers, ByteArray<32>) =
             codec::decode_versioned(1, &value).expect("the registers");
         Some(registers)

@@ -1,4 +1,4 @@
-//! The list of a snapshot's files, which comes from another machine.
+//! Fuzzes the decoder of snapshot manifests, which a node receives from its peers.
 
 use std::path::{Component, Path};
 
@@ -9,7 +9,7 @@ use tallykeep_storage::Manifest;
 use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
-/// A manifest as nodes send it. On disk it has the same encoding, with a checksum.
+/// Decodes and validates a manifest as nodes send it. On disk it has the same encoding, with a checksum.
 pub fn manifest(input: &[u8]) -> Verdict {
     let read = with_memory_limit(input, VALUE, || {
         let manifest = codec::decode::<Manifest>(input)?;
@@ -24,14 +24,15 @@ pub fn manifest(input: &[u8]) -> Verdict {
     };
     assert!(manifest.files.len() <= SNAPSHOT_FILES_MAX);
     for file in &manifest.files {
-        // Any other name could be written outside the snapshot's directory.
+        // A name must be a single path component, or the file could be written outside the snapshot's directory.
         let path = Path::new(&file.name);
         let parts: Vec<_> = path.components().collect();
         assert!(matches!(parts[..], [Component::Normal(_)]), "{path:?}");
-        assert_eq!(manifest.file(&file.name), Some(file), "each is found, once");
+        assert_eq!(manifest.file(&file.name), Some(file), "each name must identify one file");
         assert!(file.bytes <= manifest.total_bytes());
     }
-    let again: Manifest = codec::decode(&codec::encode(&manifest)).expect("it was written here");
-    assert_eq!(again, manifest);
+    let decoded: Manifest =
+        codec::decode(&codec::encode(&manifest)).expect("an encoded manifest can be decoded");
+    assert_eq!(decoded, manifest);
     Verdict::Accepted
 }

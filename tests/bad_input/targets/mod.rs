@@ -1,4 +1,4 @@
-//! The fuzz targets: a function for each decoder, which gets any bytes and panics if an assertion fails.
+//! The fuzz targets: a function for each decoder, which takes arbitrary bytes and panics if an assertion fails.
 //!
 //! `fuzz/` runs them under libFuzzer, and `tests/bad_input` runs them over the corpus and its mutations. A target
 //! checks more than the absence of panics. Accepted input is within its bounds and survives a round trip. Rejected
@@ -31,7 +31,7 @@ pub enum Verdict {
 /// A target's name, which is also the name of its corpus, and its function.
 pub type Target = (&'static str, fn(&[u8]) -> Verdict);
 
-/// Every target.
+/// All fuzz targets. Each needs a corpus in `fuzz/corpus` and a binary in `fuzz/Cargo.toml`.
 pub const TARGETS: [Target; 14] = [
     ("check_body", bodies::check),
     ("log_body", bodies::log),
@@ -49,14 +49,14 @@ pub const TARGETS: [Target; 14] = [
     ("archive", archives::archive),
 ];
 
-/// Runs one target, for a fuzzer.
+/// Runs the named target on one input. This is libFuzzer's entry point.
 ///
 /// # Panics
 /// If there is no such target, or if one of its assertions fails.
-#[allow(dead_code, reason = "fuzz/ alone calls it")]
+#[allow(dead_code, reason = "only fuzz/ calls it")]
 pub fn run(name: &str, input: &[u8]) {
-    let (_, body) = TARGETS.iter().find(|(target, _)| *target == name).expect("a target");
-    body(input);
+    let (_, function) = TARGETS.iter().find(|(target, _)| *target == name).expect("a target");
+    function(input);
 }
 
 /// Asserts that a parser has accepted only a valid filter.
@@ -66,15 +66,15 @@ fn assert_within_bounds(filter: &Filter) {
     assert!(filter.texts.values().all(|texts| texts.len() <= FILTER_VALUES_MAX));
 }
 
-/// The longest error message, without the parts that quote the input.
-const SENTENCE_CHARS_MAX: usize = 2048;
+/// The maximum length of an error message, excluding the parts that quote the input.
+const MESSAGE_BYTES_MAX: usize = 2048;
 
 /// Asserts that `error` is a client error with a message of bounded length, and returns [`Verdict::Rejected`].
 fn assert_client_error(error: &Error, input: &[u8]) -> Verdict {
-    assert!(matches!(error.code.status(), 400 | 404 | 413), "not the client's fault: {error:?}");
+    assert!(matches!(error.code.status(), 400 | 404 | 413), "not a client error: {error:?}");
     assert!(!error.message.is_empty());
-    // An escaped byte has at most six characters.
-    assert!(error.message.len() <= SENTENCE_CHARS_MAX + 6 * input.len(), "{error:?}");
+    // The message may quote the input, and escaping expands a byte to at most six characters.
+    assert!(error.message.len() <= MESSAGE_BYTES_MAX + 6 * input.len(), "{error:?}");
     Verdict::Rejected
 }
 
@@ -87,7 +87,7 @@ fn assert_stable_encoding(
 ) -> Verdict {
     match allocation::with_memory_limit(input, allocation::VALUE, || recode(input)) {
         Ok(written) => {
-            let read = recode(&written).expect("what was written can be read");
+            let read = recode(&written).expect("an encoded value can be decoded");
             assert_eq!(read, written, "reading and writing changes a value");
             Verdict::Accepted
         }
@@ -98,7 +98,7 @@ fn assert_stable_encoding(
     }
 }
 
-/// Whether an error reports invalid data, with a message.
+/// Returns whether `error` has the kind `InvalidData` and a non-empty message.
 fn is_invalid_data(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::InvalidData && !error.to_string().is_empty()
 }

@@ -1,4 +1,4 @@
-//! Percent-encoded names and ids in paths, and the query string of `/export`.
+//! Fuzzes the parsers of object paths and of the query string of `/export`.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -13,7 +13,7 @@ use super::{Verdict, assert_client_error};
 
 static BINDINGS: LazyLock<Bindings> = LazyLock::new(|| Bindings::default_for("script"));
 
-/// A path, `/do/{binding}/name/{name}/check`. A path always arrives as text.
+/// Resolves a path such as `/do/{binding}/name/{name}/check`. Invalid UTF-8 never reaches the router, so it is skipped.
 pub fn object(path: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(path) else { return Verdict::Rejected };
     // Build the route table, which happens only once, outside the allocation measurement.
@@ -25,17 +25,18 @@ pub fn object(path: &[u8]) -> Verdict {
         Ok(object) => object,
         Err(error) => return assert_client_error(&error, path),
     };
-    let binding = BINDINGS.default_binding(Class::RateLimiter).expect("the default has one");
+    let binding =
+        BINDINGS.default_binding(Class::RateLimiter).expect("there is a default limiter binding");
     assert_eq!(object.namespace, binding.namespace.id());
     if let Some(name) = &object.name {
         assert!(name.len() <= OBJECT_NAME_BYTES_MAX);
         assert_eq!(object, binding.namespace.object(name));
-        let again = format!("/do/RATE_LIMITER/name/{}/check", percent_encoded(name));
+        let rebuilt = format!("/do/RATE_LIMITER/name/{}/check", percent_encoded(name));
         if !name.is_empty() {
-            assert_eq!(object_at(&again).as_ref(), Some(&object));
+            assert_eq!(object_at(&rebuilt).as_ref(), Some(&object));
         }
     }
-    // Its id leads to the same object.
+    // Addressing the object by id must resolve to the same object.
     let by_id =
         object_at(&format!("/do/RATE_LIMITER/id/{}/check", binding.namespace.format_id(object.id)));
     assert_eq!(by_id.map(|by_id| (by_id.id, by_id.name)), Some((object.id, None)));
@@ -46,7 +47,7 @@ fn object_at(path: &str) -> Option<tallykeep_machine::ObjectRef> {
     fuzzing::resolve_object(path, &BINDINGS, Class::RateLimiter).ok()
 }
 
-/// The query string of `/export`.
+/// Parses the query string of `/export`, and asserts that a valid one survives a round trip.
 pub fn parameters(text: &[u8]) -> Verdict {
     let Ok(string) = std::str::from_utf8(text) else { return Verdict::Rejected };
     let (format, filter) =
@@ -58,7 +59,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
 
     // The pattern names every field, so a new filter cannot be left out of the round trip.
     let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = &filter;
-    let mut again = match format.as_str() {
+    let mut rebuilt = match format.as_str() {
         "Json" => "format=json",
         "Ndjson" => "format=ndjson",
         "Csv { escape: true, bom: false }" => "format=csv",
@@ -71,32 +72,35 @@ pub fn parameters(text: &[u8]) -> Verdict {
     for (field, texts) in texts {
         let name = field.name();
         for value in texts {
-            write!(again, "&{name}={}", percent_encoded(value)).expect("a String takes it");
+            write!(rebuilt, "&{name}={}", percent_encoded(value))
+                .expect("writing to a String cannot fail");
         }
     }
     for (name, value) in [("startTime", start_ms), ("endTime", end_ms)] {
         if let Some(value) = value {
-            write!(again, "&{name}={value}").expect("a String takes it");
+            write!(rebuilt, "&{name}={value}").expect("writing to a String cannot fail");
         }
     }
     if let Some(details) = super::bodies::details_json(&filter) {
-        write!(again, "&details={}", percent_encoded(&details)).expect("a String takes it");
+        write!(rebuilt, "&details={}", percent_encoded(&details))
+            .expect("writing to a String cannot fail");
     }
     if let Some(text) = contains {
-        write!(again, "&contains={}", percent_encoded(text)).expect("a String takes it");
+        write!(rebuilt, "&contains={}", percent_encoded(text))
+            .expect("writing to a String cannot fail");
     }
-    again += match order {
+    rebuilt += match order {
         Order::Asc => "&order=asc",
         Order::Desc => "&order=desc",
     };
-    assert_eq!(fuzzing::parse_export_query(&again), Ok((format, filter)));
+    assert_eq!(fuzzing::parse_export_query(&rebuilt), Ok((format, filter)));
     Verdict::Accepted
 }
 
-/// Every byte as `%XX`.
+/// Encodes every byte of `text` as `%XX`.
 fn percent_encoded(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
-        write!(encoded, "%{byte:02X}").expect("a String takes it");
+        write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail");
         encoded
     })
 }

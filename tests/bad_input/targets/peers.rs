@@ -1,15 +1,15 @@
-//! Messages from other nodes.
+//! Fuzzes the decoders of messages between nodes.
 
 use tallykeep_peer::{Hello, WELCOME};
 use tallykeep_primitives::codec::Record;
 
 use super::{Verdict, assert_stable_encoding, is_invalid_data};
 
-/// Marks a reply.
+/// The bit of the kind byte that marks the input as a reply.
 const REPLY: u8 = 0x80;
 
 /// Decodes a peer message. The input is `kind (1) ‖ payload`, as in a frame. If the kind includes [`REPLY`], the
-/// payload is the reply to that kind. Kind 0 is the greeting.
+/// payload is the reply to that kind. Kind 0 is the handshake.
 pub fn message(input: &[u8]) -> Verdict {
     let Some((kind, payload)) = input.split_first() else { return Verdict::Rejected };
     let (kind, is_reply) = (kind & !REPLY, kind & REPLY != 0);

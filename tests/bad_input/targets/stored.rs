@@ -1,4 +1,4 @@
-//! Values on a node's disk.
+//! Fuzzes the decoders of the values that a node stores on disk.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -62,7 +62,7 @@ fn round_trip_raft(kind: Stored, value: &[u8]) -> Verdict {
     assert_stable_encoding(value, |bytes| fuzzing::reencode_stored(kind, bytes), is_invalid_data)
 }
 
-/// A log entry's row has its own encoding, and its body may be any bytes.
+/// Decodes the row of an audit entry, which has its own encoding and may contain any bytes as its body.
 fn entry(value: &[u8]) -> Verdict {
     match EntryRecord::decode(value) {
         Ok(record) => {
@@ -76,7 +76,7 @@ fn entry(value: &[u8]) -> Verdict {
     }
 }
 
-/// Only the machine can decode its registers.
+/// Decodes the registers by loading a machine, because their type is private.
 fn registers(value: &[u8]) -> Verdict {
     let mut store = Memory::default();
     store.put(Table::Register, keys::MACHINE.to_vec(), value.to_vec());
