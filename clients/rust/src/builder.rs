@@ -203,9 +203,9 @@ mod tests {
     use crate::ErrorKind;
 
     #[test]
-    fn arguments_are_checked() {
+    fn builder_rejects_invalid_arguments() {
         let good = "http://10.0.0.1:7001";
-        let wrong = [
+        let invalid = [
             (Client::builder([""; 0]), "at least one endpoint"),
             (Client::builder([good, "http://10.0.0.1:7001/"]), "duplicate endpoint"),
             (Client::builder(["10.0.0.1:7001"]), "must be a URL like"),
@@ -222,10 +222,10 @@ mod tests {
             (Client::builder([good]).hedge_delay(Duration::ZERO), "hedge_delay must be"),
             (Client::builder([good]).fallback_limit(Limit::new(1, 0)), "window_ms must be"),
         ];
-        for (builder, what) in wrong {
+        for (builder, expected) in invalid {
             let error = builder.build().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Argument);
-            assert!(error.to_string().contains(what), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
         #[cfg(feature = "rustls")]
         for pem in ["", "no PEM", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_sent_whole_and_in_order() {
+    fn entry_serializes_all_fields_in_insertion_order() {
         let entry = NewEntry::new("t", "a")
             .user_id("u")
             .ip("first")
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_sent_so_that_it_fits() {
+    fn entry_is_truncated_only_if_it_exceeds_the_size_limit() {
         let entry = NewEntry::new("t", "a").details(&["x".repeat(2_000_000)]);
         assert!(entry.to_json().len() < 1_000);
         assert!(NewEntry::new("t", "a").user_id("x".repeat(900_000)).to_json().len() > 900_000);
@@ -181,7 +181,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_value_that_does_not_become_json_does_not_keep_the_rest_out_of_the_log() {
+    fn unserializable_field_is_replaced_and_other_fields_are_kept() {
         use std::os::unix::ffi::OsStrExt;
         let path = std::path::Path::new(std::ffi::OsStr::from_bytes(b"\xff"));
         let entry = NewEntry::new("upload", "rejected").user_id("u").field("path", &path);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_read_with_its_values_as_they_were_written() {
+    fn entry_deserialization_preserves_raw_json_values() {
         let json = concat!(
             r#"{"id":"i","timestamp":5,"type":"t","action":"a","details":{"n":1.50},"#,
             r#""clientTime":[1],"clientId":7,"altered":[],"further":1e400}"#

@@ -125,9 +125,9 @@ mod tests {
     use crate::Order;
 
     #[test]
-    fn a_whole_export_is_known_by_its_end() {
+    fn final_bytes_distinguish_complete_from_truncated_exports() {
         let csv = Format::Csv { escape: true };
-        for (format, whole, cut) in [
+        for (format, complete, truncated) in [
             (Format::Json, &br#"{"entries":[],"count":0}"#[..], &br#"{"entries":[{"count":0}"#[..]),
             (Format::Json, br#"{}],"count":12345}"#, br#"{}],"count":12345"#),
             (Format::Json, br#"],"count":1}"#, br#"],"count":}"#),
@@ -136,13 +136,13 @@ mod tests {
             (Format::Ndjson, b"{}\n", b"{}\n{}"),
             (Format::Ndjson, b"", b"{"),
         ] {
-            assert!(format.is_end(whole), "{whole:?}");
-            assert!(!format.is_end(cut), "{cut:?}");
+            assert!(format.is_end(complete), "{complete:?}");
+            assert!(!format.is_end(truncated), "{truncated:?}");
         }
     }
 
     #[test]
-    fn filters_are_sent_by_their_names() {
+    fn export_filters_are_encoded_as_query_parameters() {
         let filter = Filter {
             start_time_ms: Some(0),
             type_: Some(vec!["a b&c=é".to_owned()]),

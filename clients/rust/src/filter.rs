@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_given_is_sent() {
+    fn query_serialization_omits_unset_fields() {
         let json = |query: &Query| serde_json::to_string(query).unwrap();
         assert_eq!(json(&Query::default()), r#"{"order":"desc"}"#);
         let text = |text: &str| Some(vec![text.to_owned()]);

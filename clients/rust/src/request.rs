@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_parameters_are_encoded() {
+    fn request_paths_and_parameters_are_percent_encoded() {
         let request = Request::get(["export"]).parameter("type", "a b&c=é").parameter("n", 1);
         assert_eq!(request.path(), "/export?type=a%20b%26c%3D%C3%A9&n=1");
         let named = request.to_object("B", "a/b %2F?é");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_something_has_a_key_of_its_own() {
+    fn post_requests_get_unique_idempotency_keys_by_default() {
         let key = || Request::post(["reset"], "{}").key.unwrap();
         assert_ne!(key(), key());
         assert_eq!(Request::post(["query"], "{}").repeatable().key, None);

@@ -1,7 +1,7 @@
-//! Tests a process that forks. This is a separate program, in which no other test has threads.
+//! Tests the client after a fork. This is a separate binary, because forking is unsafe while other tests run threads.
 
 #![cfg(unix)]
-#![allow(unsafe_code, reason = "there is no fork without")]
+#![allow(unsafe_code, reason = "fork has no safe interface")]
 
 use std::net::TcpListener;
 
@@ -14,7 +14,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn the_child_of_a_fork_gets_an_error_and_not_the_responses_of_its_parent() {
+fn client_inherited_by_a_forked_child_returns_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
@@ -25,19 +25,19 @@ fn the_child_of_a_fork_gets_an_error_and_not_the_responses_of_its_parent() {
     };
     assert_eq!(kind(&client), Ok(false));
 
-    // SAFETY: the child uses nothing that another thread may have locked, and leaves by `_exit`.
+    // SAFETY: the child uses nothing that another thread may have locked, and terminates with `_exit`.
     let child = unsafe { libc::fork() };
     if child == 0 {
-        let is_refused = kind(&client) == Err(ErrorKind::Argument);
-        let of_child = Client::new([&endpoint]).unwrap();
-        let works = kind(&of_child) == Ok(false);
-        // SAFETY: nothing of the parent's is to be cleaned up here.
-        unsafe { libc::_exit(i32::from(!(is_refused && works))) }
+        let is_rejected = kind(&client) == Err(ErrorKind::Argument);
+        let new_client = Client::new([&endpoint]).unwrap();
+        let works = kind(&new_client) == Ok(false);
+        // SAFETY: `_exit` has no preconditions. It skips the exit handlers, which belong to the parent.
+        unsafe { libc::_exit(i32::from(!(is_rejected && works))) }
     }
     assert!(child > 0);
     let mut status = 0;
-    // SAFETY: `child` is a child of this process, and `status` is there to be written to.
+    // SAFETY: `child` is a child of this process, and `status` is valid for writes.
     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
-    assert_eq!(status, 0, "the child found something else");
+    assert_eq!(status, 0, "in the child, the inherited client must fail and a new one must work");
     assert_eq!(kind(&client), Ok(false));
 }

@@ -1,4 +1,4 @@
-//! Usage, grants, terms, and the reports of the fallback.
+//! Tests billing: usage, grants, customers' terms, and the usage that the fallback reports after an outage.
 
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
@@ -27,7 +27,7 @@ async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
 }
 
 #[tokio::test]
-async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
+async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage() {
     let cluster = Cluster::start(1).await;
     let start_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 3_600) * 1_000;
     let limits = ["a", "b"].map(|name| Limit {
@@ -76,8 +76,9 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
         .reservation
         .unwrap();
     cluster.signal(1, "KILL").await;
-    let impatient = cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
-    impatient.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
+    let short_timeout_client =
+        cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
+    short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
     for client in [&local, &allow] {
         // The first request may be written to the dead connection, which leaves its outcome unknown.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
@@ -113,13 +114,13 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
         reserve(3.into()).await.release().await.unwrap();
         reserve(3.into()).await.into_id();
 
-        // A number cannot be the cost of limits with different units. The reservation stays open.
+        // A single number is ambiguous for limits with different units, so the commit fails and the reservation stays open.
         let id = reserve([("a", 5), ("b", 0)].into()).await.into_id();
         let error = client.reservation(&id).commit(Cost::All(4)).await.unwrap_err();
         assert_eq!((error.status(), error.code()), (Some(400), Some("invalid_field")));
         client.reservation(&id).commit(None).await.unwrap();
 
-        // Each check of a dropped reservation is billed what was recorded, on a thread without a runtime.
+        // Dropping a reservation bills the recorded cost for each of its checks, even on a thread without a runtime.
         let checks =
             [("x", "a"), ("y", "b")].map(|(one, name)| Check::new(one, "api").cost([(name, 9)]));
         let reserved = client.reserve_all(&checks, LONG, OnExpiry::Release).await.unwrap();
@@ -142,12 +143,12 @@ async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
     assert_eq!(read_totals(&local, "r").await, [46, 38]);
     assert_eq!([read_totals(&local, "x").await, read_totals(&local, "y").await], [[0, 0], [0, 4]]);
     assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
-    wait_for("the commit is resent", async || impatient.flush().await).await;
+    wait_for("the commit is resent", async || short_timeout_client.flush().await).await;
     assert_eq!(read_totals(&local, "s").await, [6, 6]);
 }
 
 #[tokio::test]
-async fn a_billing_token_changes_terms_and_follows_the_usage_log() {
+async fn billing_token_can_change_terms_and_read_the_usage_feed() {
     let cluster = Cluster::start(1).await;
     let limit = json!({"name": "a", "requests": 1, "period": "year", "metered": true});
     cluster.admin("policies/api", json!({"limits": limit})).await;
@@ -192,18 +193,20 @@ async fn a_billing_token_changes_terms_and_follows_the_usage_log() {
 }
 
 #[tokio::test]
-async fn a_report_is_resent_with_one_key_and_omits_what_the_cluster_may_have_billed() {
+async fn usage_report_is_retried_with_the_same_key_and_omits_possibly_billed_checks() {
     let fail = |code| problem(503, code, "retry-after: 3600\r\n");
     let failures =
         Mutex::new(vec![fail("unknown_outcome"), problem(507, "insufficient_storage", "")]);
     let result = json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1});
     let free = json!({"type": "free", "limits": [Limit::new(1, 1)]});
     let body = json!({"results": [result], "policies": [free]});
-    let ok = Reply::Whole(200, String::new(), body.to_string());
-    let node = FakeNode::start(move |before, request| match (before, request.path.as_str()) {
-        (0, _) => ok.clone(),
-        (_, "/charge/batch") => failures.lock().unwrap().pop().unwrap_or(ok.clone()),
-        _ => fail("unknown_outcome"),
+    let ok = Reply::Complete(200, String::new(), body.to_string());
+    let node = FakeNode::start(move |request_index, request| {
+        match (request_index, request.path.as_str()) {
+            (0, _) => ok.clone(),
+            (_, "/charge/batch") => failures.lock().unwrap().pop().unwrap_or(ok.clone()),
+            _ => fail("unknown_outcome"),
+        }
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(Fallback::Allow);
@@ -225,7 +228,7 @@ async fn a_report_is_resent_with_one_key_and_omits_what_the_cluster_may_have_bil
     );
 }
 
-/// Counts the cost of the undelivered charges of the type `lost`.
+/// A logger that sums the costs of the undelivered charges whose type is `lost`.
 struct LostUsage(Mutex<u64>);
 
 impl log::Log for LostUsage {
@@ -244,7 +247,7 @@ impl log::Log for LostUsage {
 }
 
 #[test]
-fn usage_is_logged_if_it_does_not_fit_or_the_runtime_ends() {
+fn unreported_usage_is_logged_on_buffer_overflow_and_runtime_shutdown() {
     static LOST: LostUsage = LostUsage(Mutex::new(0));
     log::set_logger(&LOST).unwrap();
     log::set_max_level(log::LevelFilter::Error);

@@ -20,17 +20,17 @@ const ONE: Limit = Limit::new(1, 3_600_000);
 const FIVE: Limit = Limit::new(5, 3_600_000);
 const MANY: Limit = Limit::new(1_000_000, 3_600_000);
 
-/// A client for which a slow machine is no outage.
-fn patient(cluster: &Cluster) -> Client {
+/// Returns a client without a fallback, whose timeout is long enough for a slow machine.
+fn build_client(cluster: &Cluster) -> Client {
     let builder = cluster.builder().timeout(Duration::from_secs(60));
     builder.fallback(Fallback::Fail).build().unwrap()
 }
 
-fn of_type(type_: &str) -> Filter {
+fn filter_by_type(type_: &str) -> Filter {
     Filter { type_: Some(vec![type_.to_owned()]), ..Filter::default() }
 }
 
-async fn whole(client: &Client, format: Format, filter: &Filter) -> String {
+async fn read_export(client: &Client, format: Format, filter: &Filter) -> String {
     let mut export = client.export(format, filter).await.unwrap();
     let mut bytes = Vec::new();
     while let Some(part) = export.next().await.unwrap() {
@@ -40,19 +40,19 @@ async fn whole(client: &Client, format: Format, filter: &Filter) -> String {
 }
 
 #[tokio::test]
-async fn a_real_cluster_takes_every_call() {
+async fn limiter_and_audit_calls_work_against_a_real_cluster() {
     let cluster = Cluster::start(1).await;
-    let client = patient(&cluster);
-    limits(&cluster, &client).await;
-    costs(&client).await;
-    entries(&client).await;
-    odd_entries(&client).await;
-    pages(&client).await;
-    exports(&client).await;
+    let client = build_client(&cluster);
+    assert_limits_are_enforced(&cluster, &client).await;
+    assert_costs_match_vectors(&client).await;
+    assert_entries_round_trip(&client).await;
+    assert_unusual_entries_do_not_fail_their_batch(&client).await;
+    assert_pagination(&client).await;
+    assert_export_formats(&client).await;
     assert_rejections(&cluster, &client).await;
 }
 
-async fn limits(cluster: &Cluster, client: &Client) {
+async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     let mut decisions = Vec::new();
     for _ in 0..7 {
         decisions.push(client.check(Check::new("i", "login").limits(FIVE)).await.unwrap());
@@ -76,7 +76,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     assert!(client.check(Check::new("i", "policy")).await.unwrap().allowed);
     assert!(!client.check(Check::new("i", "policy")).await.unwrap().allowed);
 
-    // A check that one of its limits denies is counted in none.
+    // If one limit denies a check, none of its limits counts it.
     for allowed in [true, false] {
         let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
         let (limits, cost) = ([FIVE, tokens], [("tokens", 3)]);
@@ -86,7 +86,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
         let remaining: Vec<_> = decision.limits.iter().map(|one| one.remaining).collect();
         assert_eq!(remaining, [4, 2]);
     }
-    // A charge is counted beyond the limit, and a refund gives back what was counted.
+    // A charge is counted even if it exceeds the limit, and a refund reduces the count again.
     let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
     let cost = [("tokens", 4)];
     let charged = client
@@ -101,7 +101,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     let decision = client.check(Check::new("several", None).limits(tokens)).await.unwrap();
     assert_eq!((decision.allowed, decision.remaining), (true, 0));
 
-    // What a reservation has not cost is given back, once.
+    // A commit returns the unused part of a reservation. Repeating the commit has no further effect.
     let tokens = || Limit { name: Some("tokens".to_owned()), ..FIVE };
     let minute = Duration::from_secs(60);
     let reserve = || {
@@ -138,7 +138,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
         assert!(client.flush().await);
     }
 
-    // A reservation that its process never settles can stay counted.
+    // An expired reservation stays counted with `OnExpiry::Charge`, but not with `OnExpiry::Release`.
     for (on_expiry, remaining) in [(OnExpiry::Charge, 3), (OnExpiry::Release, 5)] {
         let type_ = format!("{on_expiry:?}");
         let check = Check::new("expired", type_.as_str()).limits(FIVE);
@@ -152,7 +152,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
         .await;
     }
 
-    // Checks that are counted together report the strictest of them.
+    // `check_all` reports the decision of its most restrictive check.
     let both = [Check::new("all", "a").limits(FIVE), Check::new("all", "b").limits(ONE)];
     for allowed in [true, false] {
         let decision = client.check_all(&both).await.unwrap();
@@ -169,7 +169,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     }
 }
 
-async fn costs(client: &Client) {
+async fn assert_costs_match_vectors(client: &Client) {
     let limit: Limit = serde_json::from_value(vectors::section("costs")["limit"].take()).unwrap();
     for case in vectors::cases("costs") {
         let Some(cost) = vectors::value(&case["cost"]) else { continue };
@@ -184,8 +184,8 @@ async fn costs(client: &Client) {
     }
 }
 
-/// No entry causes a node to reject the batch that contains it.
-async fn odd_entries(client: &Client) {
+/// Asserts that an unusual or invalid entry does not cause the rest of its batch to be rejected.
+async fn assert_unusual_entries_do_not_fail_their_batch(client: &Client) {
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
     let raw = |json: &str| serde_json::value::RawValue::from_string(json.to_owned()).unwrap();
     let odd = [deep.as_str(), r#""\udc00""#, r#"{"a":1,"a":1e999}"#];
@@ -195,7 +195,7 @@ async fn odd_entries(client: &Client) {
     assert_eq!(logged.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, true, false]);
 }
 
-async fn entries(client: &Client) {
+async fn assert_entries_round_trip(client: &Client) {
     let details: Value =
         serde_json::from_str(r#"{"s":"a,\"b","n":[null,0.5],"ключ":{"a":{}}}"#).unwrap();
     let entry = NewEntry::new("entries", "a")
@@ -206,7 +206,7 @@ async fn entries(client: &Client) {
         .field("id", &"mine")
         .field("requestId", &"r-1");
     let id = client.log(&entry).await.unwrap();
-    let query = Query { filter: of_type("entries"), ..Query::default() };
+    let query = Query { filter: filter_by_type("entries"), ..Query::default() };
     let page = client.query(&query).await.unwrap();
     let [entry] = page.entries.as_slice() else { panic!("{page:?}") };
     assert_eq!((&entry.id, entry.action.as_str()), (&id, "a"));
@@ -222,34 +222,34 @@ async fn entries(client: &Client) {
     let raw: Box<serde_json::value::RawValue> =
         serde_json::from_str(r#"{"big":123456789012345678901234567890,"half":1.50}"#).unwrap();
     client.log(&NewEntry::new("raw", "a").details(&raw)).await.unwrap();
-    let query = Query { filter: of_type("raw"), ..Query::default() };
+    let query = Query { filter: filter_by_type("raw"), ..Query::default() };
     let page = client.query(&query).await.unwrap();
     assert_eq!(page.entries[0].details.get(), raw.get());
 
-    // No text keeps an entry out of the log, and a filter by the same text finds it.
+    // An entry with an invalid user id is still logged, and filtering by the original id finds it.
     let name = "mallory\n".repeat(100);
     client.log(&NewEntry::new("login", "failed").user_id(&name).ip("")).await.unwrap();
-    let filter = Filter { user_id: Some(vec![name]), ..of_type("login") };
+    let filter = Filter { user_id: Some(vec![name]), ..filter_by_type("login") };
     let page = client.query(&Query { filter, ..Query::default() }).await.unwrap();
     assert!(page.entries[0].altered.as_ref().unwrap().get().contains("/userId"));
     let body = "x".repeat(3_000_000);
     let entry = NewEntry::new("large", "a").details(&json!({"body": body, "status": 413}));
     client.log(&entry).await.unwrap();
-    let query = Query { filter: of_type("large"), ..Query::default() };
+    let query = Query { filter: filter_by_type("large"), ..Query::default() };
     let page = client.query(&query).await.unwrap();
     let details = page.entries[0].details::<Value>().unwrap();
     assert!(details["body"].as_str().unwrap().starts_with("xxx"));
     assert_eq!(details["status"], 413);
 }
 
-async fn pages(client: &Client) {
+async fn assert_pagination(client: &Client) {
     let mut ids = Vec::new();
     for index in 0..7 {
         let entry = NewEntry::new("pages", format!("a{}", index % 2)).user_id(format!("u{index}"));
         ids.push(client.log(&entry).await.unwrap());
     }
     for order in [Order::Asc, Order::Desc] {
-        let filter = Filter { order, ..of_type("pages") };
+        let filter = Filter { order, ..filter_by_type("pages") };
         let mut query = Query { filter, limit: Some(3), cursor: None };
         let (mut found, mut pages) = (Vec::new(), 0);
         loop {
@@ -269,24 +269,25 @@ async fn pages(client: &Client) {
     }
 }
 
-async fn exports(client: &Client) {
+async fn assert_export_formats(client: &Client) {
     let mut ids = Vec::new();
     for index in 0..5 {
         let entry = NewEntry::new("a b&c=é", "=a").details(&json!({"n": index}));
         ids.push(client.log(&entry).await.unwrap());
     }
-    let filter = of_type("a b&c=é");
-    let json: Value = serde_json::from_str(&whole(client, Format::Json, &filter).await).unwrap();
+    let filter = filter_by_type("a b&c=é");
+    let json: Value =
+        serde_json::from_str(&read_export(client, Format::Json, &filter).await).unwrap();
     assert_eq!(json["count"], 5);
     assert_eq!(json["entries"][0]["id"], ids[4].as_str());
     let oldest_first = Filter { order: Order::Asc, ..filter };
-    let lines = whole(client, Format::Ndjson, &oldest_first).await;
+    let lines = read_export(client, Format::Ndjson, &oldest_first).await;
     let found: Vec<String> = lines
         .lines()
         .map(|line| serde_json::from_str::<tallykeep_client::Entry>(line).unwrap().id)
         .collect();
     assert_eq!(found, ids);
-    let escaped = whole(client, Format::Csv { escape: true }, &oldest_first).await;
+    let escaped = read_export(client, Format::Csv { escape: true }, &oldest_first).await;
     assert!(
         escaped.starts_with(&format!(
             "id,timestamp,type,action,userId,ip,details,other\r\n{}",
@@ -294,32 +295,34 @@ async fn exports(client: &Client) {
         ))
     );
     assert!(escaped.contains(",'=a,"));
-    assert!(whole(client, Format::Csv { escape: false }, &oldest_first).await.contains(",=a,"));
+    assert!(
+        read_export(client, Format::Csv { escape: false }, &oldest_first).await.contains(",=a,")
+    );
 }
 
 async fn assert_rejections(cluster: &Cluster, client: &Client) {
-    let refused = |error: tallykeep_client::Error| {
+    let assert_rejected = |error: tallykeep_client::Error| {
         assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Request, false));
         (error.status().unwrap(), error.code().unwrap().to_owned())
     };
     let error = client.log(&NewEntry::new("", "a")).await.unwrap_err();
-    assert_eq!(refused(error), (400, "invalid_field".to_owned()));
+    assert_eq!(assert_rejected(error), (400, "invalid_field".to_owned()));
     let query = Query { limit: Some(10_001), ..Query::default() };
     let error = client.query(&query).await.unwrap_err();
-    assert_eq!(refused(error), (400, "invalid_field".to_owned()));
+    assert_eq!(assert_rejected(error), (400, "invalid_field".to_owned()));
     let backwards = Filter { start_time_ms: Some(2), end_time_ms: Some(1), ..Filter::default() };
     let error = client.export(Format::Json, &backwards).await.unwrap_err();
-    assert_eq!(refused(error).0, 400);
+    assert_eq!(assert_rejected(error).0, 400);
     let mut with_path = cluster.connection();
     with_path.endpoints[0] += "/api";
     let with_path = Builder::new(with_path).build().unwrap();
     let error = with_path.check(Check::new("i", "login").limits(FIVE)).await.unwrap_err();
     assert!(!error.is_outage());
-    assert_eq!(refused(error), (404, "not_found".to_owned()));
+    assert_eq!(assert_rejected(error), (404, "not_found".to_owned()));
 }
 
 #[tokio::test]
-async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
+async fn token_with_a_name_prefix_is_rejected_only_for_other_names() {
     let cluster = Cluster::start(1).await;
     let builder = cluster.builder().timeout(Duration::from_secs(60));
     let client = builder.limiter_binding("RATE_LIMITER").build().unwrap();
@@ -355,9 +358,9 @@ async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
 }
 
 #[tokio::test]
-async fn a_callers_key_holds_across_calls() {
+async fn explicit_idempotency_key_deduplicates_repeated_calls() {
     let cluster = Cluster::start(1).await;
-    let client = patient(&cluster);
+    let client = build_client(&cluster);
     let keyed = client.with_idempotency_key("order-17").unwrap();
     let first = keyed.check(Check::new("key", None).limits(FIVE)).await.unwrap();
     assert_eq!(first.remaining, 4);
@@ -367,21 +370,21 @@ async fn a_callers_key_holds_across_calls() {
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(422)));
 }
 
-/// The responses to a load.
+/// A workload of concurrent checks and log entries, with the responses that it has received.
 #[derive(Default)]
-struct Load {
+struct Workload {
     remaining: Mutex<Vec<u64>>,
     ids: Mutex<Vec<String>>,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
-impl Load {
+impl Workload {
     fn counts(&self) -> (usize, usize) {
         (self.remaining.lock().unwrap().len(), self.ids.lock().unwrap().len())
     }
 
     async fn check(&self, client: &Client) -> Result<()> {
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
             let decision = client.check(Check::new("load", "login").limits(MANY)).await?;
             self.remaining.lock().unwrap().push(decision.remaining);
         }
@@ -389,7 +392,7 @@ impl Load {
     }
 
     async fn log(&self, client: &Client) -> Result<()> {
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
             let id = client.log(&NewEntry::new("load", "a")).await?;
             self.ids.lock().unwrap().push(id);
         }
@@ -397,11 +400,11 @@ impl Load {
     }
 }
 
-/// Runs six tasks of checks and two of entries while `fault` hits the cluster.
-async fn load_while(fault: impl AsyncFnOnce(&Cluster)) {
+/// Injects `fault` while six tasks send checks and two log entries. Asserts that no call fails or is counted twice.
+async fn run_workload_during(fault: impl AsyncFnOnce(&Cluster)) {
     let cluster = Cluster::start(3).await;
-    let client = patient(&cluster);
-    let load = Arc::new(Load::default());
+    let client = build_client(&cluster);
+    let load = Arc::new(Workload::default());
     let tasks: Vec<_> = (0..8)
         .map(|index| {
             let (load, client) = (Arc::clone(&load), client.clone());
@@ -410,26 +413,26 @@ async fn load_while(fault: impl AsyncFnOnce(&Cluster)) {
             })
         })
         .collect();
-    let reaches = async |checks: usize, entries: usize| {
-        wait_for("the load goes on", async || {
+    let wait_for_progress = async |checks: usize, entries: usize| {
+        wait_for("the workload makes progress", async || {
             let (all_checks, all_entries) = load.counts();
             assert!(tasks.iter().all(|task| !task.is_finished()), "a call failed");
             all_checks >= checks && all_entries >= entries
         })
         .await;
     };
-    reaches(200, 20).await;
+    wait_for_progress(200, 20).await;
     fault(&cluster).await;
     let (checks, entries) = load.counts();
-    reaches(checks + 500, entries + 50).await;
-    load.is_over.store(true, Ordering::Relaxed);
+    wait_for_progress(checks + 500, entries + 50).await;
+    load.is_stopped.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    // Every response is a distinct grant, and every entry has a distinct id.
+    // Every check must have seen a different remaining count, and every entry must have a unique id.
     let remaining = load.remaining.lock().unwrap();
-    let grants: BTreeSet<_> = remaining.iter().collect();
-    assert_eq!(grants.len(), remaining.len());
+    let distinct: BTreeSet<_> = remaining.iter().collect();
+    assert_eq!(distinct.len(), remaining.len());
     let ids = load.ids.lock().unwrap();
     assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
     // Each request was counted once, however often it was sent.
@@ -438,7 +441,7 @@ async fn load_while(fault: impl AsyncFnOnce(&Cluster)) {
 
 #[tokio::test]
 async fn no_call_fails_while_the_leader_is_killed() {
-    load_while(async |cluster| {
+    run_workload_during(async |cluster| {
         let leader = cluster.leader().await;
         cluster.signal(leader, "KILL").await;
     })
@@ -447,16 +450,16 @@ async fn no_call_fails_while_the_leader_is_killed() {
 
 #[tokio::test]
 async fn no_call_fails_while_the_leader_freezes() {
-    load_while(async |cluster| {
+    run_workload_during(async |cluster| {
         let leader = cluster.leader().await;
         cluster.signal(leader, "STOP").await;
     })
     .await;
 }
 
-/// Only a few of them fit into a request, and several threads send them.
+/// Only a few of these entries fit into one request, so the client must split batches while several threads fill them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn large_entries_at_once_are_all_logged() {
+async fn concurrent_large_entries_are_all_logged() {
     let cluster = Cluster::start(1).await;
     let client = cluster.builder().timeout(Duration::from_secs(60)).build().unwrap();
     let details = Arc::new(json!({"body": "x".repeat(200_000)}));
@@ -468,15 +471,15 @@ async fn large_entries_at_once_are_all_logged() {
             })
         })
         .collect();
-    let began = Instant::now();
+    let started = Instant::now();
     for call in calls {
         call.await.unwrap().unwrap();
     }
-    assert!(began.elapsed() < Duration::from_secs(30), "a call waited for its deadline");
+    assert!(started.elapsed() < Duration::from_secs(30), "a call waited for its deadline");
 }
 
 #[tokio::test]
-async fn without_a_majority_the_fallback_decides_and_with_one_the_cluster_again() {
+async fn fallback_decides_checks_until_the_quorum_is_restored() {
     let cluster = Cluster::start(3).await;
     let client = cluster.builder().timeout(Duration::from_millis(1_500)).build().unwrap();
     cluster.signal(1, "KILL").await;
@@ -493,7 +496,7 @@ async fn without_a_majority_the_fallback_decides_and_with_one_the_cluster_again(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_all_machines_are_replaced() {
-    load_while(async |cluster| {
+    run_workload_during(async |cluster| {
         for id in 1..=3 {
             cluster.call(&format!("replace {id}")).await;
         }

@@ -1,4 +1,4 @@
-//! Small HTTP servers that fail in chosen ways.
+//! Fake nodes: small HTTP servers whose responses and failures are scripted by a test.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,12 +22,12 @@ pub(crate) struct ReceivedRequest {
 }
 
 impl ReceivedRequest {
-    /// The items of a batch of checks.
+    /// Returns the items of a batch of checks.
     pub(crate) fn checks(&self) -> Vec<serde_json::Value> {
         self.items("checks")
     }
 
-    /// The items in the list `name` of a batch.
+    /// Returns the items of the array `name` in the request body.
     pub(crate) fn items(&self, name: &str) -> Vec<serde_json::Value> {
         let body: serde_json::Value = serde_json::from_str(&self.body).unwrap();
         body[name].as_array().unwrap().clone()
@@ -41,36 +41,36 @@ impl ReceivedRequest {
 /// How a fake node responds.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
-    /// A status, further headers as raw lines, and a body.
-    Whole(u16, String, String),
-    /// A 200 with this body, after a delay.
-    Late(Duration, String),
+    /// Sends a complete response with this status, these raw header lines, and this body.
+    Complete(u16, String, String),
+    /// Sends a 200 response with this body after a delay.
+    Delayed(Duration, String),
     /// Closes the connection without a response.
     Drop,
     /// Never responds.
     Hang,
     /// Sends only these bytes and closes the connection.
     Raw(&'static str),
-    /// Sends parts of a body with this pause after each, and then the end.
-    Parts(&'static [&'static str], Duration, End),
+    /// Sends a chunked body, pausing after each chunk, and finishes as [`End`] specifies.
+    Chunked(&'static [&'static str], Duration, End),
 }
 
-/// How a body of parts ends.
+/// How a chunked body ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum End {
-    Whole,
+    Complete,
     Drop,
     Hang,
 }
 
 pub(crate) fn allow() -> Reply {
-    Reply::Whole(200, String::new(), ALLOWED.to_owned())
+    Reply::Complete(200, String::new(), ALLOWED.to_owned())
 }
 
-/// An error in tallykeep's format (RFC 9457).
+/// Returns an error response in tallykeep's format (RFC 9457).
 pub(crate) fn problem(status: u16, code: &str, headers: &str) -> Reply {
     let body = format!(r#"{{"status":{status},"detail":"detail of {code}","code":"{code}"}}"#);
-    Reply::Whole(status, headers.to_owned(), body)
+    Reply::Complete(status, headers.to_owned(), body)
 }
 
 /// A node that responds as the test specifies, and records its requests.
@@ -80,37 +80,37 @@ pub(crate) struct FakeNode {
     task: JoinHandle<()>,
 }
 
-/// Gets the number of earlier requests, and the request.
+/// Chooses a reply, given the number of earlier requests and the current request.
 type Responder = dyn Fn(usize, &ReceivedRequest) -> Reply + Send + Sync;
 
 struct State {
-    answer: Box<Responder>,
+    respond: Box<Responder>,
     requests: Mutex<Vec<ReceivedRequest>>,
     connections: AtomicUsize,
     closed: AtomicUsize,
 }
 
 impl FakeNode {
-    /// Starts a fake node. `answer` is called with the number of earlier requests, and the request.
+    /// Starts a fake node. `respond` is called with the number of earlier requests, and the request.
     pub(crate) async fn start(
-        answer: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
+        respond: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let state = Arc::new(State {
-            answer: Box::new(answer),
+            respond: Box::new(respond),
             requests: Mutex::default(),
             connections: AtomicUsize::new(0),
             closed: AtomicUsize::new(0),
         });
-        let of_task = Arc::clone(&state);
+        let task_state = Arc::clone(&state);
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                of_task.connections.fetch_add(1, Ordering::SeqCst);
-                let state = Arc::clone(&of_task);
+                task_state.connections.fetch_add(1, Ordering::SeqCst);
+                let state = Arc::clone(&task_state);
                 tokio::spawn(async move {
-                    // A client may close its connection.
+                    // I/O errors are expected, because the client may close the connection at any time.
                     let _ = serve(&state, stream).await;
                     state.closed.fetch_add(1, Ordering::SeqCst);
                 });
@@ -123,12 +123,12 @@ impl FakeNode {
         self.state.requests.lock().unwrap().clone()
     }
 
-    /// How many connections there were.
+    /// Returns the number of connections that the node has accepted.
     pub(crate) fn connections(&self) -> usize {
         self.state.connections.load(Ordering::SeqCst)
     }
 
-    /// How many of them are closed.
+    /// Returns the number of connections that have been closed.
     pub(crate) fn closed(&self) -> usize {
         self.state.closed.load(Ordering::SeqCst)
     }
@@ -142,24 +142,24 @@ impl Drop for FakeNode {
 
 async fn serve(state: &State, stream: TcpStream) -> std::io::Result<()> {
     let mut stream = BufReader::new(stream);
-    while let Some(asked) = read_request(&mut stream).await? {
-        let before = {
+    while let Some(request) = read_request(&mut stream).await? {
+        let request_index = {
             let mut requests = state.requests.lock().unwrap();
-            requests.push(asked.clone());
+            requests.push(request.clone());
             requests.len() - 1
         };
-        match (state.answer)(before, &asked) {
-            Reply::Whole(status, headers, body) => {
-                write_whole(&mut stream, status, &headers, &body).await?;
+        match (state.respond)(request_index, &request) {
+            Reply::Complete(status, headers, body) => {
+                write_response(&mut stream, status, &headers, &body).await?;
             }
-            Reply::Late(delay, body) => {
+            Reply::Delayed(delay, body) => {
                 tokio::time::sleep(delay).await;
-                write_whole(&mut stream, 200, "", &body).await?;
+                write_response(&mut stream, 200, "", &body).await?;
             }
             Reply::Drop => return Ok(()),
-            Reply::Hang => return until_gone(&mut stream).await,
+            Reply::Hang => return wait_for_close(&mut stream).await,
             Reply::Raw(bytes) => return stream.write_all(bytes.as_bytes()).await,
-            Reply::Parts(parts, gap, end) => {
+            Reply::Chunked(parts, gap, end) => {
                 stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await?;
                 for part in parts {
                     let chunk = format!("{:x}\r\n{part}\r\n", part.len());
@@ -167,9 +167,9 @@ async fn serve(state: &State, stream: TcpStream) -> std::io::Result<()> {
                     tokio::time::sleep(gap).await;
                 }
                 match end {
-                    End::Whole => stream.write_all(b"0\r\n\r\n").await?,
+                    End::Complete => stream.write_all(b"0\r\n\r\n").await?,
                     End::Drop => return Ok(()),
-                    End::Hang => return until_gone(&mut stream).await,
+                    End::Hang => return wait_for_close(&mut stream).await,
                 }
             }
         }
@@ -177,7 +177,7 @@ async fn serve(state: &State, stream: TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-async fn write_whole(
+async fn write_response(
     stream: &mut BufReader<TcpStream>,
     status: u16,
     headers: &str,
@@ -189,7 +189,7 @@ async fn write_whole(
 }
 
 /// Waits until the client has closed the connection.
-async fn until_gone(stream: &mut BufReader<TcpStream>) -> std::io::Result<()> {
+async fn wait_for_close(stream: &mut BufReader<TcpStream>) -> std::io::Result<()> {
     let mut byte = [0];
     while stream.read(&mut byte).await? > 0 {}
     Ok(())

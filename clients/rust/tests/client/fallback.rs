@@ -1,4 +1,4 @@
-//! The fallback that decides a check when the cluster does not.
+//! Tests the fallback, which decides checks in the client while the cluster is unavailable.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,8 +18,13 @@ use crate::wait::wait_for;
 const TWO: Limit = Limit::new(2, 3_600_000);
 const LONG: Duration = Duration::from_secs(60);
 
-/// Makes checks one after the other, none of which the cluster may decide. Returns how many pass.
-async fn passing(client: &Client, identifier: &str, type_: &str, limit: Option<Limit>) -> usize {
+/// Makes ten sequential checks, asserts that the fallback decides them, and returns how many are allowed.
+async fn count_allowed(
+    client: &Client,
+    identifier: &str,
+    type_: &str,
+    limit: Option<Limit>,
+) -> usize {
     let mut passed = 0;
     for _ in 0..10 {
         let decision =
@@ -32,7 +37,7 @@ async fn passing(client: &Client, identifier: &str, type_: &str, limit: Option<L
 }
 
 #[tokio::test]
-async fn the_fallback_decides_whatever_the_cause() {
+async fn fallback_decides_checks_for_every_kind_of_outage() {
     let full = json!({"results": [{"status": 507, "code": "object_full"}]});
     for cause in [
         Reply::Hang,
@@ -43,18 +48,18 @@ async fn the_fallback_decides_whatever_the_cause() {
         problem(400, "slow_body", ""),
         problem(400, "broken_body", ""),
         Reply::Raw("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\r\n{\"results\":[{\"sta"),
-        Reply::Whole(408, String::new(), String::new()),
-        Reply::Whole(429, String::new(), "<html>".to_owned()),
+        Reply::Complete(408, String::new(), String::new()),
+        Reply::Complete(429, String::new(), "<html>".to_owned()),
         problem(507, "idempotency_keys_full", ""),
-        Reply::Whole(502, String::new(), "<html>".to_owned()),
-        Reply::Whole(200, String::new(), full.to_string()),
+        Reply::Complete(502, String::new(), "<html>".to_owned()),
+        Reply::Complete(200, String::new(), full.to_string()),
     ] {
         let node = FakeNode::start(move |_, _| cause.clone()).await;
         for (fallback, passed) in [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Deny, 0)]
         {
             let client = Client::builder([&node.endpoint]).timeout(Duration::from_millis(50));
             let client = client.fallback(fallback).build().unwrap();
-            assert_eq!(passing(&client, "a", "t", Some(TWO)).await, passed);
+            assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, passed);
             for cost in [3, u64::MAX] {
                 assert!(
                     !client
@@ -69,11 +74,11 @@ async fn the_fallback_decides_whatever_the_cause() {
 }
 
 #[tokio::test]
-async fn in_a_known_outage_checks_return_at_once_until_a_probe_succeeds() {
-    let is_back = Arc::new(AtomicBool::new(false));
+async fn checks_return_immediately_during_an_outage_until_a_probe_succeeds() {
+    let has_recovered = Arc::new(AtomicBool::new(false));
     let node = FakeNode::start({
-        let is_back = Arc::clone(&is_back);
-        move |_, _| match is_back.load(Ordering::SeqCst) {
+        let has_recovered = Arc::clone(&has_recovered);
+        move |_, _| match has_recovered.load(Ordering::SeqCst) {
             true => allow(),
             false => problem(503, "no_leader", "retry-after: 3600\r\n"),
         }
@@ -85,13 +90,13 @@ async fn in_a_known_outage_checks_return_at_once_until_a_probe_succeeds() {
         client
             .check(Check::new("a", None).limits(TWO))
             .now_or_never()
-            .expect("it has waited")
+            .expect("the check returns immediately")
             .unwrap();
     }
     wait_for("a probe is sent", async || node.requests().len() > 1).await;
     let costs: Vec<_> = node.requests().iter().map(|one| one.checks()[0]["cost"].clone()).collect();
     assert_eq!(costs, [1, 0]);
-    is_back.store(true, Ordering::SeqCst);
+    has_recovered.store(true, Ordering::SeqCst);
     wait_for("the outage ends", async || {
         client.check(Check::new("a", None).limits(TWO)).await.unwrap().counted
     })
@@ -99,8 +104,8 @@ async fn in_a_known_outage_checks_return_at_once_until_a_probe_succeeds() {
 }
 
 #[tokio::test]
-async fn an_outage_does_not_hide_a_mistake() {
-    let node = FakeNode::start(|before, _| match before {
+async fn outage_does_not_hide_argument_or_authentication_errors() {
+    let node = FakeNode::start(|request_index, _| match request_index {
         0 => problem(503, "no_leader", "retry-after: 3600\r\n"),
         _ => problem(401, "unauthenticated", ""),
     })
@@ -108,15 +113,15 @@ async fn an_outage_does_not_hide_a_mistake() {
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     assert!(!client.check(Check::new("a", None).limits(TWO)).await.unwrap().counted);
     assert!(client.check(Check::new("a", None).limits(Limit::new(1, 0))).await.is_err());
-    wait_for("the mistake shows", async || {
+    wait_for("the authentication error is returned", async || {
         client.check(Check::new("a", None).limits(TWO)).await.is_err()
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_full_quota_is_no_outage_of_other_limiters() {
-    let node = FakeNode::start(|_, asked| match asked.path.as_str() {
+async fn full_reservation_quota_does_not_send_other_checks_to_the_fallback() {
+    let node = FakeNode::start(|_, request| match request.path.as_str() {
         "/reserve/batch" => problem(507, "reservations_full", ""),
         _ => allow(),
     })
@@ -134,16 +139,17 @@ async fn a_full_quota_is_no_outage_of_other_limiters() {
 }
 
 #[tokio::test]
-async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outage() {
-    let node = FakeNode::start(|before, asked| match (before, asked.path.as_str()) {
-        (0, _) => Reply::Drop,
-        (_, "/reserve/batch") => {
-            let results = json!([{"status": 409, "code": "reservation_expired"}]);
-            Reply::Whole(200, String::new(), json!({"results": results}).to_string())
-        }
-        _ => allow(),
-    })
-    .await;
+async fn reservation_expired_before_retry_uses_the_fallback_without_starting_an_outage() {
+    let node =
+        FakeNode::start(|request_index, request| match (request_index, request.path.as_str()) {
+            (0, _) => Reply::Drop,
+            (_, "/reserve/batch") => {
+                let results = json!([{"status": 409, "code": "reservation_expired"}]);
+                Reply::Complete(200, String::new(), json!({"results": results}).to_string())
+            }
+            _ => allow(),
+        })
+        .await;
     let builder = Client::builder([&node.endpoint]).timeout(LONG);
     let client = builder.clone().build().unwrap();
     let decision = client
@@ -153,7 +159,7 @@ async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outag
         .decision;
     assert!(decision.allowed && !decision.counted);
     assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
-    // A caller that repeats its own key may have used the reservation.
+    // With an explicit key, an earlier call may already have used the reservation, so the error is returned.
     let keyed = client.with_idempotency_key("k").unwrap();
     for client in [keyed, builder.fallback(Fallback::Fail).build().unwrap()] {
         let reserved = client.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release);
@@ -162,14 +168,14 @@ async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outag
 }
 
 #[tokio::test]
-async fn a_lost_reservation_is_reported_unless_its_expiry_bills_it() {
+async fn usage_of_an_expired_reservation_is_reported_unless_charged_on_expiry() {
     for (on_expiry, reports) in [(OnExpiry::Release, 1), (OnExpiry::Charge, 0)] {
-        let node = FakeNode::start(|_, asked| {
-            let result = match asked.path.as_str() {
+        let node = FakeNode::start(|_, request| {
+            let result = match request.path.as_str() {
                 "/reserve/batch" => json!({"status": 409, "code": "reservation_expired"}),
                 _ => json!({"status": 200, "limit": 1, "allowed": true, "remaining": 1, "resetTime": 1}),
             };
-            Reply::Whole(200, String::new(), json!({"results": [result]}).to_string())
+            Reply::Complete(200, String::new(), json!({"results": [result]}).to_string())
         })
         .await;
         let builder = Client::builder([&node.endpoint]).timeout(LONG);
@@ -177,13 +183,13 @@ async fn a_lost_reservation_is_reported_unless_its_expiry_bills_it() {
         let reserved = client.reserve(Check::new("a", "t"), LONG, on_expiry).await.unwrap();
         reserved.reservation.unwrap().commit(None).await.unwrap();
         client.flush().await;
-        let charges = node.requests().into_iter().filter(|asked| asked.path == "/charge/batch");
+        let charges = node.requests().into_iter().filter(|request| request.path == "/charge/batch");
         assert_eq!(charges.count(), reports);
     }
 }
 
 #[tokio::test]
-async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
+async fn during_an_outage_settlements_and_resets_update_local_counts_and_other_calls_fail() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let reserve = async || {
         client
@@ -197,16 +203,16 @@ async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
     first.extend(LONG).await.unwrap();
     first.release().await.unwrap();
     reserve().await.unwrap().commit(Cost::All(1)).await.unwrap();
-    assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 1);
-    assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 2);
+    assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, 1);
+    assert_eq!(count_allowed(&client, "a", "other", Some(TWO)).await, 2);
 
     assert!(client.reset("a", "t", None).await.unwrap_err().is_outage());
-    assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 2);
-    assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 0);
+    assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, 2);
+    assert_eq!(count_allowed(&client, "a", "other", Some(TWO)).await, 0);
     let named = Limit { name: Some("x".to_owned()), ..TWO };
     for (name, passed) in [("y", 2), ("y", 0), ("x", 2)] {
         assert!(client.reset("b", "t", Some(name)).await.unwrap_err().is_outage());
-        assert_eq!(passing(&client, "b", "t", Some(named.clone())).await, passed);
+        assert_eq!(count_allowed(&client, "b", "t", Some(named.clone())).await, passed);
     }
     assert!(client.charge(Check::new("a", "t").limits(TWO), None).await.unwrap_err().is_outage());
     assert!(client.refund("a", "t", 1, None).await.unwrap_err().is_outage());
@@ -214,7 +220,7 @@ async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
 }
 
 #[tokio::test]
-async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
+async fn fallback_applies_the_last_known_policies_plans_and_terms() {
     let cluster = Cluster::start(1).await;
     let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
     let plan = |change: Value| json!({"limits": {"1h": change}});
@@ -234,7 +240,7 @@ async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
     change_and_check("mallory", json!({"plan": "pro", "block": {}})).await;
     change_and_check("former", json!({"plan": "pro"})).await;
     change_and_check("former", json!({"remove": ["plan"]})).await;
-    // The response for one identifier tells the client the new limits of the whole plan.
+    // The response for one identifier updates the cached limits for all identifiers on the same plan.
     cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
     change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
     let reserved = client.reserve(Check::new("a", "model"), LONG, OnExpiry::Release).await;
@@ -252,20 +258,20 @@ async fn policies_plans_and_terms_apply_as_the_cluster_has_last_listed_them() {
         ("mallory", 0),
         ("new", 3),
     ] {
-        assert_eq!(passing(&client, identifier, "login", None).await, passed, "{identifier}");
+        assert_eq!(count_allowed(&client, identifier, "login", None).await, passed, "{identifier}");
     }
     for (identifier, wait_s) in [("new", Some(1)), ("suspended", Some(1)), ("mallory", None)] {
         let decision = client.check(Check::new(identifier, "login")).await.unwrap();
         assert_eq!((decision.allowed, decision.retry_after_s), (false, wait_s), "{identifier}");
     }
-    assert_eq!(passing(&client, "a", "model", None).await, 4);
-    assert_eq!(passing(&client, "a", "unknown", None).await, 0);
+    assert_eq!(count_allowed(&client, "a", "model", None).await, 4);
+    assert_eq!(count_allowed(&client, "a", "unknown", None).await, 0);
     let new = builder.fallback_limit(TWO).build().unwrap();
-    assert_eq!(passing(&new, "a", "login", None).await, 2);
+    assert_eq!(count_allowed(&new, "a", "login", None).await, 2);
 }
 
 #[tokio::test]
-async fn a_denial_waits_at_most_a_second_and_not_at_all_if_that_cannot_help() {
+async fn fallback_denial_suggests_a_retry_after_one_second_only_if_it_could_succeed() {
     let builder = Client::builder([dead_endpoint().await]);
     let month = Limit { period: Some(Period::Month), ..Limit::new(2, 0) };
     let metered = |requests| Limit { metered: true, requests, ..month.clone() };
@@ -277,7 +283,7 @@ async fn a_denial_waits_at_most_a_second_and_not_at_all_if_that_cannot_help() {
         (builder.clone().fallback(Fallback::Deny), own.clone(), true),
         (builder.clone().fallback_limit(metered(2)), by_policy.clone().cost(3), true),
         (builder.clone().fallback_limit(metered(0)), by_policy.clone(), true),
-        // The cluster's policy may be higher than its stand-in.
+        // A retry may succeed, because the cluster's policy may allow more than the fallback limit.
         (builder.clone().fallback_limit(TWO), by_policy.clone().cost(3), true),
         (builder.clone(), own.clone().cost(3), false),
         (builder.clone(), own.clone().cost(u64::MAX), false),
@@ -316,7 +322,7 @@ async fn the_fallback_counts_all_checks_of_a_group_or_none() {
 }
 
 #[tokio::test]
-async fn a_soft_limit_is_not_enforced() {
+async fn fallback_does_not_enforce_soft_limits() {
     let endpoint = dead_endpoint().await;
     let limits = [Limit { soft: true, ..Limit::new(1, 60_000) }, TWO];
     for (fallback, remaining) in [(Fallback::Local, 0), (Fallback::Allow, 2)] {
@@ -324,13 +330,13 @@ async fn a_soft_limit_is_not_enforced() {
         let decision =
             client.check(Check::new("a", None).limits(limits.clone()).cost(2)).await.unwrap();
         assert_eq!((decision.allowed, decision.remaining), (true, remaining));
-        assert_eq!(passing(&client, "a", "t", Some(limits[0].clone())).await, 10);
+        assert_eq!(count_allowed(&client, "a", "t", Some(limits[0].clone())).await, 10);
     }
 }
 
 #[tokio::test]
-async fn a_stage_of_terms_that_has_ended_does_not_apply() {
-    let node = FakeNode::start(|before, _| {
+async fn fallback_ignores_expired_customer_terms() {
+    let node = FakeNode::start(|request_index, _| {
         let limits = |requests: u64| json!([{"requests": requests, "windowMs": 3_600_000}]);
         let policies = json!([
             {"type": "t", "limits": [{"requests": 2, "windowMs": 3_600_000, "algorithm": null}]},
@@ -341,9 +347,9 @@ async fn a_stage_of_terms_that_has_ended_does_not_apply() {
             {"type": "t", "identifier": "b", "limits": limits(7)},
         ]);
         let results = json!([{"status": 200, "allowed": true, "remaining": 1, "resetTime": 1}]);
-        let answer = json!({"results": results, "policies": policies});
-        match before {
-            0 | 1 => Reply::Whole(200, String::new(), answer.to_string()),
+        let body = json!({"results": results, "policies": policies});
+        match request_index {
+            0 | 1 => Reply::Complete(200, String::new(), body.to_string()),
             _ => problem(503, "no_leader", "retry-after: 3600\r\n"),
         }
     })
@@ -351,12 +357,12 @@ async fn a_stage_of_terms_that_has_ended_does_not_apply() {
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     assert!(client.check(Check::new("a", "t")).await.unwrap().counted);
     assert!(client.check(Check::new("b", "t")).await.unwrap().counted);
-    assert_eq!(passing(&client, "a", "t", None).await, 2);
-    assert_eq!(passing(&client, "b", "t", None).await, 5);
+    assert_eq!(count_allowed(&client, "a", "t", None).await, 2);
+    assert_eq!(count_allowed(&client, "b", "t", None).await, 5);
 }
 
 #[tokio::test]
-async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
+async fn cost_for_an_unknown_limit_name_is_rejected() {
     let cluster = Cluster::start(1).await;
     let limit = json!({"name": "tokens", "requests": 100, "windowMs": 3_600_000});
     cluster.admin("policies/model", json!({"limits": limit})).await;
@@ -365,7 +371,7 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
         [Fallback::Local, Fallback::Allow, Fallback::Fail].map(|one| build(one).unwrap());
     let named = |name: &str| Cost::from([(name, 1)]);
     let many = Cost::ByName((0..9).map(|number| (number.to_string(), 1)).collect());
-    let wrong = [
+    let invalid_costs = [
         named("other"),
         named(""),
         named("a\n"),
@@ -373,7 +379,7 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
         many,
         Cost::from([]),
     ];
-    for cost in &wrong {
+    for cost in &invalid_costs {
         assert!(fail.check(Check::new("a", "model").cost(cost.clone())).await.is_err());
         assert!(local.charge(Check::new("a", "model").cost(cost.clone()), None).await.is_err());
         assert!(local.refund("a", "model", cost.clone(), None).await.is_err());
@@ -382,7 +388,9 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
         for client in [&local, &allow] {
             let decision = client.check(Check::new("b", "model").cost(named("tokens"))).await;
             assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
-            for (cost, limit) in wrong.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))]) {
+            for (cost, limit) in
+                invalid_costs.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))])
+            {
                 let checked =
                     client.check(Check::new("a", "model").limits(limit.clone()).cost(cost.clone()));
                 let reserved = client.reserve(
@@ -404,7 +412,7 @@ async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_batch_that_expires_unsent_begins_no_outage() {
+async fn batch_that_times_out_before_being_sent_does_not_start_an_outage() {
     let (node, timeout) = (FakeNode::start(|_, _| allow()).await, Duration::from_millis(50));
     let client = Client::builder([&node.endpoint]).timeout(timeout).build().unwrap();
     let stall = async { std::thread::sleep(timeout) };
@@ -413,15 +421,15 @@ async fn a_batch_that_expires_unsent_begins_no_outage() {
     assert!(!decision.unwrap().counted && node.requests().is_empty());
     assert!(
         client.check(Check::new("a", None).limits(TWO)).now_or_never().is_none(),
-        "it has not asked the cluster"
+        "the next check must wait for the cluster"
     );
 }
 
 #[tokio::test]
-async fn calls_that_find_the_queue_full_do_not_wait() {
+async fn checks_use_the_fallback_immediately_when_the_queue_is_full() {
     let node = FakeNode::start(|_, _| Reply::Hang).await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
-    // Nothing is sent meanwhile, because this task does not yield.
+    // The queue fills up, because nothing can be sent until this task yields.
     for _ in 0..100_000 {
         assert!(client.check(Check::new("a", None).limits(TWO)).now_or_never().is_none());
     }
@@ -429,8 +437,8 @@ async fn calls_that_find_the_queue_full_do_not_wait() {
     assert_eq!((decision.allowed, decision.counted), (true, false));
 }
 
-/// Makes 5,001 checks against a limit of 100, at three nodes whose responses take as long as `delay` says. The timeout
-/// is a tenth of the default. Returns how many pass.
+/// Sends 5,001 checks with a limit of 100 to three fake nodes, and returns how many are allowed. `delay` returns the latency
+/// for a node and a batch size, or `None` for a 503. The client's runtime is blocked once, for the duration `stall`.
 async fn flood(
     delay: impl Fn(usize, usize) -> Option<Duration> + Send + Sync + 'static,
     stall: Duration,
@@ -439,19 +447,19 @@ async fn flood(
     let mut nodes = Vec::new();
     for node in 0..3 {
         let (count, delay) = (Arc::clone(&count), Arc::clone(&delay));
-        let answer = move |_, asked: &ReceivedRequest| {
+        let respond = move |_, request: &ReceivedRequest| {
             let decide = |check: &Value| {
                 let allowed =
                     count.fetch_add(check["cost"].as_u64().unwrap(), Ordering::SeqCst) < 100;
                 json!({"status": if allowed { 200 } else { 429 }, "allowed": allowed, "remaining": 0, "resetTime": 1})
             };
-            let checks = asked.checks();
+            let checks = request.checks();
             delay(node, checks.len()).map_or(problem(503, "no_leader", ""), |delay| {
                 let results: Vec<_> = checks.iter().map(decide).collect();
-                Reply::Late(delay, json!({"results": results}).to_string())
+                Reply::Delayed(delay, json!({"results": results}).to_string())
             })
         };
-        nodes.push(FakeNode::start(answer).await);
+        nodes.push(FakeNode::start(respond).await);
     }
     let client = Client::builder(nodes.iter().map(|node| &node.endpoint));
     let client = client.timeout(Duration::from_millis(500)).build().unwrap();
@@ -474,18 +482,18 @@ async fn flood(
 }
 
 #[tokio::test]
-async fn a_flood_gets_at_most_one_more_limit() {
+async fn flood_of_checks_is_allowed_at_most_twice_the_limit_when_nodes_are_slow() {
     let (ms, none) = (Duration::from_millis, Duration::ZERO);
     let queues = Mutex::new([std::time::Instant::now(); 3]);
-    let in_turn = move |node: usize, checks: usize| {
+    let queueing_delay = move |node: usize, checks: usize| {
         let (free_at, now) = (&mut queues.lock().unwrap()[node], std::time::Instant::now());
         *free_at = now.max(*free_at) + ms(15 + checks as u64);
         Some(*free_at - now)
     };
     for (scenario, passed) in [
-        ("late answers", flood(move |_, _| Some(ms(220)), none).await),
-        ("answers after the deadline", flood(move |_, _| Some(ms(600)), none).await),
-        ("nodes that queue", flood(in_turn, none).await),
+        ("late responses", flood(move |_, _| Some(ms(220)), none).await),
+        ("responses after the deadline", flood(move |_, _| Some(ms(600)), none).await),
+        ("nodes that queue", flood(queueing_delay, none).await),
         ("a stall", flood(move |_, _| Some(ms(20)), ms(520)).await),
         ("no quorum", flood(|_, _| None, none).await),
     ] {

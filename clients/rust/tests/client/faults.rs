@@ -1,4 +1,4 @@
-//! Tests against servers that fail in chosen ways.
+//! Tests failover, retries, batching and error reporting against fake nodes that inject faults.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::fake::{ALLOWED, End, FakeNode, ReceivedRequest, Reply, allow, dead_en
 use crate::wait::wait_for;
 
 const LIMIT: Limit = Limit::new(100, 60_000);
-const ANSWER: Decision = Decision {
+const ALLOWED_DECISION: Decision = Decision {
     allowed: true,
     limit: 100,
     remaining: 95,
@@ -32,12 +32,12 @@ const ANSWER: Decision = Decision {
 const LONG: Duration = Duration::from_secs(60);
 
 async fn node(
-    answer: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
+    respond: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
 ) -> FakeNode {
-    FakeNode::start(answer).await
+    FakeNode::start(respond).await
 }
 
-/// A client that shows errors, and whose requests without a key ask one node at a time.
+/// Returns a builder for a client that has no fallback, and does not hedge requests without an idempotency key.
 fn builder(endpoints: &[&str], timeout: Duration) -> Builder {
     let builder = Client::builder(endpoints.iter().copied()).timeout(timeout).token("secret");
     builder.fallback(Fallback::Fail).hedge_delay(LONG)
@@ -48,15 +48,15 @@ fn client(endpoints: &[&str], timeout: Duration) -> Client {
 }
 
 fn page(headers: &str) -> Reply {
-    Reply::Whole(200, headers.to_owned(), r#"{"entries":[],"count":0}"#.to_owned())
+    Reply::Complete(200, headers.to_owned(), r#"{"entries":[],"count":0}"#.to_owned())
 }
 
 fn keys(node: &FakeNode) -> BTreeSet<Option<String>> {
-    node.requests().iter().map(|asked| asked.key().map(str::to_owned)).collect()
+    node.requests().iter().map(|request| request.key().map(str::to_owned)).collect()
 }
 
 #[tokio::test]
-async fn what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key() {
+async fn interrupted_request_is_retried_on_the_next_node_with_the_same_body_and_key() {
     let faults = [
         Reply::Drop,
         Reply::Raw("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n{\"allowed\":"),
@@ -64,30 +64,30 @@ async fn what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key()
     ];
     for fault in faults {
         let broken = node(move |_, _| fault.clone()).await;
-        let good = node(|_, _| allow()).await;
-        let client = client(&[&broken.endpoint, &good.endpoint], LONG);
+        let healthy = node(|_, _| allow()).await;
+        let client = client(&[&broken.endpoint, &healthy.endpoint], LONG);
         assert_eq!(
             client.check(Check::new("user-123", "login").limits(LIMIT)).await.unwrap(),
-            ANSWER
+            ALLOWED_DECISION
         );
-        let (first, second) = (&broken.requests()[0], &good.requests()[0]);
+        let (first, second) = (&broken.requests()[0], &healthy.requests()[0]);
         assert_eq!((first.method.as_str(), first.path.as_str()), ("POST", "/check/batch"));
         assert_eq!(first.body, second.body);
         assert!(first.key().is_some_and(|key| key.len() == 46 && key.ends_with("\";ttl=120")));
         assert_eq!(first.key(), second.key());
         assert_eq!(first.headers["authorization"], "Bearer secret");
         assert_eq!(second.headers["content-type"], "application/json");
-        assert_eq!((broken.requests().len(), good.requests().len()), (1, 1));
+        assert_eq!((broken.requests().len(), healthy.requests().len()), (1, 1));
     }
 }
 
 #[tokio::test]
-async fn the_leader_is_found_and_followed_over_kept_connections() {
-    const LEADS: &str = "tallykeep-leader: true\r\n";
+async fn client_follows_the_leader_and_reuses_connections() {
+    const LEADER_HEADER: &str = "tallykeep-leader: true\r\n";
     let nodes = [
         node(|_, _| page("")).await,
-        node(|before, _| page(if before < 10 { LEADS } else { "" })).await,
-        node(|_, _| page(LEADS)).await,
+        node(|request_index, _| page(if request_index < 10 { LEADER_HEADER } else { "" })).await,
+        node(|_, _| page(LEADER_HEADER)).await,
     ];
     let client = client(&nodes.each_ref().map(|node| node.endpoint.as_str()), LONG);
     for _ in 0..20 {
@@ -98,32 +98,34 @@ async fn the_leader_is_found_and_followed_over_kept_connections() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_failed_is_asked_last_for_5_s() {
-    let back = node(|before, _| if before == 0 { Reply::Drop } else { page("") }).await;
-    let good = node(|_, _| page("")).await;
-    let (client, began) = (client(&[&back.endpoint, &good.endpoint], LONG), Instant::now());
+async fn failed_node_is_avoided_for_five_seconds() {
+    let recovering =
+        node(|request_index, _| if request_index == 0 { Reply::Drop } else { page("") }).await;
+    let healthy = node(|_, _| page("")).await;
+    let (client, started) =
+        (client(&[&recovering.endpoint, &healthy.endpoint], LONG), Instant::now());
     wait_for("the node is used again", async || {
         client.query(&Query::default()).await.unwrap();
-        back.requests().len() > 1
+        recovering.requests().len() > 1
     })
     .await;
-    assert!(began.elapsed() >= Duration::from_secs(5));
+    assert!(started.elapsed() >= Duration::from_secs(5));
 }
 
 #[tokio::test]
-async fn a_query_waits_longer_before_the_next_node_is_asked() {
-    let (hanging, good) = (node(|_, _| Reply::Hang).await, node(|_, _| page("")).await);
+async fn query_is_sent_to_the_next_node_only_after_the_hedge_delay() {
+    let (hanging, healthy) = (node(|_, _| Reply::Hang).await, node(|_, _| page("")).await);
     let delay = Duration::from_millis(500);
-    let client = builder(&[&hanging.endpoint, &good.endpoint], LONG).hedge_delay(delay);
-    let began = Instant::now();
+    let client = builder(&[&hanging.endpoint, &healthy.endpoint], LONG).hedge_delay(delay);
+    let started = Instant::now();
     client.build().unwrap().query(&Query::default()).await.unwrap();
-    assert!(began.elapsed() >= delay);
+    assert!(started.elapsed() >= delay);
 }
 
 #[tokio::test]
 async fn a_long_poll_outlasts_the_timeout_and_is_not_hedged() {
     const EMPTY: &str = r#"{"entries":[],"count":0,"cursor":"c","more":false}"#;
-    let late = node(|_, _| Reply::Late(Duration::from_millis(500), EMPTY.to_owned())).await;
+    let late = node(|_, _| Reply::Delayed(Duration::from_millis(500), EMPTY.to_owned())).await;
     let other = node(|_, _| Reply::Hang).await;
     let short = Duration::from_millis(100);
     let client = builder(&[&late.endpoint, &other.endpoint], short).hedge_delay(short);
@@ -132,18 +134,18 @@ async fn a_long_poll_outlasts_the_timeout_and_is_not_hedged() {
 }
 
 #[tokio::test]
-async fn no_attempt_is_given_up_before_the_deadline() {
-    let late = node(|_, _| Reply::Late(Duration::from_millis(700), ALLOWED.to_owned())).await;
+async fn slow_attempt_is_not_abandoned_before_the_deadline() {
+    let late = node(|_, _| Reply::Delayed(Duration::from_millis(700), ALLOWED.to_owned())).await;
     let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
     let client = client(&[&late.endpoint, &hanging[0].endpoint, &hanging[1].endpoint], LONG);
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
     assert_eq!(late.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn a_response_that_trickles_is_bounded_as_a_whole() {
+async fn timeout_covers_the_entire_body_of_a_slow_response() {
     let trickling =
-        node(|_, _| Reply::Parts(&[" "; 2_000], Duration::from_millis(50), End::Whole)).await;
+        node(|_, _| Reply::Chunked(&[" "; 2_000], Duration::from_millis(50), End::Complete)).await;
     let client = client(&[&trickling.endpoint], Duration::from_millis(300));
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::NoResponse, None));
@@ -151,49 +153,51 @@ async fn a_response_that_trickles_is_bounded_as_a_whole() {
 }
 
 #[tokio::test]
-async fn if_all_nodes_refuse_the_connection_only_calls_that_are_to_wait_go_on() {
+async fn refused_connections_fail_fast_except_for_settlements_and_wait_for_ready() {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
-    let hasty = client(&[&one, &other], Duration::from_secs(600));
-    let call = tokio::time::timeout(LONG, hasty.check(Check::new("a", None).limits(LIMIT)));
+    let fail_fast = client(&[&one, &other], Duration::from_secs(600));
+    let call = tokio::time::timeout(LONG, fail_fast.check(Check::new("a", None).limits(LIMIT)));
     let error = call.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("refused") && error.node_errors().len() == 2, "{error}");
 
-    let (builder, began) = (builder(&[&one, &other], Duration::from_secs(1)), Instant::now());
+    let (builder, started) = (builder(&[&one, &other], Duration::from_secs(1)), Instant::now());
     let client = builder.clone().build().unwrap();
-    let patient = builder.wait_for_ready(true).build().unwrap();
-    let took = |result: tallykeep_client::Result<()>| result.err().map(|_| began.elapsed());
-    let took = tokio::join!(
-        client.reservation("r").commit(Cost::All(1)).map(took),
-        client.reservation("r").release().map(took),
-        patient.reset("a", None, None).map(took),
+    let waiting = builder.wait_for_ready(true).build().unwrap();
+    let elapsed = |result: tallykeep_client::Result<()>| result.err().map(|_| started.elapsed());
+    let elapsed = tokio::join!(
+        client.reservation("r").commit(Cost::All(1)).map(elapsed),
+        client.reservation("r").release().map(elapsed),
+        waiting.reset("a", None, None).map(elapsed),
     );
-    // The last pause that ends before the deadline.
-    assert!(<[_; 3]>::from(took).iter().all(|took| took.unwrap() > Duration::from_millis(200)));
+    // These calls retry until the next backoff would pass the deadline, so they may fail well before the full second.
+    assert!(
+        <[_; 3]>::from(elapsed).iter().all(|elapsed| elapsed.unwrap() > Duration::from_millis(200))
+    );
 }
 
 #[tokio::test]
-async fn a_slow_node_is_overtaken_and_then_asked_last() {
-    let (slow, good) = (node(|_, _| Reply::Hang).await, node(|_, _| allow()).await);
-    let client = client(&[&slow.endpoint, &good.endpoint], LONG);
-    let began = Instant::now();
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
-    assert!(began.elapsed() >= Duration::from_millis(200), "it was asked too early");
-    assert_eq!(keys(&slow), keys(&good));
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
-    assert_eq!((slow.requests().len(), good.requests().len()), (1, 2));
+async fn request_to_a_slow_node_is_hedged_and_the_node_is_then_avoided() {
+    let (slow, healthy) = (node(|_, _| Reply::Hang).await, node(|_, _| allow()).await);
+    let client = client(&[&slow.endpoint, &healthy.endpoint], LONG);
+    let started = Instant::now();
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
+    assert!(started.elapsed() >= Duration::from_millis(200), "the request was hedged too early");
+    assert_eq!(keys(&slow), keys(&healthy));
+    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
+    assert_eq!((slow.requests().len(), healthy.requests().len()), (1, 2));
 }
 
-/// A node's response to a batch: the number in the identifier is the remaining count. Other identifiers are invalid.
-fn remaining(asked: &ReceivedRequest) -> String {
+/// Builds a batch response that echoes each numeric identifier as the remaining count, and rejects other identifiers.
+fn echo_identifiers(request: &ReceivedRequest) -> String {
     let one = |check: &Value| match check["identifier"].as_str().unwrap().parse::<u64>() {
         Ok(number) => json!({"status": 200, "allowed": true, "remaining": number, "resetTime": 1}),
         Err(_) => json!({"status": 400, "detail": "it is bad", "code": "invalid_field"}),
     };
-    json!({"results": asked.checks().iter().map(one).collect::<Vec<_>>()}).to_string()
+    json!({"results": request.checks().iter().map(one).collect::<Vec<_>>()}).to_string()
 }
 
-async fn numbering() -> FakeNode {
-    node(|_, asked| Reply::Whole(200, String::new(), remaining(asked))).await
+async fn start_echo_node() -> FakeNode {
+    node(|_, request| Reply::Complete(200, String::new(), echo_identifiers(request))).await
 }
 
 fn spawn_check(client: &Client, number: u64) -> JoinHandle<tallykeep_client::Result<Decision>> {
@@ -204,14 +208,14 @@ fn spawn_check(client: &Client, number: u64) -> JoinHandle<tallykeep_client::Res
 }
 
 #[tokio::test]
-async fn concurrent_tasks_travel_together_and_each_gets_its_own_result() {
-    let good = numbering().await;
-    let client = client(&[&good.endpoint], LONG);
+async fn concurrent_checks_are_batched_and_each_gets_its_own_result() {
+    let healthy = start_echo_node().await;
+    let client = client(&[&healthy.endpoint], LONG);
     let calls: Vec<_> = (0..50).map(|number| spawn_check(&client, number)).collect();
     for (number, call) in (0..).zip(calls) {
         assert_eq!(call.await.unwrap().unwrap().remaining, number);
     }
-    assert_eq!(good.requests().len(), 1);
+    assert_eq!(healthy.requests().len(), 1);
 
     let mut identifiers: Vec<_> = (0..2_500).map(|number| number.to_string()).collect();
     identifiers[200] = "bad".to_owned();
@@ -222,16 +226,16 @@ async fn concurrent_tasks_travel_together_and_each_gets_its_own_result() {
         let expected = if number == 200 { Err(Some(400)) } else { Ok(number) };
         assert_eq!(decision.map(|one| one.remaining).map_err(|error| error.status()), expected);
     }
-    let sizes: Vec<_> = good.requests().iter().map(|asked| asked.checks().len()).collect();
+    let sizes: Vec<_> = healthy.requests().iter().map(|request| request.checks().len()).collect();
     assert_eq!((sizes.iter().max(), sizes.iter().sum()), (Some(&1_000), 2_550));
-    assert_eq!(keys(&good).len(), sizes.len());
+    assert_eq!(keys(&healthy).len(), sizes.len());
 }
 
 #[tokio::test]
-async fn four_batches_are_in_flight_and_the_next_fills_meanwhile() {
-    let slow = node(|before, asked| match before {
+async fn at_most_four_batches_are_in_flight() {
+    let slow = node(|request_index, request| match request_index {
         0..4 => Reply::Hang,
-        _ => Reply::Whole(200, String::new(), remaining(asked)),
+        _ => Reply::Complete(200, String::new(), echo_identifiers(request)),
     })
     .await;
     let client = client(&[&slow.endpoint], LONG);
@@ -244,10 +248,12 @@ async fn four_batches_are_in_flight_and_the_next_fills_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_caller_that_is_cancelled_does_not_strand_the_others() {
-    let slow = node(|_, asked| Reply::Late(Duration::from_millis(100), remaining(asked))).await;
+async fn cancelling_one_check_does_not_affect_the_rest_of_its_batch() {
+    let slow =
+        node(|_, request| Reply::Delayed(Duration::from_millis(100), echo_identifiers(request)))
+            .await;
     let client = client(&[&slow.endpoint], LONG);
-    // This one begins the batch, and is dropped before that is sent.
+    // This check starts the batch, and is cancelled before the batch is sent.
     assert!(client.check(Check::new("0", None).limits(LIMIT)).now_or_never().is_none());
     let (first, second) = (spawn_check(&client, 1), spawn_check(&client, 2));
     wait_for("the batch is sent", async || !slow.requests().is_empty()).await;
@@ -257,15 +263,15 @@ async fn a_caller_that_is_cancelled_does_not_strand_the_others() {
 }
 
 #[test]
-fn a_client_serves_several_runtimes_in_turn() {
+fn client_can_be_used_from_several_runtimes() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let threads = tokio::runtime::Runtime::new().unwrap();
-    let good = threads.block_on(numbering());
-    let client = client(&[&good.endpoint], LONG);
+    let healthy = threads.block_on(start_echo_node());
+    let client = client(&[&healthy.endpoint], LONG);
     let check = async || {
         assert_eq!(client.check(Check::new("7", None).limits(LIMIT)).await.unwrap().remaining, 7)
     };
-    // It leaves a batch and a connection behind, which stand still while it does not run.
+    // This runtime keeps a pending batch and a connection, neither of which makes progress while it is idle.
     let idle = runtime();
     idle.block_on(check());
     assert!(
@@ -277,11 +283,12 @@ fn a_client_serves_several_runtimes_in_turn() {
         threads.block_on(check());
     }
     idle.block_on(check());
-    threads.block_on(wait_for("ended runtimes leave no connection", async || good.closed() == 3));
+    threads
+        .block_on(wait_for("ended runtimes leave no connection", async || healthy.closed() == 3));
 }
 
 #[tokio::test]
-async fn a_call_that_waits_for_its_turn_keeps_its_deadline() {
+async fn queued_calls_fail_at_their_deadline() {
     for outage in [Reply::Hang, problem(503, "no_leader", "retry-after: 0\r\n")] {
         let node = node(move |_, _| outage.clone()).await;
         let client = client(&[&node.endpoint], Duration::from_millis(300));
@@ -295,7 +302,7 @@ async fn a_call_that_waits_for_its_turn_keeps_its_deadline() {
 }
 
 #[tokio::test]
-async fn every_call_names_its_binding() {
+async fn every_request_includes_the_configured_binding() {
     let node = node(|_, _| problem(404, "not_found", "")).await;
     let client = builder(&[&node.endpoint], LONG).limiter_binding("A").log_binding("B");
     let client = client.build().unwrap();
@@ -308,17 +315,18 @@ async fn every_call_names_its_binding() {
     client.log(&NewEntry::new("t", "a")).await.unwrap_err();
     client.query(&Query::default()).await.unwrap_err();
     client.export(Format::Json, &Filter::default()).await.unwrap_err();
-    let binding = |asked: &ReceivedRequest| asked.path.split_once("binding=").unwrap().1.to_owned();
+    let binding =
+        |request: &ReceivedRequest| request.path.split_once("binding=").unwrap().1.to_owned();
     assert_eq!(node.requests().iter().map(binding).collect::<String>(), "AAAAAABBB");
 }
 
 #[tokio::test]
-async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
+async fn invalid_arguments_are_rejected_even_during_an_outage() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let named = |name: &str| Limit { name: Some(name.to_owned()), ..LIMIT };
     let bucket = || Limit { algorithm: Algorithm::TokenBucket, ..LIMIT };
     let week = |anchor_day| Limit { period: Some(Period::Week), anchor_day, ..Limit::new(1, 0) };
-    for (limits, what) in [
+    for (limits, expected) in [
         (vec![], "needs a limit, or a type"),
         (vec![Limit::new(1 << 53, 1)], "requests must be an integer from 0"),
         (vec![Limit::new(1, 0)], "window_ms must be an integer from 1"),
@@ -340,7 +348,10 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
         (vec![LIMIT; 9], "at most 8"),
     ] {
         let error = client.check(Check::new("i", None).limits(limits)).await.unwrap_err();
-        assert!(error.kind() == ErrorKind::Argument && error.to_string().contains(what), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Argument && error.to_string().contains(expected),
+            "{error}"
+        );
     }
     for error in [
         client.charge(Check::new("i", None).limits(LIMIT).cost(1 << 53), None).await.err(),
@@ -361,14 +372,14 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
     ] {
         assert_eq!(error.unwrap().kind(), ErrorKind::Argument);
     }
-    let most = Limit::new((1 << 53) - 1, 34_560_000_000);
-    client.check(Check::new("i", "x".repeat(512).as_str()).limits([most, LIMIT])).await.unwrap();
+    let largest = Limit::new((1 << 53) - 1, 34_560_000_000);
+    client.check(Check::new("i", "x".repeat(512).as_str()).limits([largest, LIMIT])).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_mistake_of_the_program_is_no_outage() {
-    let html = |status| Reply::Whole(status, String::new(), "<html>".to_owned());
-    for mistake in [
+async fn client_and_protocol_errors_are_not_treated_as_outages() {
+    let html = |status| Reply::Complete(status, String::new(), "<html>".to_owned());
+    for reply in [
         problem(400, "no_policy", ""),
         problem(401, "unauthenticated", ""),
         problem(403, "scope_missing", ""),
@@ -378,7 +389,7 @@ async fn a_mistake_of_the_program_is_no_outage() {
         html(404),
         Reply::Raw("SSH-2.0-OpenSSH\r\n"),
     ] {
-        let node = node(move |_, _| mistake.clone()).await;
+        let node = node(move |_, _| reply.clone()).await;
         let client = builder(&[&node.endpoint], LONG).fallback(Fallback::Allow).build().unwrap();
         let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
         assert!(!error.is_outage(), "{error}");
@@ -386,18 +397,21 @@ async fn a_mistake_of_the_program_is_no_outage() {
 }
 
 #[tokio::test]
-async fn a_503_or_a_tokens_429_is_asked_of_the_others_and_again_after_its_retry_after() {
+async fn unavailable_or_throttled_request_tries_other_nodes_then_honours_retry_after() {
     for (status, code) in [(503, "no_leader"), (429, "token_rate_limited")] {
-        let busy = node(move |before, _| match before {
+        let busy = node(move |request_index, _| match request_index {
             0 => problem(status, code, "retry-after: 1\r\n"),
             _ => allow(),
         })
         .await;
         let other = node(move |_, _| problem(status, code, "retry-after: 30\r\n")).await;
         let client = client(&[&busy.endpoint, &other.endpoint], LONG);
-        let began = Instant::now();
-        assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ANSWER);
-        assert!(began.elapsed() >= Duration::from_secs(1));
+        let started = Instant::now();
+        assert_eq!(
+            client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(),
+            ALLOWED_DECISION
+        );
+        assert!(started.elapsed() >= Duration::from_secs(1));
         assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
         assert_eq!(keys(&busy), keys(&other));
         assert_eq!(keys(&busy).len(), 1);
@@ -405,16 +419,16 @@ async fn a_503_or_a_tokens_429_is_asked_of_the_others_and_again_after_its_retry_
 }
 
 #[tokio::test]
-async fn a_retry_after_beyond_the_deadline_is_not_waited_for() {
+async fn call_fails_immediately_if_retry_after_exceeds_the_deadline() {
     for later in ["3600", "Fri, 31 Dec 2100 00:00:00 GMT"] {
         let headers = format!("retry-after: {later}\r\nx-request-id: r-1\r\n");
         let busy = node(move |_, _| problem(503, "overloaded", &headers)).await;
         let client = client(&[&busy.endpoint], LONG);
-        let began = Instant::now();
+        let started = Instant::now();
         let error = client.log(&NewEntry::new("t", "a")).await.unwrap_err();
-        assert!(began.elapsed() < Duration::from_secs(30));
-        let said = "returned 503: detail of overloaded (request r-1)";
-        assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
+        assert!(started.elapsed() < Duration::from_secs(30));
+        let expected = "returned 503: detail of overloaded (request r-1)";
+        assert_eq!(error.to_string(), format!("tallykeep at {} {expected}", busy.endpoint));
         assert_eq!((error.status(), error.code()), (Some(503), Some("overloaded")));
         assert!(error.is_retryable());
         assert_eq!(busy.requests().len(), 1);
@@ -422,7 +436,7 @@ async fn a_retry_after_beyond_the_deadline_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_node_that_says_to_come_back_at_once_is_not_asked_without_a_pause() {
+async fn client_backs_off_even_if_retry_after_is_zero() {
     let busy = node(|_, _| problem(503, "overloaded", "retry-after: 0\r\n")).await;
     let client = client(&[&busy.endpoint], Duration::from_secs(1));
     assert_eq!(client.reset("a", None, None).await.unwrap_err().status(), Some(503));
@@ -430,8 +444,8 @@ async fn a_node_that_says_to_come_back_at_once_is_not_asked_without_a_pause() {
 }
 
 #[tokio::test]
-async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
-    let whole = |status, body: &str| Reply::Whole(status, String::new(), body.to_owned());
+async fn body_and_proxy_errors_are_retried_but_rate_limit_denials_are_not() {
+    let whole = |status, body: &str| Reply::Complete(status, String::new(), body.to_owned());
     for fault in [
         problem(400, "slow_body", ""),
         problem(400, "broken_body", ""),
@@ -440,13 +454,15 @@ async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
         whole(429, "<h1>"),
         whole(429, "{}"),
     ] {
-        let node = node(move |before, _| if before == 0 { fault.clone() } else { allow() }).await;
+        let node =
+            node(move |request_index, _| if request_index == 0 { fault.clone() } else { allow() })
+                .await;
         assert_eq!(
             client(&[&node.endpoint], LONG)
                 .check(Check::new("a", None).limits(LIMIT))
                 .await
                 .unwrap(),
-            ANSWER
+            ALLOWED_DECISION
         );
         assert_eq!(keys(&node).len(), 1);
     }
@@ -458,7 +474,7 @@ async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
 }
 
 #[tokio::test]
-async fn a_507_is_the_whole_clusters() {
+async fn status_507_is_not_retried_on_other_nodes() {
     let other = node(|_, _| allow()).await;
     for code in ["insufficient_storage", "object_full", "objects_full"] {
         let full = node(move |_, _| problem(507, code, "")).await;
@@ -472,20 +488,22 @@ async fn a_507_is_the_whole_clusters() {
 }
 
 #[tokio::test]
-async fn a_callers_key_is_sent_and_a_query_has_none() {
-    let body = |asked: &ReceivedRequest| match asked.path.as_str() {
+async fn explicit_idempotency_key_is_sent_with_writes_but_not_queries() {
+    let body = |request: &ReceivedRequest| match request.path.as_str() {
         "/check/batch" => ALLOWED,
         "/query" => r#"{"entries":[],"count":0,"cursor":"c"}"#,
         _ => r#"{"success":true,"results":[{"status":200,"id":"i"}]}"#,
     };
-    let good = node(move |_, asked| Reply::Whole(200, String::new(), body(asked).to_owned())).await;
-    let client = client(&[&good.endpoint], LONG).with_idempotency_key("order-17").unwrap();
+    let healthy =
+        node(move |_, request| Reply::Complete(200, String::new(), body(request).to_owned())).await;
+    let client = client(&[&healthy.endpoint], LONG).with_idempotency_key("order-17").unwrap();
     client.check(Check::new("a", None).limits(LIMIT)).await.unwrap();
     client.reset("a", "login", None).await.unwrap();
     assert_eq!(client.log(&NewEntry::new("t", "a")).await.unwrap(), "i");
     assert_eq!(client.query(&Query::default()).await.unwrap().cursor.as_deref(), Some("c"));
-    let requests = good.requests();
-    let sent: Vec<_> = requests.iter().map(|asked| (asked.path.as_str(), asked.key())).collect();
+    let requests = healthy.requests();
+    let sent: Vec<_> =
+        requests.iter().map(|request| (request.path.as_str(), request.key())).collect();
     let key = Some("\"order-17\"");
     assert_eq!(
         sent,
@@ -499,8 +517,8 @@ async fn a_token_throttled_until_the_deadline_is_an_error_and_not_a_denial() {
     let busy = node(move |_, _| problem(429, "token_rate_limited", headers)).await;
     let client = client(&[&busy.endpoint], Duration::from_millis(500));
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
-    let said = "returned 429: detail of token_rate_limited (request r-1)";
-    assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
+    let expected = "returned 429: detail of token_rate_limited (request r-1)";
+    assert_eq!(error.to_string(), format!("tallykeep at {} {expected}", busy.endpoint));
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(429)));
     assert_eq!(error.code(), Some("token_rate_limited"));
     assert!(error.is_retryable());
@@ -508,7 +526,7 @@ async fn a_token_throttled_until_the_deadline_is_an_error_and_not_a_denial() {
 }
 
 #[tokio::test]
-async fn a_foreign_response_is_a_protocol_error() {
+async fn response_in_an_unexpected_format_is_a_protocol_error() {
     let cases = [
         (200, "<h1>hello</h1>"),
         (200, "{}"),
@@ -519,14 +537,14 @@ async fn a_foreign_response_is_a_protocol_error() {
         (204, ""),
     ];
     for (status, body) in cases {
-        let other = node(move |_, _| Reply::Whole(status, String::new(), body.to_owned())).await;
+        let other = node(move |_, _| Reply::Complete(status, String::new(), body.to_owned())).await;
         let client = client(&[&other.endpoint], LONG);
         let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
         assert_eq!((error.kind(), error.status()), (ErrorKind::Protocol, Some(status)), "{body}");
         assert!(!error.is_retryable());
     }
     let other =
-        node(|_, _| Reply::Whole(200, String::new(), r#"{"success":false}"#.to_owned())).await;
+        node(|_, _| Reply::Complete(200, String::new(), r#"{"success":false}"#.to_owned())).await;
     let client = client(&[&other.endpoint], LONG);
     assert_eq!(client.reset("a", None, None).await.unwrap_err().kind(), ErrorKind::Protocol);
     let error = client.log(&NewEntry::new("t", "a")).await.unwrap_err();
@@ -535,8 +553,8 @@ async fn a_foreign_response_is_a_protocol_error() {
 
 #[tokio::test]
 async fn a_4xx_is_reported_with_the_clusters_message() {
-    let refusing = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
-    let client = client(&[&refusing.endpoint], LONG);
+    let rejecting = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
+    let client = client(&[&rejecting.endpoint], LONG);
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!(error.to_string(), "tallykeep returned 422: detail of idempotency_key_reused");
     assert_eq!(error.kind(), ErrorKind::Request);
@@ -546,10 +564,10 @@ async fn a_4xx_is_reported_with_the_clusters_message() {
 }
 
 #[tokio::test]
-async fn a_redirect_is_not_followed_and_the_token_stays_here() {
+async fn redirects_are_not_followed() {
     let other = node(|_, _| allow()).await;
     let location = format!("location: {}/check\r\n", other.endpoint);
-    let moved = node(move |_, _| Reply::Whole(307, location.clone(), String::new())).await;
+    let moved = node(move |_, _| Reply::Complete(307, location.clone(), String::new())).await;
     let error = client(&[&moved.endpoint], LONG)
         .check(Check::new("a", None).limits(LIMIT))
         .await
@@ -559,10 +577,11 @@ async fn a_redirect_is_not_followed_and_the_token_stays_here() {
 }
 
 #[tokio::test]
-async fn an_export_is_streamed_beyond_the_deadline_of_its_beginning() {
+async fn export_can_stream_for_longer_than_the_request_timeout() {
     let gap = Duration::from_millis(300);
     let slow =
-        node(move |_, _| Reply::Parts(&["first\n", "b\n", "c\n", "d\n"], gap, End::Whole)).await;
+        node(move |_, _| Reply::Chunked(&["first\n", "b\n", "c\n", "d\n"], gap, End::Complete))
+            .await;
     let client = client(&[&slow.endpoint], Duration::from_millis(900));
     let mut export = client.export(Format::Ndjson, &Filter::default()).await.unwrap();
     let mut whole = Vec::new();
@@ -570,65 +589,65 @@ async fn an_export_is_streamed_beyond_the_deadline_of_its_beginning() {
         whole.extend_from_slice(&part);
     }
     assert_eq!(whole, b"first\nb\nc\nd\n");
-    let asked = &slow.requests()[0];
-    assert_eq!((asked.method.as_str(), asked.key()), ("GET", None));
-    assert_eq!(asked.path, "/export?format=ndjson&order=desc");
+    let request = &slow.requests()[0];
+    assert_eq!((request.method.as_str(), request.key()), ("GET", None));
+    assert_eq!(request.path, "/export?format=ndjson&order=desc");
 }
 
 #[tokio::test]
-async fn an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader() {
+async fn reading_an_interrupted_or_stalled_export_returns_an_error() {
     for end in [End::Drop, End::Hang] {
-        let cut = node(move |_, _| Reply::Parts(&["first\n"], Duration::ZERO, end)).await;
-        let client = client(&[&cut.endpoint], Duration::from_millis(500));
+        let truncating = node(move |_, _| Reply::Chunked(&["first\n"], Duration::ZERO, end)).await;
+        let client = client(&[&truncating.endpoint], Duration::from_millis(500));
         let mut export = client.export(Format::Json, &Filter::default()).await.unwrap();
         assert_eq!(export.next().await.unwrap().as_deref(), Some(b"first\n".as_slice()));
         let error = export.next().await.unwrap_err();
         assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::NoResponse, true));
         assert!(error.to_string().starts_with("the export was interrupted: "), "{error}");
-        assert_eq!(cut.requests().len(), 1);
+        assert_eq!(truncating.requests().len(), 1);
     }
 }
 
 #[tokio::test]
-async fn an_export_without_its_end_is_not_taken_for_a_whole_one() {
+async fn truncated_export_is_detected() {
     let without_length = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{}\n";
     let cases = [
-        (Reply::Whole(200, String::new(), "{}\n{".to_owned()), "unexpected end of data"),
+        (Reply::Complete(200, String::new(), "{}\n{".to_owned()), "unexpected end of data"),
         (Reply::Raw(without_length), "has no length"),
     ];
-    for (reply, why) in cases {
-        let cut = node(move |_, _| reply.clone()).await;
-        let client = client(&[&cut.endpoint], LONG);
+    for (reply, expected) in cases {
+        let truncating = node(move |_, _| reply.clone()).await;
+        let client = client(&[&truncating.endpoint], LONG);
         let mut export = client.export(Format::Ndjson, &Filter::default()).await.unwrap();
         let error = loop {
             match export.next().await {
-                Ok(part) => assert!(part.is_some(), "it was taken for whole"),
+                Ok(part) => assert!(part.is_some(), "the truncation was not detected"),
                 Err(error) => break error,
             }
         };
-        assert!(error.to_string().contains(why), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
         assert_eq!(error.kind(), ErrorKind::NoResponse);
     }
 }
 
 #[tokio::test]
-async fn an_export_that_does_not_begin_is_asked_of_the_next_node() {
+async fn export_that_fails_to_start_is_retried_on_the_next_node() {
     let broken = node(|_, _| Reply::Drop).await;
     let full = node(|_, _| problem(503, "overloaded", "retry-after: 1\r\n")).await;
     let whole = r#"{"entries":[],"count":0}"#;
-    let good = node(|_, _| Reply::Whole(200, String::new(), whole.to_owned())).await;
-    let client = client(&[&broken.endpoint, &full.endpoint, &good.endpoint], LONG);
+    let healthy = node(|_, _| Reply::Complete(200, String::new(), whole.to_owned())).await;
+    let client = client(&[&broken.endpoint, &full.endpoint, &healthy.endpoint], LONG);
     let mut export = client.export(Format::Json, &Filter::default()).await.unwrap();
     assert_eq!(export.next().await.unwrap().as_deref(), Some(whole.as_bytes()));
     assert!(export.next().await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn what_must_not_be_done_twice_is_sent_on_only_while_nothing_was_changed() {
-    let made = || Reply::Whole(200, String::new(), "{}".to_owned());
+async fn non_idempotent_request_is_retried_only_if_it_was_certainly_not_applied() {
+    let created = || Reply::Complete(200, String::new(), "{}".to_owned());
     let request = Request::post(["admin", "tokens"], "{}").once();
     let busy = node(|_, _| problem(503, "overloaded", "")).await;
-    let (lossy, other) = (node(|_, _| Reply::Drop).await, node(move |_, _| made()).await);
+    let (lossy, other) = (node(|_, _| Reply::Drop).await, node(move |_, _| created()).await);
     let one = client(&[&busy.endpoint, &other.endpoint, &lossy.endpoint], LONG);
     assert_eq!(one.call(&request).await.unwrap().status(), 200);
     let one = client(&[&busy.endpoint, &lossy.endpoint, &other.endpoint], LONG);
@@ -645,7 +664,7 @@ async fn what_must_not_be_done_twice_is_sent_on_only_while_nothing_was_changed()
 }
 
 #[tokio::test]
-async fn an_error_says_whether_the_call_may_have_been_applied_and_its_key() {
+async fn error_reports_the_idempotency_key_and_whether_the_call_may_have_been_applied() {
     let timeout = Duration::from_millis(300);
     for (reply, expected) in [
         (Reply::Drop, true),
@@ -665,10 +684,10 @@ async fn an_error_says_whether_the_call_may_have_been_applied_and_its_key() {
 }
 
 #[tokio::test]
-async fn each_node_can_be_asked_for_itself_and_once() {
+async fn per_node_clients_send_one_request_without_failover() {
     let nodes = [
         node(|_, _| problem(503, "not_ready", "retry-after: 0\r\n")).await,
-        node(|_, _| Reply::Whole(200, String::new(), "ready".to_owned())).await,
+        node(|_, _| Reply::Complete(200, String::new(), "ready".to_owned())).await,
     ];
     let client = client(&[&nodes[0].endpoint, &nodes[1].endpoint], LONG);
     let mut ready = Vec::new();
@@ -681,10 +700,12 @@ async fn each_node_can_be_asked_for_itself_and_once() {
 }
 
 #[tokio::test]
-async fn members_are_tried_only_after_an_endpoint_has_failed() {
+async fn discovered_members_are_tried_only_after_a_configured_endpoint_fails() {
     let member = node(|_, _| page("")).await;
     let header = format!("tallykeep-members: invalid,{}\r\n", member.endpoint);
-    let proxy = node(move |before, _| if before < 5 { page(&header) } else { Reply::Drop }).await;
+    let proxy =
+        node(move |request_index, _| if request_index < 5 { page(&header) } else { Reply::Drop })
+            .await;
     let client = client(&[&proxy.endpoint], LONG);
     for expected in [0, 0, 0, 0, 0, 1] {
         client.query(&Query::default()).await.unwrap();
@@ -695,10 +716,10 @@ async fn members_are_tried_only_after_an_endpoint_has_failed() {
 #[tokio::test]
 async fn a_background_entry_is_resent_with_the_same_key_and_token() {
     let logged = r#"{"results":[{"status":200,"success":true,"id":"one"}]}"#;
-    let node = node(|before, _| match before {
+    let node = node(|request_index, _| match request_index {
         0 => Reply::Hang,
         1 => problem(503, "no_leader", "retry-after: 60\r\n"),
-        2 => Reply::Whole(200, String::new(), logged.to_owned()),
+        2 => Reply::Complete(200, String::new(), logged.to_owned()),
         _ => problem(403, "scope_missing", ""),
     })
     .await;

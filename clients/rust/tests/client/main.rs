@@ -1,5 +1,5 @@
-//! Tests the client against servers that fail in chosen ways, and against real nodes. They are one
-//! program, so that it is linked once.
+//! Tests the client against fake nodes that inject faults, and against real nodes. The tests share one binary to save
+//! linking time.
 
 mod billing;
 mod cluster;

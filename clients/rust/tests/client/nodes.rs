@@ -10,21 +10,24 @@ use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Clusters run one after the other, so that they do not slow each other down.
-static ONE: Mutex<()> = Mutex::const_new(());
+static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
-/// Machines with ids from 1. Dropping the cluster kills their nodes.
+/// A running cluster whose nodes are numbered from 1. Dropping it kills the nodes.
 pub(crate) struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
+    program: PathBuf,
     /// A connection string whose token has the scopes `check`, `log`, `read`, `billing` and `admin`.
     pub(crate) url: String,
-    _one: MutexGuard<'static, ()>,
+    _lock: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     /// Installs `count` machines, and waits until their nodes are ready.
     pub(crate) async fn start(count: usize) -> Self {
-        let folder = TempDir::with_prefix("tallykeep-rust-").unwrap();
-        let mut cluster = Self { folder, url: String::new(), _one: ONE.lock().await };
+        let program = find_server_program();
+        let directory = TempDir::with_prefix("tallykeep-rust-").unwrap();
+        let mut cluster =
+            Self { directory, program, url: String::new(), _lock: CLUSTER_LOCK.lock().await };
         cluster.call(&format!("create {count}")).await;
         let create = "run tokens create test --scope=check --scope=log --scope=read --scope=billing --scope=admin --connection-string";
         cluster.url = cluster.call(create).await;
@@ -39,7 +42,7 @@ impl Cluster {
         Builder::new(self.connection())
     }
 
-    /// Puts `body` at a path below `/admin`. The request must succeed.
+    /// Sends a PUT request to a path under `/admin`, and asserts that it succeeds.
     pub(crate) async fn admin(&self, path: &str, body: Value) {
         let request = Request::put(["admin"].into_iter().chain(path.split('/')), body.to_string());
         let client = self.builder().timeout(Duration::from_secs(60)).build().unwrap();
@@ -55,7 +58,7 @@ impl Cluster {
         self.call(&format!("signal {id} {signal}")).await;
     }
 
-    /// Runs a command of the fixture, which must succeed, and returns its output.
+    /// Runs a command of `installed.sh`, which must succeed, and returns its output.
     pub(crate) async fn call(&self, line: &str) -> String {
         let mut command = self.command(line);
         let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
@@ -66,23 +69,31 @@ impl Cluster {
     fn command(&self, line: &str) -> Command {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/support/installed.sh");
         let mut command = Command::new(script);
-        command.arg(self.folder.path()).args(line.split(' '));
-        command.env("TALLYKEEP_BIN", binary()).stdin(Stdio::null());
+        command.arg(self.directory.path()).args(line.split(' '));
+        command.env("TALLYKEEP_BIN", &self.program).stdin(Stdio::null());
         command
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // A second panic would hide the test's own.
+        // Ignore errors, because panicking here would hide the test's own failure.
         let _ = self.command("destroy").status();
     }
 }
 
-/// The built server: cargo puts it beside the directory of the tests' own program.
-fn binary() -> PathBuf {
-    std::env::var_os("TALLYKEEP_BIN").map_or_else(
-        || std::env::current_exe().unwrap().parent().unwrap().with_file_name("tallykeep"),
-        PathBuf::from,
-    )
+/// Returns `TALLYKEEP_BIN` if it is set, and otherwise the server that was built with the same cargo profile as this test.
+fn find_server_program() -> PathBuf {
+    if let Some(program) = std::env::var_os("TALLYKEEP_BIN").filter(|path| !path.is_empty()) {
+        return program.into();
+    }
+    let test_program = std::env::current_exe().unwrap();
+    let deps_directory = test_program.parent().unwrap();
+    let program = deps_directory.with_file_name("tallykeep");
+    assert!(
+        program.is_file(),
+        "{} is missing: build the server with the same cargo profile as the tests, or set TALLYKEEP_BIN",
+        program.display()
+    );
+    program
 }

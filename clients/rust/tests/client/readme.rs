@@ -1,5 +1,4 @@
-//! Every sample of the README is an example of this package, word for word, and does what the README
-//! says.
+//! Tests that each code sample in the README is identical to a file in `examples`, and prints the documented output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,11 +7,11 @@ use crate::fake::dead_endpoint;
 use crate::nodes::Cluster;
 
 const README: &str = include_str!("../../README.md");
-/// In the order of the README.
+/// The names of the examples, in the order in which the README shows them.
 const EXAMPLES: [&str; 6] =
     ["start", "fallback", "several_limits", "reservation", "audit_log", "errors"];
 
-/// The samples, each with the output that follows it.
+/// Returns each Rust code block of the README, with the expected output that follows it.
 fn samples() -> Vec<(&'static str, &'static str)> {
     README
         .split("```rust\n")
@@ -25,23 +24,24 @@ fn samples() -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-/// Examples are built beside the tests.
+/// Returns the path of an example's binary. Cargo builds examples into a directory next to `deps`.
 fn program(example: &str) -> PathBuf {
     let tests = std::env::current_exe().unwrap();
     tests.parent().unwrap().with_file_name("examples").join(example)
 }
 
 #[test]
-fn samples_are_examples_and_there_is_no_code_that_is_none() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
+fn readme_code_samples_match_the_example_files() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
     let samples = samples();
     assert_eq!(samples.len(), EXAMPLES.len());
     for ((code, _), example) in samples.iter().zip(EXAMPLES) {
-        let file = folder.join(format!("{example}.rs"));
+        let file = directory.join(format!("{example}.rs"));
         assert_eq!(*code, std::fs::read_to_string(&file).unwrap(), "{}", file.display());
     }
-    // The other one is `flood`.
-    assert_eq!(std::fs::read_dir(folder).unwrap().count(), EXAMPLES.len() + 1);
+    // `flood` is the only example that the README does not show.
+    assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() + 1);
+    // A code block with any other tag would go untested.
     let fences: Vec<_> =
         README.lines().filter(|line| line.starts_with("```") && line.len() > 3).collect();
     assert_eq!(
@@ -54,21 +54,21 @@ fn samples_are_examples_and_there_is_no_code_that_is_none() {
 }
 
 #[tokio::test]
-async fn samples_do_what_the_readme_says() {
+async fn readme_code_samples_print_the_documented_output() {
     let cluster = Cluster::start(1).await;
     for ((_, output), example) in samples().into_iter().zip(EXAMPLES) {
         let url = match example {
             "fallback" | "errors" => dead_endpoint().await.replace("http:", "tallykeep:"),
             _ => cluster.url.clone(),
         };
-        let ran = Command::new(program(example))
+        let result = Command::new(program(example))
             .env("TALLYKEEP_URL", url)
             .stdin(Stdio::null())
             .output()
             .unwrap();
         let (stdout, stderr) =
-            (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
-        assert!(ran.status.success() && stderr.is_empty(), "{example}: {stderr}");
+            (String::from_utf8_lossy(&result.stdout), String::from_utf8_lossy(&result.stderr));
+        assert!(result.status.success() && stderr.is_empty(), "{example}: {stderr}");
         assert_eq!(stdout, output, "{example}");
     }
 }

@@ -1,4 +1,4 @@
-//! How reservations end, and how they and charges are batched.
+//! Tests the settlement of reservations, and the batching of reservations and charges.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::wait::wait_for;
 const LONG: Duration = Duration::from_secs(60);
 
 /// Returns the response to a batch in which everything succeeds. A reservation's id is its identifier.
-fn accept(asked: &ReceivedRequest) -> String {
+fn accept(request: &ReceivedRequest) -> String {
     let allowed = |item: &Value| {
         let id = item["identifier"].as_str().unwrap_or("list");
         json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1, "reservation": id})
     };
-    let items = asked.items(match asked.path.as_str() {
+    let items = request.items(match request.path.as_str() {
         "/reserve/batch" => "reservations",
         "/settle/batch" => "settlements",
         "/charge/batch" => "charges",
@@ -32,8 +32,9 @@ fn accept(asked: &ReceivedRequest) -> String {
 async fn start(
     reply: impl Fn(usize, &ReceivedRequest) -> Option<Reply> + Send + Sync + 'static,
 ) -> (FakeNode, Client) {
-    let node = FakeNode::start(move |before, asked| {
-        reply(before, asked).unwrap_or_else(|| Reply::Whole(200, String::new(), accept(asked)))
+    let node = FakeNode::start(move |request_index, request| {
+        reply(request_index, request)
+            .unwrap_or_else(|| Reply::Complete(200, String::new(), accept(request)))
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(Fallback::Fail);
@@ -61,7 +62,7 @@ fn release(id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_commit_and_a_drop_settle_the_recorded_cost() {
+async fn committing_or_dropping_a_reservation_settles_its_recorded_cost() {
     let named = || Cost::from([("a", 50), ("b", 60)]);
     let parts = vec![[("a", 1), ("c", 2)].into(), [("a", 3)].into()];
     for (reserved, recorded, committed, dropped) in [
@@ -94,7 +95,7 @@ async fn a_commit_and_a_drop_settle_the_recorded_cost() {
 }
 
 #[tokio::test]
-async fn a_dropped_reservation_of_several_checks_commits_0_for_the_names_of_all() {
+async fn dropped_group_reservation_commits_zero_for_every_named_limit() {
     let (node, client) = start(|_, _| None).await;
     let check = || Check::new("a", "t");
     let checks = [check().cost([("a", 5)]), check().cost(2), check().cost([("b", 5)]), check()];
@@ -105,7 +106,7 @@ async fn a_dropped_reservation_of_several_checks_commits_0_for_the_names_of_all(
 }
 
 #[tokio::test]
-async fn a_limit_that_a_commit_omits_has_its_recorded_cost() {
+async fn commit_uses_the_recorded_cost_for_omitted_limits() {
     let (node, client) = start(|_, _| None).await;
     let mut reservation = client.reservation("r");
     reservation.record([("a", 5), ("b", 2)]);
@@ -117,7 +118,7 @@ async fn a_limit_that_a_commit_omits_has_its_recorded_cost() {
 async fn a_reservation_is_committed_in_a_panic_on_a_thread_without_a_runtime() {
     let (node, client) = start(|_, _| None).await;
     let mut reservation = reserve(&client, "a", 5).await;
-    // This blocks the runtime's only thread, so a drop that waits for its commit would never return.
+    // `join` blocks the runtime's only thread, so the test would deadlock if `drop` waited for the commit.
     let worker = std::thread::spawn(move || {
         reservation.record(3);
         panic!("the call has failed");
@@ -144,7 +145,7 @@ fn a_reservation_can_outlive_its_runtime() {
 #[tokio::test]
 async fn a_settlement_is_sent_and_resent_although_its_future_is_dropped() {
     let outage = || problem(503, "no_leader", "retry-after: 3600\r\n");
-    let (node, client) = start(move |before, _| (before == 0).then(outage)).await;
+    let (node, client) = start(move |request_index, _| (request_index == 0).then(outage)).await;
     drop(client.reservation("a").commit(Cost::All(3)));
     drop(client.reservation("b").release());
     let mut settlements = read_settlements(&node, &client).await;
@@ -154,9 +155,10 @@ async fn a_settlement_is_sent_and_resent_although_its_future_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_reservation_that_its_caller_does_not_receive_is_released() {
-    let late = |asked: &ReceivedRequest| Reply::Late(Duration::from_millis(200), accept(asked));
-    let (node, client) = start(move |_, asked| Some(late(asked))).await;
+async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
+    let late =
+        |request: &ReceivedRequest| Reply::Delayed(Duration::from_millis(200), accept(request));
+    let (node, client) = start(move |_, request| Some(late(request))).await;
     assert!(reserve(&client, "unsent", 1).now_or_never().is_none());
     {
         let mut call = pin!(reserve(&client, "in flight", 1));
@@ -167,14 +169,14 @@ async fn a_reservation_that_its_caller_does_not_receive_is_released() {
     {
         let mut call = pin!(reserve(&client, "unread", 1));
         assert!((&mut call).now_or_never().is_none());
-        // This one is in the same batch, so both have arrived.
+        // Both reservations are in one batch, so once this call returns, the unread response has arrived too.
         reserve(&client, "kept", 1).await.into_id();
     }
     assert_eq!(read_settlements(&node, &client).await, [release("in flight"), release("unread")]);
 }
 
 #[tokio::test]
-async fn reservations_settlements_and_charges_travel_in_batches_unless_they_have_a_key() {
+async fn reservations_settlements_and_charges_are_batched_unless_they_have_an_explicit_key() {
     let (node, client) = start(|_, _| None).await;
     let ids: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     let reservations = join_all(ids.iter().map(|id| reserve(&client, id, 1))).await;
@@ -200,7 +202,7 @@ async fn reservations_settlements_and_charges_travel_in_batches_unless_they_have
 #[tokio::test]
 async fn a_flood_of_checks_does_not_delay_a_commit() {
     let (node, client) =
-        start(|_, asked| (asked.path == "/check/batch").then_some(Reply::Hang)).await;
+        start(|_, request| (request.path == "/check/batch").then_some(Reply::Hang)).await;
     let mut hanging = Vec::new();
     for sent in 1..=4 {
         let client = client.clone();

@@ -15,7 +15,7 @@ use crate::nodes::Cluster;
 const SCENARIOS: &str = include_str!("../../../../tests/data/scenarios.json");
 const LONG: Duration = Duration::from_secs(60);
 
-/// One caller in a scenario.
+/// Runs the steps of a scenario for one identifier, and keeps its reservations by name.
 struct Caller<'a> {
     client: &'a Client,
     identifier: &'a str,
@@ -87,7 +87,7 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Makes a call on the reservation `name`. Once it is settled, a handle takes its place.
+    /// Runs a step on the reservation `name`. Settling consumes it, so a handle with the same id is kept for later steps.
     async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
         let (held, cost) =
             (self.reservations.get_mut(name).unwrap(), parse_cost(&step["args"]["cost"]));
@@ -183,14 +183,14 @@ async fn lose_leader(cluster: &Cluster, client: &Client, identifier: &str, step:
     };
     let leader = cluster.leader().await;
     join_all((0..callers).map(|_| run_rounds(1))).await;
-    // The last round waits for the signal, so that no machine is fast enough to finish before it.
+    // The last round starts after the kill, so that some calls follow it even on a fast machine.
     let rest = join_all((0..callers).map(|_| run_rounds(rounds - 2)));
     tokio::join!(rest, cluster.signal(leader, "KILL"));
     join_all((0..callers).map(|_| run_rounds(1))).await;
 }
 
 #[tokio::test]
-async fn the_scenarios_of_all_clients_pass() {
+async fn client_passes_the_shared_scenarios() {
     let file: Value = serde_json::from_str(SCENARIOS).unwrap();
     let cluster = Cluster::start(3).await;
     for command in list(&file["setup"]) {
@@ -199,7 +199,7 @@ async fn the_scenarios_of_all_clients_pass() {
     }
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let mut scenarios: Vec<_> = file["scenarios"].as_object().unwrap().iter().collect();
-    // A JSON object does not keep its order, and the leader must be lost last.
+    // Parsing does not preserve the order of the scenarios, and the one that kills the leader must run last.
     scenarios.sort_by_key(|(_, steps)| list(steps).iter().any(|step| step["call"] == "loseLeader"));
     for (name, steps) in scenarios {
         let mut caller = Caller::new(&client, name);

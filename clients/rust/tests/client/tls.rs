@@ -1,4 +1,4 @@
-//! `https` endpoints.
+//! Tests connections to `https` endpoints.
 
 use tallykeep_client::{Check, Client, ErrorKind, Limit};
 use tokio::io::AsyncWriteExt;
@@ -9,7 +9,7 @@ use crate::nodes::Cluster;
 const LIMIT: Limit = Limit::new(5, 3_600_000);
 
 #[tokio::test]
-async fn a_node_with_tls_is_asked_if_its_ca_is_trusted_and_is_no_outage_if_not() {
+async fn tls_works_with_a_trusted_ca_and_misconfiguration_is_not_an_outage() {
     let cluster = Cluster::start(1).await;
     let client = Client::from_url(&cluster.url).unwrap();
     assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap().remaining, 4);
@@ -18,12 +18,12 @@ async fn a_node_with_tls_is_asked_if_its_ca_is_trusted_and_is_no_outage_if_not()
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.status(), error.is_outage()), (Some(401), false), "{error}");
 
-    let distrustful = Client::new(cluster.connection().endpoints).unwrap();
-    let error = distrustful.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
+    let client_without_ca = Client::new(cluster.connection().endpoints).unwrap();
+    let error = client_without_ca.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
     assert_eq!((error.kind(), error.is_outage()), (ErrorKind::Protocol, false), "{error}");
 
-    let in_the_clear = cluster.connection().endpoints[0].replace("https:", "http:");
-    let error = Client::new([in_the_clear])
+    let plaintext_endpoint = cluster.connection().endpoints[0].replace("https:", "http:");
+    let error = Client::new([plaintext_endpoint])
         .unwrap()
         .check(Check::new("a", None).limits(LIMIT))
         .await
@@ -32,7 +32,7 @@ async fn a_node_with_tls_is_asked_if_its_ca_is_trusted_and_is_no_outage_if_not()
 }
 
 #[tokio::test]
-async fn a_server_without_tls_at_an_https_endpoint_is_no_outage() {
+async fn plaintext_server_at_an_https_endpoint_causes_a_protocol_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("https://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {

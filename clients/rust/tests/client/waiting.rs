@@ -1,4 +1,4 @@
-//! Calls that wait for their turn.
+//! Tests `Client::with_wait`, which retries a denied call once the limit has capacity again.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,14 +10,14 @@ use crate::fake::{FakeNode, Reply, allow};
 
 const LONG: Duration = Duration::from_secs(600);
 
-/// Starts a node that denies the first three calls with this wait, and returns it with its client.
+/// Starts a node that denies the first three calls with a retry delay of `wait_ms`, and returns it with a client.
 async fn start_denying(wait_ms: Option<u64>) -> (FakeNode, Client) {
     let denial = json!({"results": [{
         "status": 429, "allowed": false, "remaining": 0, "resetTime": 1,
         "retryAfter": wait_ms.map(|wait_ms| wait_ms.div_ceil(1000)), "retryAfterMs": wait_ms,
     }]});
-    let node = FakeNode::start(move |before, _| match before {
-        0..3 => Reply::Whole(200, String::new(), denial.to_string()),
+    let node = FakeNode::start(move |request_index, _| match request_index {
+        0..3 => Reply::Complete(200, String::new(), denial.to_string()),
         _ => allow(),
     })
     .await;
@@ -30,31 +30,31 @@ async fn a_denied_call_is_repeated_at_its_retry_time_with_a_new_key() {
     for is_reservation in [false, true] {
         let (node, client) = start_denying(Some(50)).await;
         let (client, check) = (client.with_wait(Duration::MAX), Check::new("a", "t"));
-        let began = Instant::now();
+        let started = Instant::now();
         let decision = match is_reservation {
             true => client.reserve(check, LONG, OnExpiry::Release).await.unwrap().decision,
             false => client.check(check).await.unwrap(),
         };
-        assert!(decision.allowed && began.elapsed() >= Duration::from_millis(150));
+        assert!(decision.allowed && started.elapsed() >= Duration::from_millis(150));
         let requests = node.requests();
         assert_eq!(requests.iter().map(|one| one.key()).collect::<BTreeSet<_>>().len(), 4);
     }
 }
 
 #[tokio::test]
-async fn a_denial_is_returned_at_once_if_its_turn_does_not_come_in_time() {
+async fn denial_is_returned_immediately_if_the_retry_delay_exceeds_the_maximum_wait() {
     for (wait_ms, wait) in [(None, LONG), (Some(600_001), LONG), (Some(1), Duration::ZERO)] {
         let (node, client) = start_denying(wait_ms).await;
         let client = client.with_wait(wait);
         let call = tokio::time::timeout(LONG / 10, client.check(Check::new("a", "t")));
-        let decision = call.await.expect("it does not sleep").unwrap();
+        let decision = call.await.expect("the call returns without waiting").unwrap();
         assert_eq!((decision.allowed, decision.retry_after_ms), (false, wait_ms));
         assert_eq!(node.requests().len(), 1);
     }
 }
 
 #[tokio::test]
-async fn a_call_with_the_callers_key_cannot_wait() {
+async fn with_wait_is_rejected_with_an_explicit_idempotency_key() {
     let (node, client) = start_denying(Some(1)).await;
     let client = client.with_wait(LONG).with_idempotency_key("order-17").unwrap();
     let error = client.check(Check::new("a", "t")).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! The client's in-process counts.
+//! Tests the in-process counters with which the fallback enforces limits.
 
 use serde_json::{Value, json};
 
@@ -9,12 +9,18 @@ use crate::{Algorithm, Cost, Decision, Limit};
 
 const WINDOW: Limit = Limit::new(10, 10_000);
 
-fn of(algorithm: Algorithm) -> Limit {
+fn limit_with(algorithm: Algorithm) -> Limit {
     let window_ms = if algorithm == Algorithm::Concurrency { 0 } else { WINDOW.window_ms };
     Limit { algorithm, window_ms, ..WINDOW }
 }
 
-fn take(counts: &mut Counts, identifier: &str, limit: &Limit, cost: u64, now_ms: u64) -> Decision {
+fn decide(
+    counts: &mut Counts,
+    identifier: &str,
+    limit: &Limit,
+    cost: u64,
+    now_ms: u64,
+) -> Decision {
     let check = Check::new(identifier, None).limits(limit.clone()).cost(cost);
     counts.decide(&[(&check, &check.limits)], None, now_ms).remove(0)
 }
@@ -25,7 +31,7 @@ fn reserve(counts: &mut Counts, id: &str, limit: &Limit, cost: u64, now_ms: u64)
 }
 
 #[test]
-fn it_decides_as_in_all_clients() {
+fn fallback_decisions_match_the_shared_vectors() {
     for case in vectors::cases("fallback") {
         let mut counts = Counts::default();
         for step in case["steps"].as_array().unwrap() {
@@ -38,49 +44,49 @@ fn it_decides_as_in_all_clients() {
             let identifier = step["identifier"].as_str().unwrap();
             let check = Check::new(identifier, "t").cost(cost);
             let now_ms = step["time_ms"].as_u64().unwrap();
-            let got = counts.decide(&[(&check, &limits)], None, now_ms).remove(0);
+            let decision = counts.decide(&[(&check, &limits)], None, now_ms).remove(0);
             for (name, value) in [
-                ("allowed", json!(got.allowed)),
-                ("remaining", json!(got.remaining)),
-                ("reset_ms", json!(got.reset_time_ms)),
-                ("retry_after_s", json!(got.retry_after_s)),
+                ("allowed", json!(decision.allowed)),
+                ("remaining", json!(decision.remaining)),
+                ("reset_ms", json!(decision.reset_time_ms)),
+                ("retry_after_s", json!(decision.retry_after_s)),
             ] {
-                let is_right = step.get(name).is_none_or(|expected| *expected == value);
-                assert!(is_right, "{}: {step}: {got:?}", case["name"]);
+                let is_match = step.get(name).is_none_or(|expected| *expected == value);
+                assert!(is_match, "{}: {step}: {decision:?}", case["name"]);
             }
         }
     }
 }
 
 #[test]
-fn a_settlement_corrects_the_count_once() {
-    for limit in [WINDOW, of(Algorithm::TokenBucket)] {
-        for (real, remaining) in [(0, 10), (2, 8), (6, 4), (9, 1), (50, 0)] {
+fn settling_a_reservation_twice_adjusts_the_local_count_once() {
+    for limit in [WINDOW, limit_with(Algorithm::TokenBucket)] {
+        for (actual_cost, remaining) in [(0, 10), (2, 8), (6, 4), (9, 1), (50, 0)] {
             let mut counts = Counts::default();
             assert_eq!(reserve(&mut counts, "r", &limit, 6, 0).remaining, 4);
             for _ in 0..2 {
-                counts.settle("r", Some(&real.into()), 0).unwrap();
-                assert_eq!(take(&mut counts, "a", &limit, 0, 0).remaining, remaining);
+                counts.settle("r", Some(&actual_cost.into()), 0).unwrap();
+                assert_eq!(decide(&mut counts, "a", &limit, 0, 0).remaining, remaining);
             }
         }
     }
 }
 
 #[test]
-fn a_late_release_gives_back_nothing_that_others_have_used() {
-    for limit in [WINDOW, of(Algorithm::TokenBucket)] {
+fn late_release_does_not_refund_capacity_used_by_later_checks() {
+    for limit in [WINDOW, limit_with(Algorithm::TokenBucket)] {
         let mut counts = Counts::default();
         assert!(reserve(&mut counts, "r", &limit, 10, 0).allowed);
-        assert!(take(&mut counts, "a", &limit, 10, 10_000).allowed);
+        assert!(decide(&mut counts, "a", &limit, 10, 10_000).allowed);
         counts.settle("r", Some(&0.into()), 10_000).unwrap();
-        assert!(!take(&mut counts, "a", &limit, 1, 10_000).allowed);
+        assert!(!decide(&mut counts, "a", &limit, 1, 10_000).allowed);
     }
 }
 
 #[test]
-fn a_concurrent_request_counts_as_one_until_it_is_settled_or_its_time_is_over() {
+fn reservation_occupies_one_concurrency_slot_until_settled_or_expired() {
     let (mut counts, limit) =
-        (Counts::default(), Limit { requests: 1, ..of(Algorithm::Concurrency) });
+        (Counts::default(), Limit { requests: 1, ..limit_with(Algorithm::Concurrency) });
     assert!(reserve(&mut counts, "first", &limit, 500, 0).allowed);
     assert!(!reserve(&mut counts, "second", &limit, 1, 0).allowed);
     counts.settle("first", Some(&700.into()), 0).unwrap();
@@ -90,14 +96,15 @@ fn a_concurrent_request_counts_as_one_until_it_is_settled_or_its_time_is_over() 
 }
 
 #[test]
-fn a_flood_of_identifiers_gets_a_bounded_number_of_counts_and_clears_none() {
+fn flood_of_identifiers_uses_bounded_memory_and_evicts_no_active_counter() {
     let (mut counts, short, long) = (Counts::default(), Limit::new(1, 1_000), Limit::new(1, 9_000));
     let mut flood = |limit: &Limit, name: &str, count: usize, now_ms| {
-        let one =
-            |index: &usize| take(&mut counts, &format!("{name}{index}"), limit, 1, now_ms).allowed;
-        (0..count).filter(one).count()
+        let is_allowed = |index: &usize| {
+            decide(&mut counts, &format!("{name}{index}"), limit, 1, now_ms).allowed
+        };
+        (0..count).filter(is_allowed).count()
     };
-    // Each admission needs a count.
+    // With a limit of 1, the number of allowed checks equals the number of counters that were created.
     assert_eq!(flood(&long, "victim", 1, 0), 1);
     assert_eq!(flood(&short, "own", 99_999, 0), 99_999);
     assert_eq!(flood(&long, "late", 1, 0), 1);
@@ -106,7 +113,7 @@ fn a_flood_of_identifiers_gets_a_bounded_number_of_counts_and_clears_none() {
     assert!((83_616..85_000).contains(&of_other_limits.sum::<usize>()));
     assert_eq!(flood(&long, "victim", 1, 0), 0);
 
-    // There is room again, and what was counted in a shared count is not forgotten.
+    // The short windows have expired and freed their counters, but usage in the shared counters still applies.
     assert_eq!(flood(&short, "new", 50_000, 1_000), 50_000);
     assert_eq!(flood(&long, "late", 1, 1_000), 0);
     assert_eq!(flood(&long, "late", 1, 9_000), 1);

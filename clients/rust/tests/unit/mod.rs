@@ -14,7 +14,7 @@ use crate::retry_after::retry_after;
 use crate::{Error, NewEntry, outside};
 
 #[test]
-fn an_identifier_has_the_name_that_all_clients_give_it() {
+fn identifier_sanitization_matches_the_shared_vectors() {
     for case in vectors::cases("names") {
         let Some(Value::String(text)) = vectors::value(&case["text"]) else { continue };
         let name = outside::identifier(&text);
@@ -24,7 +24,7 @@ fn an_identifier_has_the_name_that_all_clients_give_it() {
 }
 
 #[test]
-fn a_large_entry_is_shortened_as_all_clients_do() {
+fn truncation_of_large_entries_matches_the_shared_vectors() {
     for case in vectors::cases("shortened_entries") {
         let Some(Value::Object(fields)) = vectors::value(&case["entry"]) else { panic!("{case}") };
         let add = |entry: NewEntry, (name, value): (&String, _)| entry.field(name, value);
@@ -35,7 +35,7 @@ fn a_large_entry_is_shortened_as_all_clients_do() {
 }
 
 #[test]
-fn retry_after_is_seconds_or_a_date() {
+fn retry_after_header_is_parsed_as_seconds_or_a_date() {
     let now_ms = vectors::section("retry_after")["now_ms"].as_u64().unwrap();
     let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
     for case in vectors::cases("retry_after") {
@@ -45,7 +45,7 @@ fn retry_after_is_seconds_or_a_date() {
 }
 
 #[test]
-fn an_outage_is_known_for_5_s_and_during_a_probe_and_probes_are_100_ms_apart() {
+fn outage_expires_after_5_s_unless_probing_and_probes_are_100_ms_apart() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);
     outage.record(Some(&Error::unsent()), start);
