@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
 #
-# cargo, with one RocksDB for all profiles: scripts/cargo.sh build|test|clippy|... [ARGUMENT...]
+# Runs cargo with one RocksDB library for all profiles: scripts/cargo.sh build|test|clippy|... [ARGUMENT...]
 #
-# Plain cargo compiles RocksDB for each profile. This links the first of:
+# Plain cargo compiles RocksDB for each profile. This script links the first available of:
 #   1. the library in ROCKSDB_LIB_DIR;
 #   2. the system's, if it has the version in Cargo.lock;
 #   3. conda-forge's, installed into target/tools, if there is micromamba, mamba or conda;
 #   4. one that is compiled from the crate's source into target/tools, once.
-# Release builds always take the last, which is static, so that the program runs on other machines.
-# TALLYKEEP_ROCKSDB=source takes it for every build.
+# Release builds always use the last option, which is static, so that the program runs on other machines.
+# TALLYKEEP_ROCKSDB=source selects it for every build.
 
 source "$(dirname "$0")/lib.sh"
 
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 compiled=$tools/rocksdb-$version-zstd-${CARGO_BUILD_TARGET:-source}
 
-# bindgen reads RocksDB's header with libclang. The PyPI wheel needs no root.
+# bindgen reads RocksDB's header with libclang. If it is missing, install the PyPI wheel, which needs no root access.
 find_libclang() {
   local file
   for file in "$tools"/libclang/clang/native/libclang.so /usr/lib/llvm*/lib/libclang.so* /usr/lib*/libclang.so*; do
@@ -34,7 +34,7 @@ find_rocksdb() {
   elif pkg-config --exact-version="$version" rocksdb 2>/dev/null; then
     pkg-config --variable=libdir rocksdb
   else
-    # A linker flag cannot contain a space. And if conda-forge could not be reached before, it is not asked again.
+    # Skip conda-forge if the path contains a space, which a linker flag cannot, or if an earlier run had to compile RocksDB.
     [[ $tools != *" "* ]] && { [ -e "$tools/rocksdb/installed" ] || [ ! -e "$compiled/librocksdb.a" ]; } &&
       conda_install rocksdb "rocksdb=$version=*_default" && echo "$tools/rocksdb/lib"
   fi
@@ -55,7 +55,7 @@ compile_rocksdb() {
 have cargo || fail "Rust is needed: https://rustup.rs"
 have cc || fail "a C compiler is needed (Debian: build-essential, Fedora: gcc-c++)"
 LIBCLANG_PATH=${LIBCLANG_PATH:-$(find_libclang)}
-# libclang without clang lacks stddef.h and stdbool.h.
+# A standalone libclang lacks stddef.h and stdbool.h, so use the C compiler's headers.
 BINDGEN_EXTRA_CLANG_ARGS=${BINDGEN_EXTRA_CLANG_ARGS:--idirafter $(cc -print-file-name=include)}
 export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 #
-# A local cluster: one process for each cluster/node<N>.toml. See `help`.
+# Manages a local cluster, with one process for each cluster/node<N>.toml. See `help`.
 #
-# The data folder holds node<N>/, node<N>.log and node<N>.pid. After `start --tls` it also holds certs/, and copies of the
+# The data directory contains node<N>/, node<N>.log and node<N>.pid. After `start --tls` it also contains certs/, and copies of the
 # configurations that use them.
 
 caller=$0
@@ -58,7 +58,7 @@ within() {
 }
 
 secured() { [ -e "$certs/ca.crt" ]; }
-# The first value of the key $2 in the configuration of node $1.
+# Prints the first value of the key $2 in the configuration of node $1.
 setting() { sed -n "/^$2 *=/{s/^[^\"]*\"\([^\"]*\)\".*/\1/p;q;}" "cluster/node$1.toml"; }
 url() { echo "http$(! secured || echo s)://$(setting "$1" http_listen)"; }
 urls() { for node; do url "$node"; done | paste -sd,; }
@@ -69,13 +69,13 @@ ask_status() {
   TALLYKEEP_URL='' TALLYKEEP_ENDPOINT=$1 "$TALLYKEEP_BIN" status "${@:2}"
 }
 
-# Prints the state's letter and the start time of the process $1.
+# Prints the state code (such as T or Z) and the start time of the process $1.
 process() {
   sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | awk -v boot="$(</proc/sys/kernel/random/boot_id)" '{ print $1, $20 "@" boot }'
 }
 
-# Whether node $1 runs. Sets `pid` and `state`. The start time keeps a reused pid from being signalled. A zombie, which a
-# container without an init never reaps, does not run.
+# Succeeds if node $1 is running, and sets `pid` and `state`. Comparing start times detects a reused pid. A zombie counts as
+# stopped, because a container without an init process never reaps it.
 runs() {
   local started now
   [ -r "$data/node$1.pid" ] && read -r pid started <"$data/node$1.pid" && read -r state now < <(process "$pid") &&
@@ -109,18 +109,18 @@ spawn() {
     printf '\n[tls.peers]\nca = "%s"\n%s\n\n[tls.clients]\n%s\n\n' "$certs/ca.crt" "$pair" "$pair" |
       cat - "$certs/auth.toml" >>"$config"
   fi
-  # With a thread for every processor each, the nodes would wait for each other more than they work.
+  # Divide the processors among the nodes. If each node had a thread per processor, contention would slow them all down.
   threads=$(($(nproc) / ${#nodes[@]}))
-  # The node must not inherit the lock, 9.
+  # Close file descriptor 9, so that the node does not inherit the start lock.
   TOKIO_WORKER_THREADS=${TOKIO_WORKER_THREADS:-$((threads > 0 ? threads : 1))} \
     setsid "$TALLYKEEP_BIN" serve --config "$config" --data "$data/node$1" </dev/null >>"$data/node$1.log" 2>&1 9>&- &
   echo "$! $(process $! | cut -d' ' -f2)" >"$data/node$1.pid"
 }
 
-# Starts or resumes the wanted nodes. The lock keeps two calls from starting the same node.
+# Starts or resumes the selected nodes. The lock keeps two calls from starting the same node.
 spawn_wanted() {
   flock 9
-  # All ports first, so that a taken one leaves nothing half started.
+  # Check all ports first, so that a port conflict does not leave the cluster partly started.
   for node in "${wanted[@]}"; do
     for address in "$(setting "$node" http_listen)" "$(setting "$node" peer_listen)"; do
       runs "$node" || ! listens "$address" ||
@@ -130,7 +130,7 @@ spawn_wanted() {
   for node in "${wanted[@]}"; do signal "$node" CONT || spawn "$node"; done
 } 9>"$data/.start.lock"
 
-# Whether the wanted nodes listen and, with a quorum, are ready. Exits if one has ended.
+# Succeeds if the selected nodes are listening and, if a quorum is running, ready. Aborts the script if a node has exited.
 are_up() {
   local code=0
   [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1s >/dev/null 2>&1 || code=1
@@ -176,7 +176,7 @@ TOKEN
 
 stop() {
   local running=()
-  # A paused node would not see SIGTERM, and the others may need it to stop.
+  # Resume paused nodes first: they cannot handle SIGTERM, and the other nodes may need them for a graceful shutdown.
   for node in "${wanted[@]}"; do ! signal "$node" CONT || running+=("$node"); done
   for node in "${running[@]}"; do signal "$node" TERM || true; done
   for node in "${running[@]}"; do
@@ -185,7 +185,7 @@ stop() {
   say "Stopped: ${running[*]:-no node was running}"
 }
 
-# Sends the signal $1 to the one node, waits for the condition $2, and reports $3.
+# Sends the signal $1 to the selected node, waits for the condition $2, and reports $3.
 send() {
   [ -n "$one" ] || misuse "$command needs the number of a node"
   signal "$one" "$1" || fail "node $one is not running"
@@ -213,7 +213,7 @@ logs() {
   tail -n "${lines:-200}" "${files[@]}"
 }
 
-# Deletes only what this script has made.
+# Deletes only the files that this script and its nodes have created.
 wipe() {
   need_stopped
   for node in "${nodes[@]}"; do rm -rf "$data/node$node"{,.log,.pid,.toml} "$certs/node$node".{crt,key}; done

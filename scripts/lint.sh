@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 #
-# The checks that compile nothing: scripts/lint.sh [--fix]
+# Runs the checks that need no compilation: scripts/lint.sh [--fix]
 #
-# Formats and lints, the workflow, the manual, and the dependencies' licences and advisories. --fix formats first.
+# It checks formatting, lints, the CI workflows, the manual, and the dependencies' licences and security advisories.
+# With --fix, it formats the sources first.
 
 source "$(dirname "$0")/lib.sh"
 
@@ -35,7 +36,7 @@ run actionlint .github/workflows/*.yml
 run git apply --check tests/e2e/upgrade/next.patch
 run mdbook build
 run cargo-deny --locked check bans licenses sources
-# Fetched apart from the check, to tell an unreachable network from an advisory.
+# Fetch the advisory database in a separate step, so that a network failure is not reported as an advisory.
 if have cargo-deny && timeout 120 cargo-deny fetch db >/dev/null 2>&1; then
   run cargo-deny --locked --offline check advisories
 else

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
 #
-# Packages with the program inside: scripts/package.sh [archive|deb|npm|image]...
+# Builds installable packages: scripts/package.sh [archive|deb|npm|image]...
 #
 #   archive target/package/tallykeep-VERSION-ARCH-linux.tar.gz, with the verifier, manual pages, completions and a systemd unit
-#   deb     target/debian/tallykeep_VERSION_ARCH.deb, with the same
-#   npm     target/package/tallykeep-VERSION.tgz and one for this platform: `npx tallykeep dev`
+#   deb     target/debian/tallykeep_VERSION_ARCH.deb, with the same contents
+#   npm     target/package/tallykeep-VERSION.tgz and a package for this platform, for `npx tallykeep dev`
 #   image   target/package/tallykeep-VERSION-oci.tar, a container image, for `docker load` or `podman load`
 #
-# All of them if none is named. TALLYKEEP_BIN and TALLYKEEP_VERIFY_BIN are packed, if they are set; else the programs are
-# built. Each is for this machine's processor, and for its release of Linux or a later one: scripts/release.sh makes files for
-# others. What is needed besides is built or fetched into target/tools, once.
+# Without arguments, it builds all four. It packages TALLYKEEP_BIN and TALLYKEEP_VERIFY_BIN if they are set, and otherwise
+# builds the programs. The packages require this machine's architecture and its Linux release or a later one; use
+# scripts/release.sh for portable packages. Missing tools are installed into target/tools on first use.
 
 source "$(dirname "$0")/lib.sh"
 
-# cargo-deb looks below target/, wherever that is.
+# cargo-deb expects the files that it packages under target/.
 out=target/package
 
 # Plain cargo is enough, because the verifier does not link RocksDB.
@@ -41,13 +41,13 @@ make_deb() {
   [ -z "${RELEASE_ARCH:-}" ] || options+=(--no-strip --variant release --target "$RELEASE_ARCH-unknown-linux-gnu")
   prepare_verifier
   cargo_install cargo-deb 3.8.0
-  # cargo-deb is not optimised, and its own compression slow.
+  # Prefer the system's xz, because cargo-deb is built without optimisation and compresses slowly.
   ! have xz || options+=(--compress-system)
   cargo-deb "${options[@]}"
 }
 
-# The package `tallykeep` starts the program, which is in a package of its platform: as esbuild and workerd do it, so that npm
-# fetches none but the one that is needed.
+# The package `tallykeep` contains only a launcher. As with esbuild and workerd, the program is in a separate package for
+# each platform, so that npm downloads only the one that it needs.
 make_npm() {
   local platform directory=$out/npm
   have npm || fail "npm is needed: https://nodejs.org"
@@ -75,8 +75,8 @@ END
   done
 }
 
-# The program with the libraries that it was linked with: no shell, no package manager. The Helm chart needs sleep, and
-# its restore needs rm and, for `kubectl cp`, tar.
+# Builds an image that contains the program and its shared libraries, but no shell or package manager. The Helm chart also
+# needs sleep, and its restore procedure needs rm and tar (for `kubectl cp`).
 make_image() {
   local umoci library image=$out/image root=$out/root name=tallykeep:$version
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
@@ -87,11 +87,11 @@ make_image() {
     mkdir -p "$root${library%/*}"
     cp -L "$library" "$root$library"
   done
-  # For `--endpoint https://…` with a public certificate.
+  # The CA bundle lets `--endpoint https://…` verify a certificate from a public authority.
   [ ! -f /etc/ssl/certs/ca-certificates.crt ] || cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
   echo 'tallykeep:x:65532:65532::/var/lib/tallykeep:/sbin/nologin' >"$root/etc/passwd"
 
-  # Fixed owners, so that the image does not depend on the user who builds it.
+  # Use fixed file owners, so that the image does not depend on the user who builds it.
   tar -C "$root" --owner=0 --group=0 --exclude=./var/lib/tallykeep --exclude=./tmp -cf "$out/layer.tar" .
   tar -C "$root" --owner=65532 --group=65532 --mode=0700 -rf "$out/layer.tar" ./var/lib/tallykeep
   tar -C "$root" --owner=0 --group=0 --mode=1777 -rf "$out/layer.tar" ./tmp
@@ -118,7 +118,7 @@ for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.
 need_program release
 mkdir -p "$out"
 program=$out/tallykeep
-# scripts/release.sh sets RELEASE_ARCH, and its programs may be for another processor.
+# scripts/release.sh sets RELEASE_ARCH, and its programs may be built for another architecture.
 cross='' emulate=()
 [ -z "${RELEASE_ARCH:-}" ] || need_cross_tools "$RELEASE_ARCH"
 "${cross}strip" -o "$program" "$TALLYKEEP_BIN"

@@ -3,19 +3,19 @@
 # Builds the files of a release into target/dist: scripts/release.sh [x86_64|aarch64]...
 #
 #   tallykeep-VERSION-ARCH-linux.tar.gz   the program, the verifier, manual pages, completions and a systemd unit
-#   tallykeep_VERSION-1_ARCH.deb          the same as a Debian package
+#   tallykeep_VERSION-1_ARCH.deb          a Debian package with the same contents
 #   SHA256SUMS
 #
-# Both architectures if none is named. The programs need only glibc 2.28 or later, and run on any processor of their
-# architecture. It needs Debian or a derivative on x86-64, and micromamba, mamba or conda for the compilers. Each takes
-# about 20 minutes on two cores.
+# Without arguments, it builds both architectures. The programs need only glibc 2.28 or later, and run on any processor of
+# their architecture. This script needs Debian or a derivative on x86-64, and micromamba, mamba or conda to install the
+# compilers. Each architecture takes about 20 minutes on two cores.
 
 source "$(dirname "$0")/lib.sh"
 
 [ $# != 0 ] || set -- x86_64 aarch64
 for arch; do [[ $arch =~ ^(x86_64|aarch64)$ ]] || fail "usage: scripts/release.sh [x86_64|aarch64]..."; done
 
-# Makes sure that there is a standard library for the target $1.
+# Ensures that Rust's standard library is available for the target $1.
 need_rust_std() {
   local version
   [ ! -d "$(rustc --print target-libdir --target "$1")" ] && ! rustup target add "$1" 2>/dev/null || return 0
@@ -31,9 +31,9 @@ build() (
   need_cross_tools "$1"
   need_rust_std "$CARGO_BUILD_TARGET"
 
-  # conda-forge's GCC would make the program search the compiler's own directory for libraries, on every machine.
+  # Remove the rpath that conda-forge's GCC adds, or the program would search the compiler's directory on users' machines.
   sed -i 's/%{!static:-rpath [^}]*}//' "$("${cross}gcc" -print-file-name=specs)"
-  # The linker looks into this directory first, and finds only static libraries for C++ and for unwinding.
+  # Link libstdc++ and the unwinder statically: the linker searches this directory first, and finds only static versions.
   static=$tools/gcc-$1/static
   mkdir -p "$static"
   ln -sf "$("${cross}g++" -print-file-name=libstdc++.a)" "$static/"
