@@ -540,7 +540,7 @@ pub struct ImportedEntry {
     pub day: u32,
     /// The entry's time, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The hashes under which the entry's fields are indexed.
+    /// The values of the entry's indexed fields.
     pub terms: Terms,
     /// The entry's JSON object, stored unchanged. It begins with the id: `{"id":"…",…`.
     pub body: Bytes,

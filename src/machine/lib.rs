@@ -28,6 +28,7 @@ pub mod audit;
 pub mod cluster;
 mod command;
 mod description;
+mod error;
 pub mod format;
 pub mod keys;
 pub mod limits;
@@ -72,7 +73,8 @@ use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
 use cluster::{clock, settings, token, version};
-use limits::limiter::{Claims, CountMode};
+use error::{ApplyResult, into_outcome};
+use limits::limiter::CountMode;
 use limits::reservation::Reservations;
 use limits::{billing, domain, gateway, limiter, plan, policy, reservation, schedule, terms};
 
@@ -164,25 +166,46 @@ impl Transaction<'_> {
         &self.registers.clock
     }
 
-    /// Runs `work` atomically: its writes are rolled back unless the flag that it returns is true. `steps` is the
-    /// number of steps in `work`. A single step needs no savepoint, because it counts nothing when it fails.
+    /// Runs `work`, and rolls its writes back if it is rejected. `steps` is the number of steps in `work`. A single step
+    /// needs no savepoint, because it counts nothing when it fails.
     fn run_atomically<T>(
         &mut self,
         steps: usize,
-        work: impl FnOnce(&mut Self) -> io::Result<(T, bool)>,
-    ) -> io::Result<T> {
+        work: impl FnOnce(&mut Self) -> ApplyResult<T>,
+    ) -> ApplyResult<T> {
+        self.run_tentatively(steps, work, |_| true)
+    }
+
+    /// Runs `work` like [`Self::run_atomically`], but also rolls it back if `should_keep` returns false for its result.
+    fn run_tentatively<T>(
+        &mut self,
+        steps: usize,
+        work: impl FnOnce(&mut Self) -> ApplyResult<T>,
+        should_keep: impl FnOnce(&T) -> bool,
+    ) -> ApplyResult<T> {
         if steps == 1 {
-            return Ok(work(self)?.0);
+            return work(self);
         }
-        let (usage, shards) = (self.usage.clone(), self.registers.shards);
+        self.run_with_savepoint(work, should_keep)
+    }
+
+    /// Runs `work`, and rolls its writes back unless it succeeds and `should_keep` returns true for its result.
+    fn run_with_savepoint<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> ApplyResult<T>,
+        should_keep: impl FnOnce(&T) -> bool,
+    ) -> ApplyResult<T> {
+        let usage = self.usage.clone();
+        let shards = self.registers.shards;
         self.rows.set_savepoint();
-        let (done, is_kept) = work(self)?;
+        let result = work(self);
+        let is_kept = result.as_ref().is_ok_and(should_keep);
         self.rows.end_savepoint(is_kept);
         if !is_kept {
             self.usage.restore(usage);
             self.registers.shards = shards;
         }
-        Ok(done)
+        result
     }
 
     /// Generates the id of a new audit entry.
@@ -218,16 +241,17 @@ impl Transaction<'_> {
 }
 
 impl Operation {
+    /// Applies the operation. A rejection is returned as its outcome.
     fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
-        match self {
-            Self::Check(check) => {
-                limiter::check(tx, check, CountMode::Checked).map(to_check_outcome)
-            }
+        let result = match self {
+            Self::Check(check) => limiter::check(tx, check, CountMode::Checked)
+                .map(|checked| Outcome::Checked(checked.decision)),
             Self::Charge(Charge { check, at_ms: Some(at_ms), author }) => {
                 billing::charge_late(tx, check, *at_ms, author.as_deref())
             }
             Self::Charge(Charge { check, at_ms: None, .. }) => {
-                limiter::check(tx, check, CountMode::Charged).map(to_check_outcome)
+                limiter::check(tx, check, CountMode::Charged)
+                    .map(|checked| Outcome::Checked(checked.decision))
             }
             Self::CheckAll(all) => reservation::check_all(tx, all),
             Self::Hit(hits) => gateway::check_all(tx, hits),
@@ -236,7 +260,7 @@ impl Operation {
             Self::Refund(refund) => limiter::refund(tx, refund),
             Self::ChangeGrant(change) => billing::change_grant(tx, change),
             Self::Log(entry) => audit::log(tx, entry),
-            Self::Import(import) => import::import(tx, import).map(Outcome::Imported),
+            Self::Import(import) => Ok(Outcome::Imported(import::import(tx, import)?)),
             Self::SetPolicy(set) => policy::set(tx, set),
             Self::SetPlan(set) => plan::set(tx, set),
             Self::SetTerms(set) => terms::set(tx, set),
@@ -258,12 +282,9 @@ impl Operation {
             Self::Witnessed(witnessed) => witnesses::store_checkpoints(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm_skipped_time(tx, *at_ms),
-        }
+        };
+        into_outcome(result)
     }
-}
-
-fn to_check_outcome(result: Result<(Decision, Claims), Rejection>) -> Outcome {
-    result.map_or_else(Outcome::Rejected, |(decision, _)| Outcome::Checked(decision))
 }
 
 impl Machine {
@@ -341,8 +362,9 @@ impl Machine {
             outcomes.push(match group.session {
                 NO_SESSION => {
                     let commands = group.commands.iter();
-                    let done =
-                        commands.map(|own| apply_system_command(&mut tx, sessions, keys, own));
+                    let done = commands.map(|command| {
+                        into_outcome(apply_system_command(&mut tx, sessions, keys, command))
+                    });
                     GroupOutcome::Done(done.collect::<io::Result<_>>()?)
                 }
                 _ => apply_session_group(&mut tx, sessions, keys, group)?,
@@ -407,8 +429,8 @@ fn apply_session_group(
         GroupStatus::Acknowledged => return Ok(GroupOutcome::Acknowledged),
         GroupStatus::Full => return Ok(GroupOutcome::SessionFull),
     }
-    let outcomes = commands.iter().map(|command| match command {
-        Command::One(operation) => operation.apply(tx),
+    let results = commands.iter().map(|command| match command {
+        Command::One(operation) => Ok(operation.apply(tx)?),
         Command::Several { key: Some(key), operations } => keys.apply_once(tx, key, operations),
         Command::Several { key: None, operations } => {
             let results = operations.iter().map(|operation| {
@@ -421,9 +443,9 @@ fn apply_session_group(
         Command::OpenSession { .. }
         | Command::Tick
         | Command::Raise { .. }
-        | Command::StartClock { .. } => Ok(Outcome::Rejected(Rejection::Misplaced)),
+        | Command::StartClock { .. } => Err(Rejection::Misplaced.into()),
     });
-    let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
+    let outcomes = results.map(into_outcome).collect::<io::Result<Vec<_>>>()?;
     tx.registers.erasures.track_unstored_entries(commands, &outcomes);
     let steady_ms = tx.steady_ms();
     sessions.store_outcomes(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
@@ -438,7 +460,7 @@ fn apply_system_command(
     sessions: &mut Sessions,
     keys: &mut KeyStore,
     command: &Command,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let steady_ms = tx.steady_ms();
     match command {
         Command::OpenSession { node } => {
@@ -459,12 +481,12 @@ fn apply_system_command(
             clock::set(tx, to_ms)
         }
         Command::Raise { version } => version::raise(tx, *version),
-        Command::One(_) | Command::Several { .. } => Ok(Outcome::Rejected(Rejection::Misplaced)),
+        Command::One(_) | Command::Several { .. } => Err(Rejection::Misplaced.into()),
     }
 }
 
 /// Removes expired data, up to the limits of one tick.
-fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
+fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
     let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
     let mut stats = TickStats::default();

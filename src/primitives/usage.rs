@@ -185,6 +185,11 @@ impl Grant {
 }
 
 impl Credits {
+    /// Returns the credits of a period that opens with `balance`, and has no changes yet.
+    pub fn with_opening(balance: u64) -> Self {
+        Self { opening: balance, closing: balance, ..Self::default() }
+    }
+
     /// Adds the changes in `other`, and recomputes the closing balance.
     pub fn add_changes(&mut self, other: Self) {
         self.granted += other.granted;

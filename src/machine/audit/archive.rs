@@ -15,6 +15,7 @@ use tallykeep_tlog::{Event, RedactedEntry};
 
 use crate::audit::{self, ledger, legal_hold};
 use crate::cluster::settings::Cutoffs;
+use crate::error::ApplyResult;
 use crate::format::{EXPIRE_ENTRIES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{NamespaceId, ObjectRef, ObjectState, Shard};
 use crate::outcome::{self, Outcome, RedactStatus, Rejection, TickStats};
@@ -151,9 +152,9 @@ pub(crate) fn redact(
     tx: &mut Transaction,
     shard: u64,
     all: &[ArchivedEntry],
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     if !(1..=tx.registers.shards).contains(&shard) || all.len() > REDACT_ENTRIES_MAX {
-        return Ok(Outcome::Rejected(Rejection::UnknownEntry));
+        return Err(Rejection::UnknownEntry.into());
     }
     let holds = legal_hold::list(&tx.rows)?;
     let is_free = |it: &&ArchivedEntry| !legal_hold::overlaps_hold(&holds, it.at_ms, it.at_ms);
@@ -183,7 +184,7 @@ pub(crate) fn require_ledger_event(tx: &mut Transaction, event: u64) -> io::Resu
 }
 
 /// Applies an archiving step that the leader has reported.
-pub(crate) fn apply_report(tx: &mut Transaction, report: &ArchiveReport) -> io::Result<Outcome> {
+pub(crate) fn apply_report(tx: &mut Transaction, report: &ArchiveReport) -> ApplyResult<Outcome> {
     let before = ArchiveRecord::load(&tx.rows)?;
     let is_current = tx.settings.archive.is_some() && report.generation == before.generation;
     let mut record = before;

@@ -17,6 +17,7 @@ use tallykeep_tlog::{Event, Head};
 
 use crate::Transaction;
 use crate::audit::ledger;
+use crate::error::ApplyResult;
 use crate::format::HEADS_MAX;
 use crate::keys::{self, Alarm};
 use crate::object::{ObjectRecord, ObjectRef, ObjectState, Shard};
@@ -133,16 +134,16 @@ pub(crate) fn record_head_if_changed(
 }
 
 /// Records the head of one log now.
-pub(crate) fn record_log_head(tx: &mut Transaction, object: &ObjectRef) -> io::Result<Outcome> {
-    Ok(match record_head_if_changed(tx, &keys::object(object), Event::Head)? {
-        Some((shard, head)) => Outcome::Recorded { shard, head },
-        None => Outcome::Rejected(Rejection::UnknownEntry),
-    })
+pub(crate) fn record_log_head(tx: &mut Transaction, object: &ObjectRef) -> ApplyResult<Outcome> {
+    let recorded = record_head_if_changed(tx, &keys::object(object), Event::Head)?;
+    let (shard, head) = recorded.ok_or(Rejection::UnknownEntry)?;
+    Ok(Outcome::Recorded { shard, head })
 }
 
 /// Records the heads of up to [`HEADS_MAX`] logs that changed at or before the steady time `until_ms`.
-pub(crate) fn record_due_heads(tx: &mut Transaction, until_ms: u64) -> io::Result<Outcome> {
-    record_heads_until(tx, until_ms, HEADS_MAX).map(|()| Outcome::Done)
+pub(crate) fn record_due_heads(tx: &mut Transaction, until_ms: u64) -> ApplyResult<Outcome> {
+    record_heads_until(tx, until_ms, HEADS_MAX)?;
+    Ok(Outcome::Done)
 }
 
 /// Records the heads of all changed logs. Call this before changing the retention, the legal holds or the clock.

@@ -61,15 +61,17 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
                 Err(_) => {}
             }
         }
-        let rejection = check_timestamp(now_ms, retention_ms, import.keep_expired, entry.at_ms);
-        if let Some(rejection) = rejection {
+        if let Err(rejection) =
+            check_timestamp(now_ms, retention_ms, import.keep_expired, entry.at_ms)
+        {
             return Ok(ImportStatus::Rejected(rejection));
         }
         let object = (entry.object.namespace, entry.object.id);
-        let rejection = full.get(&object).copied();
-        let rejection = rejection
-            .or_else(|| audit::check_append(tx, &entry.object, known.as_ref(), &entry.body));
-        if let Some(rejection) = rejection {
+        if let Some(&rejection) = full.get(&object) {
+            return Ok(ImportStatus::Rejected(rejection));
+        }
+        if let Err(rejection) = audit::check_append(tx, &entry.object, known.as_ref(), &entry.body)
+        {
             // Later entries are rejected too: if a smaller one were added, this entry could never be added.
             full.insert(object, rejection);
             return Ok(ImportStatus::Rejected(rejection));
@@ -100,20 +102,20 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
     Ok(placed)
 }
 
-/// Returns the reason to reject a new entry because of its timestamp `at_ms`, if there is one.
+/// Rejects a new entry whose timestamp `at_ms` is not in the past, or has expired.
 fn check_timestamp(
     now_ms: u64,
     retention_ms: u64,
     keep_expired: bool,
     at_ms: u64,
-) -> Option<Rejection> {
+) -> Result<(), Rejection> {
     if at_ms >= now_ms {
-        Some(Rejection::ImportFuture)
-    } else if !keep_expired && is_expired(now_ms, retention_ms, at_ms) {
-        Some(Rejection::ImportExpired)
-    } else {
-        None
+        return Err(Rejection::ImportFuture);
     }
+    if !keep_expired && is_expired(now_ms, retention_ms, at_ms) {
+        return Err(Rejection::ImportExpired);
+    }
+    Ok(())
 }
 
 fn is_expired(now_ms: u64, retention_ms: u64, at_ms: u64) -> bool {

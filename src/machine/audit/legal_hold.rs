@@ -9,6 +9,7 @@ use tallykeep_tlog::Event;
 
 use crate::audit::{head, ledger};
 use crate::command::SetLegalHold;
+use crate::error::ApplyResult;
 use crate::format::LEGAL_HOLDS_MAX;
 use crate::object::Shard;
 use crate::outcome::{Outcome, Rejection};
@@ -46,7 +47,7 @@ pub fn list(view: &dyn View) -> io::Result<LegalHolds> {
 }
 
 /// Creates, updates or ends a legal hold, and records that in the ledger. An existing hold cannot be narrowed.
-pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> ApplyResult<Outcome> {
     let SetLegalHold { name, hold } = set;
     let mut holds = list(&tx.rows)?;
     let before = holds.get(name);
@@ -55,10 +56,10 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
         return Ok(Outcome::LegalHoldSet { existed });
     }
     if !existed && holds.len() >= LEGAL_HOLDS_MAX {
-        return Ok(Outcome::Rejected(Rejection::LegalHoldsFull));
+        return Err(Rejection::LegalHoldsFull.into());
     }
     if before.zip(hold.as_ref()).is_some_and(|(before, hold)| !hold.covers(before)) {
-        return Ok(Outcome::Rejected(Rejection::LegalHoldNarrowed));
+        return Err(Rejection::LegalHoldNarrowed.into());
     }
     let escaped_name = tallykeep_tlog::escape_name(name);
     match hold {

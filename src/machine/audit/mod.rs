@@ -43,6 +43,7 @@ pub use self::store::EntryReader;
 use crate::cluster::quota::KEY_BYTES;
 use crate::cluster::settings::Cutoffs;
 use crate::command::{NewEntry, ShardRef};
+use crate::error::ApplyResult;
 use crate::format::{HOLD_RECHECK_MS, TICK_SHARDS_MAX};
 use crate::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
@@ -52,15 +53,13 @@ use crate::table::{Overlay, Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
 /// Appends a client's entry with the batch's timestamp and a new id. The default shard is that of the current day.
-pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
+pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> {
     let now_ms = tx.now_ms();
     let (object, day) = resolve_shard(tx, &new.shard);
     let id = tx.next_entry_id();
     let body = entry::build_body(id, now_ms, &new.fields);
     let known = find_object(&tx.rows, &object)?;
-    if let Some(rejection) = check_append(tx, &object, known.as_ref(), &body) {
-        return Ok(Outcome::Rejected(rejection));
-    }
+    check_append(tx, &object, known.as_ref(), &body)?;
     let mut record = match known {
         Some(record) => record,
         None => create_shard(tx, now_ms, &object)?,
@@ -68,7 +67,7 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
     let terms = new.terms.each_ref().map(Option::as_deref);
     let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     if !append(tx, &mut record, &object, day, entry)? {
-        return Ok(Outcome::Rejected(Rejection::OtherClass));
+        return Err(Rejection::OtherClass.into());
     }
     Ok(Outcome::Logged { id })
 }
@@ -91,18 +90,18 @@ fn resolve_shard(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u
     }
 }
 
-/// Returns the reason to reject an entry with this body, if there is one: the object is a limiter, or a quota would be
-/// exceeded. `existing` is the object's record, if the object exists.
+/// Rejects an entry with this body if the object is a limiter, or if a quota would be exceeded.
+/// `existing` is the object's record, if the object exists.
 pub(super) fn check_append(
     tx: &mut Transaction,
     object: &ObjectRef,
     existing: Option<&ObjectRecord>,
     body: &[u8],
-) -> Option<Rejection> {
+) -> Result<(), Rejection> {
     let before = match existing.map(|record| &record.state) {
         None => None,
         Some(ObjectState::Shard(shard)) => Some(shard.quota_bytes()),
-        Some(ObjectState::Limiter(_)) => return Some(Rejection::OtherClass),
+        Some(ObjectState::Limiter(_)) => return Err(Rejection::OtherClass),
     };
     let after = before.unwrap_or(0).saturating_add(KEY_BYTES + body.len() as u64);
     tx.usage.check_growth(&tx.settings.quotas, object, before, after)

@@ -20,6 +20,7 @@ use super::terms::system_terms;
 use super::{EntryReader, EntryRecord, store};
 use crate::audit::{self, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
+use crate::error::ApplyResult;
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{Namespace, ObjectState, Shard};
 use crate::outcome::{ImportStatus, Outcome, RedactStatus, Rejection};
@@ -85,7 +86,7 @@ pub(crate) fn ensure_erasure(tx: &mut Transaction) -> Outcome {
 
 /// Redacts the requested entries that no legal hold covers, and records one event in the ledger. See
 /// [`Outcome::Redacted`].
-pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcome> {
+pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> ApplyResult<Outcome> {
     let Redact { object, entries } = redact;
     let unknown = RedactStatus::Rejected(Rejection::UnknownEntry);
     let all_unknown = || Ok(Outcome::Redacted(vec![unknown; entries.len()]));

@@ -12,6 +12,7 @@ use tallykeep_tlog::{Event, Signer, Signers};
 
 use crate::audit::{archive, ledger};
 use crate::command::{Endorsement, Enroll};
+use crate::error::ApplyResult;
 use crate::outcome::Outcome;
 use crate::table::{Table, View, read};
 use crate::{Transaction, keys};
@@ -54,7 +55,7 @@ pub fn load_signers(view: &dyn View) -> io::Result<SignersRecord> {
 
 /// Stores a node's public signing key. The first node to do so also sets the key that signs the logs, which stays until
 /// a node replaces it.
-pub(crate) fn register_node_key(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcome> {
+pub(crate) fn register_node_key(tx: &mut Transaction, enroll: &Enroll) -> ApplyResult<Outcome> {
     let mut record = load_signers(&tx.rows)?;
     let Enroll { node, key, log, replaces, incarnation } = enroll;
     if record.incarnation != *incarnation {
@@ -77,7 +78,7 @@ pub(crate) fn register_node_key(tx: &mut Transaction, enroll: &Enroll) -> io::Re
 
 /// Records in the ledger that the keys of `voters` sign from now on. Does nothing if the ledger says so already, or if a
 /// key is not registered.
-pub(crate) fn announce(tx: &mut Transaction, voters: &[u64]) -> io::Result<Outcome> {
+pub(crate) fn announce(tx: &mut Transaction, voters: &[u64]) -> ApplyResult<Outcome> {
     let mut record = load_signers(&tx.rows)?;
     let new = record.select(voters.iter().copied());
     let Some(new) = new.filter(|new| record.announced.as_ref() != Some(new)) else {
@@ -97,7 +98,7 @@ pub(crate) fn announce(tx: &mut Transaction, voters: &[u64]) -> io::Result<Outco
 }
 
 /// Records an endorsement in the ledger. Does nothing if its checkpoint ends before the last announcement.
-pub(crate) fn endorse(tx: &mut Transaction, endorsement: &Endorsement) -> io::Result<Outcome> {
+pub(crate) fn endorse(tx: &mut Transaction, endorsement: &Endorsement) -> ApplyResult<Outcome> {
     let mut record = load_signers(&tx.rows)?;
     if record.announced.is_some() && record.announcement < endorsement.size {
         let event =

@@ -9,6 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use crate::command::CosignedNotes;
+use crate::error::ApplyResult;
 use crate::format::WITNESS_NOTES_MAX;
 use crate::outcome::Outcome;
 use crate::table::{Table, View, read};
@@ -48,7 +49,7 @@ pub fn load_checkpoints(
 }
 
 /// Stores each witness's cosigned checkpoint, unless a larger checkpoint is already stored for that witness.
-pub(crate) fn store_checkpoints(tx: &mut Transaction, new: &CosignedNotes) -> io::Result<Outcome> {
+pub(crate) fn store_checkpoints(tx: &mut Transaction, new: &CosignedNotes) -> ApplyResult<Outcome> {
     let (incarnation, size, at_ms) = (new.incarnation, new.size, tx.now_ms());
     let mut notes = load_checkpoints(&tx.rows, incarnation)?;
     for (name, note) in &new.notes {

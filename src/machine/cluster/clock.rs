@@ -8,8 +8,6 @@
 //! - Audit entries, tokens and terms are removed by the *confirmed* date, which excludes skipped time until an
 //!   operator confirms it.
 
-use std::io;
-
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::TIME_MS_MAX;
@@ -17,6 +15,7 @@ use tallykeep_primitives::bounds::TIME_MS_MAX;
 use crate::Transaction;
 use crate::audit::ledger;
 use crate::cluster::token;
+use crate::error::ApplyResult;
 use crate::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
 use crate::outcome::{Outcome, Rejection};
 
@@ -107,7 +106,7 @@ impl Clock {
 
 /// Sets the cluster's clock to the Unix time `to_ms`. The change is recorded in the ledger, unless it only skips a gap
 /// that is short enough to need no confirmation.
-pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> ApplyResult<Outcome> {
     let (from_ms, confirmed_ms, to_ms) = (tx.now_ms(), tx.confirmed_ms(), to_ms.min(TIME_MS_MAX));
     let by_ms = from_ms.abs_diff(to_ms);
     if to_ms < from_ms {
@@ -143,9 +142,9 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
 
 /// Confirms all time that the clock has skipped, so that deletion is no longer delayed. Rejected unless the cluster's
 /// clock is close to `at_ms`, the Unix time that the operator sent.
-pub(crate) fn confirm_skipped_time(tx: &mut Transaction, at_ms: u64) -> io::Result<Outcome> {
+pub(crate) fn confirm_skipped_time(tx: &mut Transaction, at_ms: u64) -> ApplyResult<Outcome> {
     if tx.now_ms().abs_diff(at_ms) > CLOCK_ERROR_MS_MAX {
-        return Ok(Outcome::Rejected(Rejection::ClockDiffers));
+        return Err(Rejection::ClockDiffers.into());
     }
     let skipped_ms = std::mem::take(&mut tx.registers.clock.unconfirmed_ms);
     if skipped_ms > 0 {

@@ -27,6 +27,7 @@ use tallykeep_primitives::bounds;
 use crate::Transaction;
 use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation, Reserve};
+use crate::error::{ApplyResult, catch_rejection, into_outcome};
 use crate::format::RESERVATION_KEPT_MS;
 use crate::keys::{self, Alarm};
 use crate::limits::gateway::GatewayMode;
@@ -157,7 +158,8 @@ fn is_final_denial(
         return Ok(true);
     }
     for check in operation.checks().iter().filter(|_| key.ttl_ms.is_some()) {
-        if Rule::for_check(&tx.rows, check, tx.now_ms())?.is_ok_and(|rule| rule.is_metered()) {
+        let rule = catch_rejection(Rule::for_check(&tx.rows, check, tx.now_ms()))?;
+        if rule.is_ok_and(|rule| rule.is_metered()) {
             return Ok(true);
         }
     }
@@ -176,7 +178,7 @@ impl KeyStore {
         tx: &mut Transaction,
         key: &IdempotencyKey,
         operations: &[Operation],
-    ) -> io::Result<Outcome> {
+    ) -> ApplyResult<Outcome> {
         let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
         let (now_ms, settings) = (tx.steady_ms(), tx.settings.idempotency);
         let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
@@ -199,7 +201,7 @@ impl KeyStore {
         });
         // The operation count can differ if a later build parses the same request differently.
         if record.fingerprint != *fingerprint || record.operations != count {
-            return Ok(Outcome::Rejected(Rejection::KeyReused));
+            return Err(Rejection::KeyReused.into());
         }
         let before = record.outcomes.len();
         let remaining = (operations.len() - before) as u64;
@@ -215,7 +217,7 @@ impl KeyStore {
         if remaining > 0
             && own.saturating_add(remaining) > bounds::share(settings.responses_max, others)
         {
-            return Ok(Outcome::Rejected(Rejection::KeysFull));
+            return Err(Rejection::KeysFull.into());
         }
         let mut results = Vec::with_capacity(operations.len());
         for (position, operation) in (0..).zip(operations) {
@@ -223,7 +225,7 @@ impl KeyStore {
                 if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
                     redaction::erase_if_redacted(tx, new, *id)?;
                 }
-                let outcome = reservation::replay_outcome(tx, outcome.clone())?;
+                let outcome = into_outcome(reservation::replay_outcome(tx, outcome.clone()))?;
                 results.push(OperationResult { outcome, replayed: true });
                 continue;
             }

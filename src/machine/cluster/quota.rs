@@ -91,21 +91,21 @@ impl StorageUse {
         object: &ObjectRef,
         old_bytes: Option<u64>,
         new_bytes: u64,
-    ) -> Option<Rejection> {
-        let quota = quotas.get(&object.namespace)?;
+    ) -> Result<(), Rejection> {
+        let Some(quota) = quotas.get(&object.namespace) else { return Ok(()) };
         if quota.exempt == Some(object.id) {
-            return None;
+            return Ok(());
         }
         let objects = self.object_count(object.namespace);
         if let Some(max) = quota.objects_max.filter(|max| old_bytes.is_none() && objects >= *max) {
             self.record_warning(object, None, objects, max, true);
-            return Some(Rejection::ObjectsFull);
+            return Err(Rejection::ObjectsFull);
         }
         if let Some(max) = quota.object_max_bytes.filter(|max| new_bytes > *max) {
             self.record_warning(object, Some(object.id), old_bytes.unwrap_or(0), max, true);
-            return Some(Rejection::ObjectFull);
+            return Err(Rejection::ObjectFull);
         }
-        None
+        Ok(())
     }
 
     /// Updates the totals after an object's size has changed from `old_bytes` to `new_bytes`. `None` means that the
@@ -210,7 +210,7 @@ mod tests {
         assert!(finish(&mut usage).is_empty());
         usage.warn_near_quota(&quotas, &object, Some(1), 800);
         usage.warn_near_quota(&quotas, &object, Some(800), 900);
-        let full = Some(Rejection::ObjectFull);
+        let full = Err(Rejection::ObjectFull);
         assert_eq!(usage.check_growth(&quotas, &object, Some(900), 1001), full);
         let near = NearQuota {
             namespace: object.namespace,

@@ -22,6 +22,7 @@ use tallykeep_primitives::duration::DAY_MS;
 use super::quota::{Quota, Quotas};
 use crate::audit::{archive, ledger};
 use crate::command::SetPolicy;
+use crate::error::ApplyResult;
 use crate::format::{
     KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT,
     USAGE_RETENTION_MS_DEFAULT,
@@ -332,7 +333,7 @@ fn merge_file_settings(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut S
 }
 
 /// Applies the settings from a node's configuration files, where the cluster has not decided them yet.
-pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
+pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> ApplyResult<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
     // Usually `Command::StartClock` has done this, but not if the wall clocks were implausible.
     billing::detect_restore(tx, Some(seed.incarnation), tx.now_ms())?;
@@ -351,13 +352,13 @@ pub(crate) fn configure(
     tx: &mut Transaction,
     settings: &Settings,
     revision: Option<u64>,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
     if revision.is_some_and(|revision| revision != before.revision) {
-        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
+        return Err(Rejection::RevisionChanged.into());
     }
     if before.settings.lock_forbids_change(settings) {
-        return Ok(Outcome::Rejected(Rejection::RetentionLocked));
+        return Err(Rejection::RetentionLocked.into());
     }
     let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
     store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
@@ -367,7 +368,7 @@ fn store(
     tx: &mut Transaction,
     before: &SettingsRecord,
     mut after: SettingsRecord,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     if after.settings != before.settings {
         after.revision += 1;
         tx.settings.clone_from(&after.settings);

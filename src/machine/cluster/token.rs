@@ -18,6 +18,7 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::scopes::Scopes;
 
 use super::clock::ClockCorrection;
+use crate::error::ApplyResult;
 use crate::format::{TOKEN_USE_AHEAD_MS_MAX, TOKENS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Row, Table, View, corrupt};
@@ -168,7 +169,7 @@ impl TokenTotals {
 
 /// Stores a token, and removes expired tokens to free their names and capacity. A token that has expired only because
 /// of a clock jump that no operator has confirmed is kept, unless the new token replaces it.
-pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome> {
+pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> ApplyResult<Outcome> {
     let (now_ms, confirmed_ms) = (tx.now_ms(), tx.confirmed_ms());
     let is_taken = |stored_token: &StoredToken| {
         stored_token.id == new.id || stored_token.record.token.name == new.token.name
@@ -178,10 +179,10 @@ pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
         stored_token.record.token.is_expired(at_ms)
     });
     if live.iter().any(is_taken) {
-        return Ok(Outcome::Rejected(Rejection::TokenExists));
+        return Err(Rejection::TokenExists.into());
     }
     if live.len() as u64 >= TOKENS_MAX {
-        return Ok(Outcome::Rejected(Rejection::TokensFull));
+        return Err(Rejection::TokensFull.into());
     }
     for stored in expired {
         remove(tx, stored.id);
@@ -211,14 +212,14 @@ pub(crate) fn correct_times(tx: &mut Transaction, correction: ClockCorrection) -
 
 /// Binds a join token to the first host that claims it, and assigns that host a node id. The same host gets the same id
 /// again.
-pub(crate) fn claim_join_token(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outcome> {
+pub(crate) fn claim_join_token(tx: &mut Transaction, claim: &TokenClaim) -> ApplyResult<Outcome> {
     let key = keys::token_key(claim.token);
     let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
     let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
-        return Ok(Outcome::Rejected(Rejection::TokenUsed));
+        return Err(Rejection::TokenUsed.into());
     };
     let TokenPurpose::Join(join) = &mut record.token.purpose else {
-        return Ok(Outcome::Rejected(Rejection::TokenUsed));
+        return Err(Rejection::TokenUsed.into());
     };
     let node = match &mut join.holder {
         Some(holder) if holder.sha256 == claim.sha256 => holder.node,
@@ -231,13 +232,13 @@ pub(crate) fn claim_join_token(tx: &mut Transaction, claim: &TokenClaim) -> io::
             update_totals(tx, tx.tokens.tokens);
             node
         }
-        Some(_) => return Ok(Outcome::Rejected(Rejection::TokenUsed)),
+        Some(_) => return Err(Rejection::TokenUsed.into()),
     };
     Ok(Outcome::TokenClaimed { node })
 }
 
 /// Records the day of each token's last use, unless a later one is recorded. Skips tokens that no longer exist.
-pub(crate) fn record_uses(tx: &mut Transaction, uses: &[(TokenId, u32)]) -> io::Result<Outcome> {
+pub(crate) fn record_uses(tx: &mut Transaction, uses: &[(TokenId, u32)]) -> ApplyResult<Outcome> {
     // The clock may have been set back since a use.
     let today = utc_day(tx.now_ms().saturating_add(TOKEN_USE_AHEAD_MS_MAX));
     for &(id, day) in uses {
@@ -251,7 +252,7 @@ pub(crate) fn record_uses(tx: &mut Transaction, uses: &[(TokenId, u32)]) -> io::
 }
 
 /// Removes a token.
-pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
+pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> ApplyResult<Outcome> {
     let existed = tx.rows.get(Table::Register, &keys::token_key(id))?.is_some();
     if existed {
         remove(tx, id);

@@ -10,6 +10,7 @@ use std::io;
 use tallykeep_primitives::codec;
 
 use crate::command::{Batch, Command};
+use crate::error::ApplyResult;
 use crate::outcome::Outcome;
 use crate::records::VERSION;
 use crate::table::{Table, View, read_as};
@@ -27,7 +28,7 @@ pub(crate) fn load(view: &dyn View) -> io::Result<u8> {
 }
 
 /// Raises the format version of the Raft log, which allows commands up to `version` in later entries.
-pub(crate) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
+pub(crate) fn raise(tx: &mut Transaction, version: u8) -> ApplyResult<Outcome> {
     if version > *tx.version {
         *tx.version = version;
         tx.rows.put(Table::Register, keys::VERSION.to_vec(), VERSION.encode(&version));

@@ -1,7 +1,6 @@
 //! Atomically replaces all policies of one or more Envoy domains: see [`tallykeep_primitives::descriptor`].
 
 use std::collections::BTreeSet;
-use std::io;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +9,7 @@ use tallykeep_primitives::limit::Limits;
 use super::policy::StoredPolicy;
 use crate::Transaction;
 use crate::command::SetPolicy;
+use crate::error::ApplyResult;
 use crate::limits::policy;
 use crate::object::NamespaceId;
 use crate::outcome::{Outcome, PolicyUse, Rejection};
@@ -52,30 +52,29 @@ impl SetDomains {
 
 /// Atomically stores the given policies and removes the domains' other policies. A policy that remains keeps its
 /// plans and terms.
-pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> ApplyResult<Outcome> {
     let namespace = set.namespace;
     let kept: BTreeSet<_> = set.policies.iter().map(|new| &new.type_).collect();
-    let mut stored = policy::list(&tx.rows)?;
-    stored.retain(|old| set.replaces(old));
-    // Removals come first, because they free capacity.
-    let removed = stored.iter().map(|old| &old.type_).filter(|type_| !kept.contains(type_));
-    let used = policy::count_use(&tx.rows, namespace, removed.clone())?;
+    let mut removed = policy::list(&tx.rows)?;
+    removed.retain(|old| set.replaces(old) && !kept.contains(&old.type_));
+
     // A confirmation applies to all policies, so the rejection counts them all.
+    let used = policy::count_use(&tx.rows, namespace, removed.iter().map(|old| &old.type_))?;
     if used != PolicyUse::default() && !set.confirm {
-        return Ok(Outcome::Rejected(Rejection::PolicyInUse(used)));
+        return Err(Rejection::PolicyInUse(used).into());
     }
-    let removed = removed.map(|type_| (type_, None));
-    let changes: Vec<_> =
-        removed.chain(set.policies.iter().map(|new| (&new.type_, Some(new)))).collect();
-    tx.run_atomically(changes.len(), |tx| {
-        for (type_, new) in changes {
-            let (type_, limits) = (type_.clone(), new.map(|new| new.limits.clone()));
-            let change = SetPolicy { namespace, type_, limits, revision: None, confirm: true };
-            let outcome = policy::set_with_match_order(tx, &change, new.map(|new| new.position))?;
-            if matches!(outcome, Outcome::Rejected(_)) {
-                return Ok((outcome, false));
-            }
+
+    let build_change =
+        |type_, limits| SetPolicy { namespace, type_, limits, revision: None, confirm: true };
+    tx.run_atomically(removed.len() + set.policies.len(), |tx| {
+        // Removals come first, because they free capacity.
+        for old in removed {
+            policy::set(tx, &build_change(old.type_, None))?;
         }
-        Ok((Outcome::DomainsSet { removed: used }, true))
+        for new in &set.policies {
+            let change = build_change(new.type_.clone(), Some(new.limits.clone()));
+            policy::set_with_match_order(tx, &change, Some(new.position))?;
+        }
+        Ok(Outcome::DomainsSet { removed: used })
     })
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::limiter::CountMode;
 use crate::Transaction;
 use crate::command::Check;
+use crate::error::{ApplyError, ApplyResult, catch_rejection};
 use crate::limits::limiter;
 use crate::outcome::{Decision, Outcome, Rejection};
 
@@ -36,51 +37,41 @@ pub enum GatewayMode {
 
 /// Decides a gateway's checks atomically. If the request is denied, each decision reports the remaining requests after
 /// the denial, and when a retry of its check would be allowed. The client must wait for the longest of these times.
-pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Result<Outcome> {
+pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> ApplyResult<Outcome> {
     let GatewayChecks { checks, mode } = hits;
     let is_charged = *mode != GatewayMode::Check;
+    // A soft limit does not count a request that it would deny, so a stated cost must then be charged instead.
+    let is_counted = |decision: &Decision| {
+        decision.limit_decision.allowed && !(is_charged && decision.would_deny)
+    };
+
     // A charge may replace the checks, so even a single check needs a savepoint.
     let steps = checks.len() + usize::from(is_charged);
-    let (decided, is_counted) = tx.run_atomically(steps, |tx| {
-        let decided = checks.iter().map(|check| decide(tx, check));
-        let decided = decided.collect::<io::Result<Vec<_>>>()?;
-        let is_counted = decided.iter().all(|one| match one {
-            // A soft limit has not counted a request that it would deny.
-            Ok((one, _)) => one.limit_decision.allowed && !(is_charged && one.would_deny),
-            Err(_) => false,
-        });
-        Ok(((decided, is_counted), is_counted))
-    })?;
-    let (mut decisions, mut rejection) = (Vec::with_capacity(checks.len()), None);
-    for (position, one) in (0..).zip(decided) {
-        match one {
-            Ok((decision, reason)) => {
-                decisions.push(decision);
-                rejection = rejection.or(reason);
-            }
-            Err(rejection) => return Ok(Outcome::CheckRejected { position, rejection }),
-        }
-    }
+    let results = tx.run_tentatively(
+        steps,
+        |tx| decide_each(tx, checks),
+        |results| results.iter().all(|result| is_counted(&result.decision)),
+    )?;
+    let mut rejection = results.iter().find_map(|result| result.fallback_reason);
+    let mut decisions: Vec<_> = results.into_iter().map(|result| result.decision).collect();
     let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
+
     let mut uncounted = None;
-    if is_charged && !is_counted {
-        for (position, check) in (0..).zip(checks) {
-            let charged = match is_allowed || *mode == GatewayMode::Report {
-                true => limiter::check(tx, check, CountMode::Charged)?,
-                false => limiter::charge_denied(tx, check)?,
-            };
-            // A check that cannot be counted must not prevent the others from being counted.
-            match charged {
-                // A concurrency limit does not count costs.
-                Ok(_) | Err(Rejection::OnlyReserved) => {}
-                Err(why) => (uncounted, rejection) = (Some((position, why)), Some(why)),
-            }
+    if is_charged && !decisions.iter().all(is_counted) {
+        let is_billed = is_allowed || *mode == GatewayMode::Report;
+        uncounted = charge_each(tx, checks, is_billed)?;
+        if let Some((_, reason)) = uncounted {
+            rejection = Some(reason);
         }
     }
+
     if !is_allowed {
+        // The decisions reflect counts that were rolled back.
         for (check, decision) in checks.iter().zip(&mut decisions) {
-            if let Some(next) = preview_retry(tx, check, decision.limit_decision.allowed)? {
+            let was_allowed = decision.limit_decision.allowed;
+            if let Ok(next) = catch_rejection(preview_retry(tx, check, was_allowed))? {
                 *decision = next;
+                decision.limit_decision.allowed = was_allowed;
             }
         }
         limiter::extend_retry_time(tx, checks, CountMode::Hit, &mut decisions)?;
@@ -88,46 +79,79 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
     Ok(Outcome::Hit { decisions, rejection, uncounted })
 }
 
-/// The decision on a gateway's check. If the limiter could not count the check, the decision is a fallback, and is
-/// paired with the reason.
-type GatewayResult = Result<(Decision, Option<Rejection>), Rejection>;
+/// The decision on a gateway's check.
+struct GatewayDecision {
+    decision: Decision,
+    /// Why the limiter could not count the check, in which case `decision` is a fallback.
+    fallback_reason: Option<Rejection>,
+}
+
+/// Decides all checks in order. If any are rejected, the request is rejected because of the first.
+fn decide_each(tx: &mut Transaction, checks: &[Check]) -> ApplyResult<Vec<GatewayDecision>> {
+    let mut results = Vec::with_capacity(checks.len());
+    for (position, check) in (0..).zip(checks) {
+        let result = catch_rejection(decide(tx, check))?;
+        results.push(result.map_err(|rejection| ApplyError::for_check(position, rejection)));
+    }
+    results.into_iter().collect()
+}
+
+/// Charges all checks, whatever their limits allow. Returns the index of the last check that could not be counted, and
+/// the reason.
+fn charge_each(
+    tx: &mut Transaction,
+    checks: &[Check],
+    is_billed: bool,
+) -> io::Result<Option<(u32, Rejection)>> {
+    let mut uncounted = None;
+    for (position, check) in (0..).zip(checks) {
+        let result = if is_billed {
+            limiter::check(tx, check, CountMode::Charged).map(drop)
+        } else {
+            limiter::charge_denied(tx, check)
+        };
+        // A check that cannot be counted must not prevent the others from being counted.
+        match catch_rejection(result)? {
+            // A concurrency limit does not count costs.
+            Ok(()) | Err(Rejection::OnlyReserved) => {}
+            Err(rejection) => uncounted = Some((position, rejection)),
+        }
+    }
+    Ok(uncounted)
+}
 
 /// Decides one check, and counts it if its limits allow it. Returns a rejection only if the check's policy, or a
 /// limit that it names, does not exist.
-fn decide(tx: &mut Transaction, check: &Check) -> io::Result<GatewayResult> {
-    let rejection = match limiter::check(tx, check, CountMode::Hit)? {
-        Ok((decision, _)) => return Ok(Ok((decision, None))),
+fn decide(tx: &mut Transaction, check: &Check) -> ApplyResult<GatewayDecision> {
+    let rejection = match catch_rejection(limiter::check(tx, check, CountMode::Hit))? {
+        Ok(checked) => {
+            return Ok(GatewayDecision { decision: checked.decision, fallback_reason: None });
+        }
         Err(rejection) => rejection,
     };
-    Ok(limiter::peek(tx, check)?.map(|mut decision| {
-        let Decision { limit_decision: verdict, limits, would_deny, now_ms } = &mut decision;
-        let is_soft = !limits.is_empty() && limits.iter().all(|(_, one)| one.is_soft);
-        (verdict.allowed, *would_deny) = (is_soft, is_soft);
-        verdict.retry_ms = if is_soft { *now_ms } else { verdict.reset_ms };
-        (decision, Some(rejection))
-    }))
+
+    // The check is reported as over the limit, which denies it unless all its limits are soft.
+    let mut decision = limiter::peek(tx, check)?;
+    let is_soft =
+        !decision.limits.is_empty() && decision.limits.iter().all(|(_, limit)| limit.is_soft);
+    decision.would_deny = is_soft;
+    decision.limit_decision.allowed = is_soft;
+    decision.limit_decision.retry_ms =
+        if is_soft { decision.now_ms } else { decision.limit_decision.reset_ms };
+    Ok(GatewayDecision { decision, fallback_reason: Some(rejection) })
 }
 
-/// Returns the decision that repeating the check would get now, with `allowed` set to `was_allowed`. Counts nothing.
-fn preview_retry(
-    tx: &mut Transaction,
-    check: &Check,
-    was_allowed: bool,
-) -> io::Result<Option<Decision>> {
-    // Claiming several parts forces a savepoint, so that the check is rolled back.
-    let again = tx.run_atomically(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
-    let next = match again {
-        Ok((again, _)) if !again.limit_decision.allowed => Some(again),
-        _ => limiter::peek(tx, check)?.ok().map(|mut peeked| {
-            if !was_allowed {
-                // The check fits on its own, but the request contains it more than once.
-                peeked.limit_decision.retry_ms = peeked.limit_decision.reset_ms;
-            }
-            peeked
-        }),
-    };
-    Ok(next.map(|mut next| {
-        next.limit_decision.allowed = was_allowed;
-        next
-    }))
+/// Returns the remaining requests and the retry time of a check whose request was denied. `was_allowed` is the decision
+/// on the check itself. Counts nothing.
+fn preview_retry(tx: &mut Transaction, check: &Check, was_allowed: bool) -> ApplyResult<Decision> {
+    let repeated = tx.run_with_savepoint(|tx| decide(tx, check), |_| false)?;
+    if !repeated.decision.limit_decision.allowed {
+        return Ok(repeated.decision);
+    }
+    let mut decision = limiter::peek(tx, check)?;
+    if !was_allowed {
+        // The check fits on its own, but the request contains it more than once.
+        decision.limit_decision.retry_ms = decision.limit_decision.reset_ms;
+    }
+    Ok(decision)
 }

@@ -14,6 +14,7 @@ use tallykeep_primitives::terms::LimitChanges;
 
 use super::policy;
 use crate::command::SetPlan;
+use crate::error::ApplyResult;
 use crate::format::PLANS_MAX;
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
@@ -31,20 +32,19 @@ pub struct PlanRecord {
 }
 
 /// Stores or removes a plan. Storing the same one again changes nothing.
-pub(crate) fn set(tx: &mut Transaction, set: &SetPlan) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, set: &SetPlan) -> ApplyResult<Outcome> {
     let SetPlan { namespace, type_, name, limits } = set;
-    let Some(policy) = policy::find(&tx.rows, *namespace, type_)? else {
-        return Ok(Outcome::Rejected(Rejection::NoPolicy));
-    };
-    let (key, old) = (keys::plan_key(policy.number, name), find(&tx.rows, policy.number, name)?);
+    let policy = policy::find(&tx.rows, *namespace, type_)?.ok_or(Rejection::NoPolicy)?;
+    let key = keys::plan_key(policy.number, name);
+    let old = find(&tx.rows, policy.number, name)?;
     let identifiers = old.as_ref().map_or(0, |old| old.identifiers);
     let before = old.map(|old| old.limits);
     match limits.clone() {
         unchanged if unchanged == before => {}
-        None if identifiers > 0 => return Ok(Outcome::Rejected(Rejection::PlanInUse)),
+        None if identifiers > 0 => return Err(Rejection::PlanInUse.into()),
         None => tx.rows.delete(Table::Register, key),
         Some(_) if before.is_none() && list(&tx.rows, policy.number)?.len() >= PLANS_MAX => {
-            return Ok(Outcome::Rejected(Rejection::PlansFull));
+            return Err(Rejection::PlansFull.into());
         }
         Some(limits) => {
             let record = PlanRecord { limits, updated_ms: tx.now_ms(), identifiers };
@@ -61,7 +61,7 @@ pub(super) fn add_identifiers(
     name: &str,
     delta: i64,
 ) -> io::Result<()> {
-    let mut plan = find(&tx.rows, policy, name)?.ok_or_else(|| corrupt("a plan is missing"))?;
+    let mut plan = load(&tx.rows, policy, name)?;
     plan.identifiers = plan.identifiers.saturating_add_signed(delta);
     tx.rows.write(Table::Register, keys::plan_key(policy, name), &plan);
     Ok(())
@@ -75,16 +75,22 @@ pub fn find(view: &dyn View, policy: u64, name: &str) -> io::Result<Option<PlanR
     read(view, Table::Register, &keys::plan_key(policy, name))
 }
 
+/// Reads a plan that stored terms refer to, and that must therefore exist.
+pub(super) fn load(view: &dyn View, policy: u64, name: &str) -> io::Result<PlanRecord> {
+    find(view, policy, name)?.ok_or_else(|| corrupt("a plan is missing"))
+}
+
 /// Lists the plans of the policy with the [number](policy::PolicyRecord::number) `policy`, by name.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View, policy: u64) -> io::Result<Vec<(String, PlanRecord)>> {
-    let (from, to) = (keys::plan_key(policy, ""), keys::plan_key(policy + 1, ""));
-    let plans =
-        view.scan(Table::Register, &from, &to, PLANS_MAX)?.into_iter().map(|(key, value)| {
-            let (_, name) = keys::split_plan(&key).ok_or_else(|| corrupt("invalid plan key"))?;
-            Ok((name.to_owned(), codec::decode_stored(&value)?))
-        });
-    plans.collect()
+    let from = keys::plan_key(policy, "");
+    let to = keys::plan_key(policy + 1, "");
+    let mut plans = Vec::new();
+    for (key, value) in view.scan(Table::Register, &from, &to, PLANS_MAX)? {
+        let (_, name) = keys::split_plan(&key).ok_or_else(|| corrupt("invalid plan key"))?;
+        plans.push((name.to_owned(), codec::decode_stored(&value)?));
+    }
+    Ok(plans)
 }

@@ -19,6 +19,7 @@ use tallykeep_primitives::limit::Limits;
 use super::plan;
 use super::schedule::Task;
 use crate::command::SetPolicy;
+use crate::error::ApplyResult;
 use crate::format::POLICIES_MAX;
 use crate::object::NamespaceId;
 use crate::outcome::{Outcome, PolicyUse, Rejection};
@@ -69,7 +70,7 @@ pub struct StoredPolicy {
 }
 
 /// Stores or removes a policy. Storing the same one again changes nothing.
-pub(crate) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, set: &SetPolicy) -> ApplyResult<Outcome> {
     set_with_match_order(tx, set, None)
 }
 
@@ -79,62 +80,69 @@ pub(crate) fn set_with_match_order(
     tx: &mut Transaction,
     set: &SetPolicy,
     position: Option<u32>,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let SetPolicy { namespace, type_, limits, revision, confirm } = set;
-    let key = keys::policy_key(*namespace, type_);
-    let before = find(&tx.rows, *namespace, type_)?;
-    let existed = before.is_some();
-    let removed = (existed && limits.is_none()).then(|| count_use(&tx.rows, *namespace, [type_]));
-    let removed = removed.transpose()?;
-    let done =
-        Outcome::PolicySet { before: before.as_ref().map(|old| old.limits.clone()), removed };
-    let position = position.or(before.as_ref().and_then(|before| before.position));
-    let stored = before.as_ref().map(|before| (&before.limits, before.position));
-    if stored == limits.as_ref().map(|limits| (limits, position)) {
+    let old = find(&tx.rows, *namespace, type_)?;
+    let old = old.as_ref();
+    let position = position.or(old.and_then(|old| old.position));
+
+    let before = old.map(|old| old.limits.clone());
+    let is_moved = old.is_some_and(|old| old.position != position);
+    if before == *limits && !is_moved {
         // This may be a retry whose response was lost, so the revision is not compared.
-        return Ok(done);
+        return Ok(Outcome::PolicySet { before, removed: None });
     }
-    if revision.is_some_and(|expected| before.as_ref().map_or(0, |old| old.revision) != expected) {
-        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
+    let current_revision = old.map_or(0, |old| old.revision);
+    if revision.is_some_and(|expected| expected != current_revision) {
+        return Err(Rejection::RevisionChanged.into());
     }
-    if let Some(used) = removed.filter(|used| *used != PolicyUse::default() && !confirm) {
-        return Ok(Outcome::Rejected(Rejection::PolicyInUse(used)));
-    }
-    let mut all = load_totals(&tx.rows)?;
-    all.changes += 1;
-    let (identifiers, rows, number) =
-        before.map_or((0, 0, all.changes), |old| (old.identifiers, old.rows, old.number));
-    match limits {
-        Some(limits) => {
-            if !existed && all.policies >= POLICIES_MAX {
-                return Ok(Outcome::Rejected(Rejection::PoliciesFull));
+
+    let key = keys::policy_key(*namespace, type_);
+    let mut totals = load_totals(&tx.rows)?;
+    totals.changes += 1;
+    let mut removed = None;
+    if let Some(limits) = limits {
+        if old.is_none() {
+            if totals.policies >= POLICIES_MAX {
+                return Err(Rejection::PoliciesFull.into());
             }
-            all.policies += u64::from(!existed);
-            let record = PolicyRecord {
-                limits: limits.clone(),
-                updated_ms: tx.now_ms(),
-                revision: all.changes,
-                identifiers,
-                rows,
-                position,
-                number,
-            };
-            tx.rows.write(Table::Register, key, &record);
+            totals.policies += 1;
         }
-        None => {
-            all.policies -= 1;
-            for (name, _) in plan::list(&tx.rows, number)? {
-                tx.rows.delete(Table::Register, keys::plan_key(number, &name));
-            }
-            if rows > 0 {
-                let first = keys::terms_key(number, "");
-                Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), &first, &[])?;
-            }
-            tx.rows.delete(Table::Register, key);
+        // A policy that is replaced keeps its number, and with it its plans and terms.
+        let record = PolicyRecord {
+            limits: limits.clone(),
+            updated_ms: tx.now_ms(),
+            revision: totals.changes,
+            identifiers: old.map_or(0, |old| old.identifiers),
+            rows: old.map_or(0, |old| old.rows),
+            position,
+            number: old.map_or(totals.changes, |old| old.number),
+        };
+        tx.rows.write(Table::Register, key, &record);
+    } else if let Some(old) = old {
+        let used = count_use(&tx.rows, *namespace, [type_])?;
+        if used != PolicyUse::default() && !confirm {
+            return Err(Rejection::PolicyInUse(used).into());
         }
+        removed = Some(used);
+        totals.policies -= 1;
+        remove_plans_and_terms(tx, old)?;
+        tx.rows.delete(Table::Register, key);
     }
-    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
-    Ok(done)
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
+    Ok(Outcome::PolicySet { before, removed })
+}
+
+/// Removes the plans of a policy, and schedules the removal of its terms, which may be too many for one command.
+fn remove_plans_and_terms(tx: &mut Transaction, policy: &PolicyRecord) -> io::Result<()> {
+    for (name, _) in plan::list(&tx.rows, policy.number)? {
+        tx.rows.delete(Table::Register, keys::plan_key(policy.number, &name));
+    }
+    if policy.rows > 0 {
+        let first = keys::terms_key(policy.number, "");
+        Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), &first, &[])?;
+    }
+    Ok(())
 }
 
 /// Returns the total use of the policies of `types`. It reads two rows for each, however many customers there are.

@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +28,12 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::OnExpiry;
 
-use super::limiter::{Claims, CountMode, ReservationRef, Rule};
+use super::limiter::{Checked, Claims, CountMode, ReservationRef, Rule};
 use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::idempotency::KeyUsage;
-use crate::command::{Check, CheckAll, CheckLimits, Settle, Settlement};
+use crate::command::{Check, CheckAll, CheckLimits, Reserve, Settle, Settlement};
+use crate::error::{ApplyError, ApplyResult, catch_rejection};
 use crate::format::{
     RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
 };
@@ -115,95 +117,111 @@ pub struct ReservationsRecord {
 }
 
 /// Decides several checks atomically: all are counted, or none. Creates a reservation if one is requested.
-pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outcome> {
-    let now_ms = tx.steady_ms();
-    let expires_ms = all.reserve.map(|new| {
-        // Rounded up, so that few reservations expire at different times: see `limiter/concurrency.rs`.
-        KeyUsage::round_expiry(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
-    });
-    if let Some(new) = all.reserve
-        && !tx.reservations.has_capacity(&new.client)
-    {
-        return Ok(Outcome::Rejected(Rejection::ReservationsFull));
-    }
-    let clock = *tx.clock();
-    let until_ms = expires_ms.map(|expires_ms| clock.to_unix_ms(expires_ms));
-    let number = tx.reservations.totals.created + 1;
-    let count = until_ms.map_or(CountMode::Checked, |until_ms| {
-        CountMode::Reserved(ReservationRef { number, until_ms })
-    });
-    let counted = tx.run_atomically(all.checks.len(), |tx| {
-        let counted = check_each(tx, &all.checks, count)?;
-        let is_kept =
-            matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.limit_decision.allowed));
-        Ok((counted, is_kept))
-    })?;
-    let (mut decisions, claims) = match counted {
-        Ok(counted) => counted,
-        Err((position, rejection)) => return Ok(Outcome::CheckRejected { position, rejection }),
-    };
-    if !decisions.iter().all(|decision| decision.limit_decision.allowed) {
-        if let Some(position) =
-            limiter::find_unsatisfiable(&tx.rows, &all.checks, count, tx.now_ms())?
-        {
-            return Ok(Outcome::CheckRejected { position, rejection: Rejection::CostExceedsLimit });
+pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> ApplyResult<Outcome> {
+    let CheckAll { checks, reserve } = all;
+    let mut mode = CountMode::Checked;
+    if let Some(reserve) = reserve {
+        if !tx.reservations.has_capacity(&reserve.client) {
+            return Err(Rejection::ReservationsFull.into());
         }
-        recompute_decisions(tx, &all.checks, count, &mut decisions)?;
-        limiter::extend_retry_time(tx, &all.checks, count, &mut decisions)?;
+        let number = tx.reservations.totals.created + 1;
+        let until_ms = tx.clock().to_unix_ms(compute_expiry_ms(tx, reserve.ttl_ms));
+        mode = CountMode::Reserved(ReservationRef { number, until_ms });
+    }
+
+    let are_allowed = |results: &Vec<Checked>| {
+        results.iter().all(|checked| checked.decision.limit_decision.allowed)
+    };
+    let results =
+        tx.run_tentatively(checks.len(), |tx| check_each(tx, checks, mode), are_allowed)?;
+    let is_allowed = are_allowed(&results);
+    let (mut decisions, claims): (Vec<_>, Vec<_>) =
+        results.into_iter().map(|checked| (checked.decision, checked.claims)).unzip();
+
+    if !is_allowed {
+        // If the checks exceed a limit even without other requests, no retry can succeed.
+        if let Some(position) = limiter::find_unsatisfiable(&tx.rows, checks, mode, tx.now_ms())? {
+            return Err(ApplyError::for_check(position, Rejection::CostExceedsLimit));
+        }
+        recompute_decisions(tx, checks, mode, &mut decisions)?;
+        limiter::extend_retry_time(tx, checks, mode, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
-    let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, claims.is_empty()) else {
-        return Ok(Outcome::CheckedAll { decisions, reservation: None });
+
+    let reservation = match reserve {
+        Some(reserve) if !checks.is_empty() => Some(create(tx, reserve, checks, claims)),
+        _ => None,
     };
-    let parts = all.checks.iter().zip(claims).map(|(check, claims)| ReservedCounts {
-        object: check.object.clone(),
-        identifier: check.identifier.clone(),
-        policy: match &check.limits {
+    Ok(Outcome::CheckedAll { decisions, reservation })
+}
+
+/// Returns when a reservation expires whose ttl starts now, in ms of steady time. The time is rounded up, so that few
+/// reservations expire at different times: see `limiter/concurrency.rs`.
+fn compute_expiry_ms(tx: &Transaction, ttl_ms: u64) -> u64 {
+    let now_ms = tx.steady_ms();
+    KeyUsage::round_expiry(now_ms, now_ms.saturating_add(ttl_ms.max(1)))
+}
+
+/// Stores a reservation for one or more `checks` that were allowed. `claims` has one element for each check.
+fn create(
+    tx: &mut Transaction,
+    reserve: &Reserve,
+    checks: &[Check],
+    claims: Vec<Claims>,
+) -> NewReservation {
+    let mut parts = Vec::with_capacity(checks.len());
+    for (check, claims) in checks.iter().zip(claims) {
+        let policy = match &check.limits {
             CheckLimits::Policy(type_) => Some(type_.clone()),
             CheckLimits::Own(_) => None,
-        },
-        created_ms: tx.now_ms(),
-        claims,
-    });
-    let parts: Vec<_> = parts.collect();
-    let ReservedCounts { object: ObjectRef { namespace, id, .. }, .. } = parts[0];
+        };
+        parts.push(ReservedCounts {
+            object: check.object.clone(),
+            identifier: check.identifier.clone(),
+            policy,
+            created_ms: tx.now_ms(),
+            claims,
+        });
+    }
+
+    let first_object = &checks[0].object;
+    let has_one_object = checks.iter().all(|check| check.object.id == first_object.id);
+    let expires_ms = compute_expiry_ms(tx, reserve.ttl_ms);
     let record = ReservationRecord {
-        namespace,
-        object: parts.iter().all(|part| part.object.id == id).then_some(id),
-        client: new.client,
+        namespace: first_object.namespace,
+        object: has_one_object.then_some(first_object.id),
+        client: reserve.client,
         state: ReservationState::Active,
         expires_ms,
         alarm_ms: None,
-        open: Some(Unsettled { on_expiry: new.on_expiry, parts, offset_ms: clock.offset_ms }),
+        open: Some(Unsettled {
+            on_expiry: reserve.on_expiry,
+            parts,
+            offset_ms: tx.clock().offset_ms,
+        }),
     };
+
     let id = tx.next_reservation_id(expires_ms);
     tx.reservations.add_to_stored_count(1);
-    tx.reservations.add_to_open_count(&new.client, 1);
+    tx.reservations.add_to_open_count(&reserve.client, 1);
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    let expires_ms = clock.to_unix_ms(expires_ms);
-    Ok(Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) })
+    NewReservation { id, expires_ms: tx.clock().to_unix_ms(expires_ms) }
 }
 
-/// The decisions of all checks, and what each has reserved; or the index of the first rejected check, and the reason.
-type CheckResults = Result<(Vec<Decision>, Vec<Claims>), (u32, Rejection)>;
-
+/// Applies the checks in order, and stops at the first that is rejected.
 fn check_each(
     tx: &mut Transaction,
     checks: &[Check],
-    count: CountMode,
-) -> io::Result<CheckResults> {
-    let mut decisions = Vec::with_capacity(checks.len());
-    let mut claims = Vec::with_capacity(checks.len());
+    mode: CountMode,
+) -> ApplyResult<Vec<Checked>> {
+    let mut results = Vec::with_capacity(checks.len());
     for (position, check) in (0..).zip(checks) {
-        match limiter::check(tx, check, count)? {
-            Ok((decision, counted)) => {
-                decisions.push(decision);
-                claims.push(counted);
-            }
-            Err(rejection) => return Ok(Err((position, rejection))),
+        match catch_rejection(limiter::check(tx, check, mode))? {
+            Ok(checked) => results.push(checked),
+            Err(rejection) => return Err(ApplyError::for_check(position, rejection)),
         }
     }
-    Ok(Ok((decisions, claims)))
+    Ok(results)
 }
 
 /// After an atomic check was denied and rolled back, recomputes the decisions of its allowed checks, so that they
@@ -211,11 +229,11 @@ fn check_each(
 fn recompute_decisions(
     tx: &mut Transaction,
     checks: &[Check],
-    count: CountMode,
+    mode: CountMode,
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     for (check, decision) in checks.iter().zip(decisions) {
-        let next = limiter::peek_after_denial(tx, check, count)?;
+        let next = catch_rejection(limiter::peek_after_denial(tx, check, mode))?;
         if let Ok(next) = next
             && decision.limit_decision.allowed
         {
@@ -227,93 +245,90 @@ fn recompute_decisions(
 
 /// Updates a stored outcome for a retry of its request. If the outcome contains a reservation that is no longer active,
 /// returns a rejection instead.
-pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Result<Outcome> {
+pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> ApplyResult<Outcome> {
     let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
         return Ok(outcome);
     };
     let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
-    let expired = Outcome::Rejected(Rejection::ReservationExpired);
-    let Some(record) = record else { return Ok(expired) };
+    let record = record.ok_or(Rejection::ReservationExpired)?;
     let Reservation { state, expires_ms } = record.status(tx.steady_ms(), tx.clock());
+    // The reservation may have been extended since the outcome was stored.
     new.expires_ms = expires_ms;
-    Ok(match state {
-        ReservationState::Active if !record.is_past_expiry(tx) => outcome,
-        ReservationState::Active | ReservationState::Expired => expired,
-        _ => Outcome::Rejected(Rejection::ReservationSettled),
-    })
+    match state {
+        ReservationState::Active if !record.is_past_expiry(tx) => Ok(outcome),
+        ReservationState::Active | ReservationState::Expired => {
+            Err(Rejection::ReservationExpired.into())
+        }
+        _ => Err(Rejection::ReservationSettled.into()),
+    }
 }
 
 /// Commits, releases or extends a reservation. Repeating the request changes nothing.
-pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcome> {
+pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
     let Settle { namespace, object, id, settlement, author } = settle;
-    let Some(mut record) = find(&tx.rows, *namespace, *object, id)? else {
-        return Ok(Outcome::Rejected(Rejection::UnknownReservation));
-    };
+    let mut record =
+        find(&tx.rows, *namespace, *object, id)?.ok_or(Rejection::UnknownReservation)?;
     let now_ms = tx.steady_ms();
-    let is_too_late = matches!(settlement, Settlement::Extend { .. }) && record.is_past_expiry(tx);
-    if record.state == ReservationState::Active && (record.expires_ms <= now_ms || is_too_late) {
-        // As if a tick had just run.
+
+    // A reservation that is due expires first, as if a tick had just run.
+    let is_extension = matches!(settlement, Settlement::Extend { .. });
+    let is_due = record.expires_ms <= now_ms || (is_extension && record.is_past_expiry(tx));
+    if record.state == ReservationState::Active && is_due {
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
     }
-    if matches!(settlement, Settlement::Extend { .. }) && record.state == ReservationState::Expired
-    {
-        return Ok(Outcome::Rejected(Rejection::ReservationExpired));
+    if is_extension && record.state == ReservationState::Expired {
+        return Err(Rejection::ReservationExpired.into());
     }
+
     let Some(open) = &mut record.open else {
-        return Ok(match settlement.was_applied_to(&record.state) {
-            true => Outcome::Settled(record.status(now_ms, tx.clock())),
-            false => Outcome::Rejected(Rejection::ReservationSettled),
-        });
+        // A settled reservation accepts only a repeat of its settlement.
+        if !settlement.was_applied_to(&record.state) {
+            return Err(Rejection::ReservationSettled.into());
+        }
+        return Ok(Outcome::Settled(record.status(now_ms, tx.clock())));
     };
-    let state = match settlement {
+
+    let steps = open.parts.len();
+    match settlement {
         Settlement::Commit { cost } => {
-            let is_reserved = |name| open.parts.iter().any(|part| part.claims.has_limit(name));
-            if !cost.iter().flat_map(|cost| cost.by_name.keys()).all(|name| is_reserved(name)) {
-                return Ok(Outcome::Rejected(Rejection::UnknownLimit));
+            if let Some(cost) = cost {
+                open.validate_cost(cost)?;
             }
-            // Limits with different reserved costs have different units, such as tokens and images.
-            let mut metered = open.parts.iter().flat_map(|part| &part.claims.metered);
-            let first = metered.next().map(|claim| claim.reserved);
-            if cost.as_ref().is_some_and(|cost| cost.by_name.is_empty() && cost.requests > 0)
-                && metered.any(|claim| Some(claim.reserved) != first)
-            {
-                return Ok(Outcome::Rejected(Rejection::AmbiguousCost));
-            }
-            ReservationState::Committed { cost: cost.clone() }
+            tx.run_atomically(steps, |tx| open.settle(tx, cost.as_ref(), author.as_deref()))?;
+            close(tx, id, &mut record, ReservationState::Committed { cost: cost.clone() });
         }
-        Settlement::Release => ReservationState::Released,
+        Settlement::Release => {
+            tx.run_atomically(steps, |tx| open.release(tx))?;
+            close(tx, id, &mut record, ReservationState::Released);
+        }
         Settlement::Extend { ttl_ms } => {
-            record.expires_ms =
-                KeyUsage::round_expiry(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
-            ReservationState::Active
-        }
-    };
-    let rejection = tx.run_atomically(open.parts.len(), |tx| {
-        let rejection = match &state {
-            ReservationState::Committed { cost } => {
-                open.settle(tx, cost.as_ref(), author.as_deref())?
+            let expires_ms = compute_expiry_ms(tx, *ttl_ms);
+            let until_ms = tx.clock().to_unix_ms(expires_ms);
+            tx.run_atomically(steps, |tx| open.extend(tx, until_ms))?;
+            record.expires_ms = expires_ms;
+            // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
+            let next_visit_ms = record.alarm_ms.unwrap_or(keys::id_time_ms(id));
+            if expires_ms < next_visit_ms {
+                set_alarm(tx, id, &mut record, expires_ms);
             }
-            ReservationState::Released => open.settle(tx, Some(&Cost::new(0)), None)?,
-            _ => open.extend(tx, tx.clock().to_unix_ms(record.expires_ms))?,
-        };
-        Ok((rejection, rejection.is_none()))
-    })?;
-    if let Some(rejection) = rejection {
-        return Ok(Outcome::Rejected(rejection));
+        }
     }
-    if state != ReservationState::Active {
-        tx.reservations.add_to_open_count(&record.client, -1);
-        record.open = None;
-        schedule_removal(tx, id, &mut record);
-    } else if record.expires_ms < record.alarm_ms.unwrap_or(keys::id_time_ms(id)) {
-        // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
-        let expires_ms = record.expires_ms;
-        set_alarm(tx, id, &mut record, expires_ms);
-    }
-    record.state = state;
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
     Ok(Outcome::Settled(record.status(now_ms, tx.clock())))
+}
+
+/// Gives a reservation whose claims are settled its final `state`. The caller writes its row.
+fn close(
+    tx: &mut Transaction,
+    id: &[u8; 16],
+    record: &mut ReservationRecord,
+    state: ReservationState,
+) {
+    record.state = state;
+    record.open = None;
+    tx.reservations.add_to_open_count(&record.client, -1);
+    schedule_removal(tx, id, record);
 }
 
 impl Settlement {
@@ -364,48 +379,71 @@ impl Unsettled {
     fn correct_times(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction_since(self.offset_ms) {
             let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims.unmetered);
-            let marks = claims.filter_map(|claim| claim.mark.as_mut());
-            marks.for_each(|mark| correction.apply(&mut mark.until_ms));
+            for mark in claims.filter_map(|claim| claim.mark.as_mut()) {
+                correction.apply(&mut mark.until_ms);
+            }
         }
         self.offset_ms = clock.offset_ms;
     }
 
-    /// Settles the reservation in each limit, at `cost` or else at the reserved cost. Returns the first
-    /// rejection, if any.
+    /// Rejects the cost of a commit if it does not correspond to the reserved limits.
+    fn validate_cost(&self, cost: &Cost) -> Result<(), Rejection> {
+        for name in cost.by_name.keys() {
+            if !self.parts.iter().any(|part| part.claims.has_limit(name)) {
+                return Err(Rejection::UnknownLimit);
+            }
+        }
+
+        // Limits with different reserved costs have different units, such as tokens and images, so one number cannot
+        // apply to all of them.
+        let is_plain_number = cost.by_name.is_empty() && cost.requests > 0;
+        let mut metered = self.parts.iter().flat_map(|part| &part.claims.metered);
+        if is_plain_number
+            && let Some(first) = metered.next()
+            && metered.any(|claim| claim.reserved != first.reserved)
+        {
+            return Err(Rejection::AmbiguousCost);
+        }
+        Ok(())
+    }
+
+    /// Settles the reservation in each limit, at `cost` or else at the reserved cost.
     fn settle(
         &mut self,
         tx: &mut Transaction,
         cost: Option<&Cost>,
         author: Option<&str>,
-    ) -> io::Result<Option<Rejection>> {
+    ) -> ApplyResult<()> {
         self.correct_times(tx.clock());
         for part in &mut self.parts {
-            if let Some(rejection) = limiter::settle_reserved(tx, part, cost)? {
-                return Ok(Some(rejection));
-            }
+            limiter::settle_reserved(tx, part, cost)?;
             billing::settle(tx, part, cost, author)?;
         }
-        Ok(None)
+        Ok(())
     }
 
-    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Rejection>> {
+    /// Settles the reservation at a cost of 0.
+    fn release(&mut self, tx: &mut Transaction) -> ApplyResult<()> {
+        self.settle(tx, Some(&Cost::new(0)), None)
+    }
+
+    /// Keeps the reservation's capacity in concurrency limits until `until_ms`, in ms since the Unix epoch.
+    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> ApplyResult<()> {
         self.correct_times(tx.clock());
         for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
-            let rejection =
-                limiter::extend_reserved(tx, object, identifier, &mut claims.unmetered, until_ms)?;
-            if rejection.is_some() {
-                return Ok(rejection);
-            }
+            limiter::extend_reserved(tx, object, identifier, &mut claims.unmetered, until_ms)?;
         }
-        Ok(None)
+        Ok(())
     }
 }
 
 /// Expires a reservation: refunds what it has counted, unless it is charged on expiry.
 fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
-    if let Some(open) = record.open.as_mut().filter(|open| open.on_expiry == OnExpiry::Release) {
+    if let Some(open) = &mut record.open
+        && open.on_expiry == OnExpiry::Release
+    {
         // Nothing is charged, so no quota can reject the release.
-        open.settle(tx, Some(&Cost::new(0)), None)?;
+        let _ = catch_rejection(open.release(tx))?;
     }
     record.state = ReservationState::Expired;
     schedule_removal(tx, id, record);
@@ -419,7 +457,8 @@ const REMOVED_AFTER_MS: u64 = RESERVATION_KEPT_MS + RESERVATION_LATE_MS;
 /// Schedules the removal of a reservation that has just ended; it is kept until then for retried commits. The caller
 /// writes its row.
 fn schedule_removal(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
-    let (now_ms, expires_ms) = (tx.steady_ms(), keys::id_time_ms(id));
+    let now_ms = tx.steady_ms();
+    let expires_ms = keys::id_time_ms(id);
     let removed_ms = now_ms.saturating_add(RESERVATION_KEPT_MS);
     // Nearly all reservations are removed slightly later, in id order. Writing and deleting an alarm row would cost as
     // much as the reservation itself.
@@ -539,56 +578,73 @@ pub(crate) fn expire_due(
     max: usize,
     stats: &mut TickStats,
 ) -> io::Result<()> {
-    let (now_ms, mut all) = (tx.steady_ms(), tx.reservations.totals);
-    if all.reservations == 0 {
+    let totals = tx.reservations.totals;
+    if totals.reservations == 0 {
         return Ok(());
     }
-    let mut left = max;
-    let to = keys::min_id_at(now_ms.saturating_add(1));
-    all.from_id = visit_in_id_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
+    let next_ms = tx.steady_ms().saturating_add(1);
+    let mut budget = max;
+
+    // Expire the active reservations whose initial ttl has passed.
+    let due_ids = totals.from_id..keys::min_id_at(next_ms);
+    let from_id = visit_in_id_order(tx, &mut budget, due_ids, |tx, id, record| {
         if record.alarm_ms.is_some() || record.state != ReservationState::Active {
             return Ok(1);
         }
-        let identifiers = record.identifier_count();
-        stats.reservations += u64::from(expire_if_due(tx, id, record)?);
-        Ok(identifiers)
+        expire_if_due(tx, id, record, stats)
     })?;
-    let to = keys::min_id_at(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
-    all.removed_id = visit_in_id_order(
-        tx,
-        &mut left,
-        (all.removed_id, to.min(all.from_id)),
-        |tx, id, record| {
-            if record.alarm_ms.is_none() { remove(tx, id, record) } else { Ok(1) }
-        },
-    )?;
-    let (from, to) = keys::alarm_range(Alarm::Reservation, all.from_ms, now_ms);
-    for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, left)? {
-        if left == 0 {
-            break;
+
+    // Remove the reservations that have been kept long enough. This scan must not overtake the first one.
+    let first_kept_id = keys::min_id_at(next_ms.saturating_sub(REMOVED_AFTER_MS));
+    let old_ids = totals.removed_id..first_kept_id.min(from_id);
+    let removed_id = visit_in_id_order(tx, &mut budget, old_ids, |tx, id, record| {
+        if record.alarm_ms.is_some() {
+            return Ok(1);
         }
+        remove(tx, id, record)
+    })?;
+
+    // Both scans skip the reservations that have an alarm.
+    let from_ms = run_due_alarms(tx, &mut budget, totals.from_ms, stats)?;
+
+    tx.reservations.totals.from_id = from_id;
+    tx.reservations.totals.removed_id = removed_id;
+    tx.reservations.totals.from_ms = from_ms;
+    tx.reservations.has_changed = true;
+    stats.more |= budget == 0;
+    Ok(())
+}
+
+/// Expires or removes the reservations whose alarms are due, from `from_ms` on, until `budget` is used up. Returns the
+/// steady time at which to resume.
+fn run_due_alarms(
+    tx: &mut Transaction,
+    budget: &mut usize,
+    from_ms: u64,
+    stats: &mut TickStats,
+) -> io::Result<u64> {
+    if *budget == 0 {
+        return Ok(from_ms);
+    }
+    let now_ms = tx.steady_ms();
+    let (from, to) = keys::alarm_range(Alarm::Reservation, from_ms, now_ms);
+    for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, *budget)? {
         let (alarm_ms, id) =
             keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, id)?;
         let record = record.ok_or_else(|| corrupt("an alarm refers to a missing reservation"))?;
-        all.from_ms = alarm_ms;
         let id = parse_id(id)?;
-        if record.state == ReservationState::Active {
-            left = left.saturating_sub(record.identifier_count());
-            stats.reservations += u64::from(expire_if_due(tx, &id, record)?);
-        } else {
-            left = left.saturating_sub(remove(tx, &id, record)?);
+        let identifiers = match record.state {
+            ReservationState::Active => expire_if_due(tx, &id, record, stats)?,
+            _ => remove(tx, &id, record)?,
+        };
+        *budget = budget.saturating_sub(identifiers);
+        if *budget == 0 {
+            return Ok(alarm_ms);
         }
     }
-    if left > 0 {
-        // New alarms are always set for a later time.
-        all.from_ms = now_ms.saturating_add(1);
-    }
-    let totals = &mut tx.reservations;
-    (totals.totals.from_id, totals.totals.removed_id) = (all.from_id, all.removed_id);
-    (totals.totals.from_ms, totals.has_changed) = (all.from_ms, true);
-    stats.more |= left == 0;
-    Ok(())
+    // New alarms are always set for a later time.
+    Ok(now_ms.saturating_add(1))
 }
 
 /// Maximum number of reservation rows that a tick reads at once, because rows can be large.
@@ -599,9 +655,10 @@ const ROWS_AT_ONCE: usize = 256;
 fn visit_in_id_order(
     tx: &mut Transaction,
     budget: &mut usize,
-    (mut from, to): ([u8; 16], [u8; 16]),
+    ids: Range<[u8; 16]>,
     mut visit: impl FnMut(&mut Transaction, &[u8; 16], ReservationRecord) -> io::Result<usize>,
 ) -> io::Result<[u8; 16]> {
+    let Range { start: mut from, end: to } = ids;
     while *budget > 0 && from < to {
         let limit = ROWS_AT_ONCE.min(*budget);
         let rows = tx.rows.scan(Table::Reservation, &from, &to, limit)?;
@@ -611,7 +668,9 @@ fn visit_in_id_order(
                 return Ok(from);
             }
             let id = parse_id(&id)?;
-            *budget = budget.saturating_sub(visit(tx, &id, codec::decode_stored(&value)?)?);
+            let record = codec::decode_stored(&value)?;
+            let identifiers = visit(tx, &id, record)?;
+            *budget = budget.saturating_sub(identifiers);
             from = (u128::from_be_bytes(id) + 1).to_be_bytes();
         }
         if is_last_page {
@@ -625,21 +684,23 @@ fn parse_id(key: &[u8]) -> io::Result<[u8; 16]> {
     key.try_into().map_err(|_| corrupt("invalid reservation id"))
 }
 
-/// Expires a reservation if it is due, and otherwise sets an alarm for its expiry. Returns true if it has expired.
+/// Expires a reservation if it is due. Otherwise it was extended, and gets an alarm for its new expiry. Returns the number
+/// of identifiers that it has handled.
 fn expire_if_due(
     tx: &mut Transaction,
     id: &[u8; 16],
     mut record: ReservationRecord,
-) -> io::Result<bool> {
-    let is_due = record.expires_ms <= tx.steady_ms();
-    if is_due {
+    stats: &mut TickStats,
+) -> io::Result<usize> {
+    let expires_ms = record.expires_ms;
+    if expires_ms <= tx.steady_ms() {
         expire(tx, id, &mut record)?;
+        stats.reservations += 1;
     } else {
-        let expires_ms = record.expires_ms;
         set_alarm(tx, id, &mut record, expires_ms);
     }
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(is_due)
+    Ok(record.identifier_count())
 }
 
 /// Removes a reservation, which makes an expired one final. Returns the number of identifiers that it has handled.
@@ -650,7 +711,7 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) ->
     if let Some(open) = &mut record.open {
         if open.on_expiry == OnExpiry::Charge {
             // Unmetered limits have already counted the cost, so no quota can reject the commit.
-            open.settle(tx, None, None)?;
+            let _ = catch_rejection(open.settle(tx, None, None))?;
         }
         tx.reservations.add_to_open_count(&record.client, -1);
     }
@@ -671,6 +732,7 @@ pub(crate) fn next_scan_due_ms(
         let next = view.scan(Table::Reservation, from, &to, 1)?;
         Ok(next.first().map(|(id, _)| keys::id_time_ms(id).saturating_add(after_ms)))
     };
-    let times = [next(&totals.from_id, 0)?, next(&totals.removed_id, REMOVED_AFTER_MS)?];
-    Ok(times.into_iter().flatten().min())
+    let expiry_ms = next(&totals.from_id, 0)?;
+    let removal_ms = next(&totals.removed_id, REMOVED_AFTER_MS)?;
+    Ok(expiry_ms.into_iter().chain(removal_ms).min())
 }

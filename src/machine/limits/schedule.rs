@@ -43,8 +43,10 @@ impl Task {
 
     /// Splits a key of [`Self::alarm_key`] into the task and the key of its row.
     pub fn parse(alarm: &[u8]) -> Option<(Self, &[u8])> {
-        let (number, row) = keys::split_alarm(alarm)?.1.split_first()?;
-        Some((*Self::ALL.get(usize::from(*number))?, row))
+        let (_, subject) = keys::split_alarm(alarm)?;
+        let (number, row) = subject.split_first()?;
+        let task = Self::ALL.get(usize::from(*number))?;
+        Some((*task, row))
     }
 
     /// Schedules this task for `row`.
@@ -56,7 +58,8 @@ impl Task {
         value: &[u8],
     ) -> io::Result<()> {
         let alarm = self.alarm_key(at_ms, row);
-        if tx.rows.get(Table::Register, keys::SCHEDULE)?.is_none_or(|from| alarm < from) {
+        let lower_bound = tx.rows.get(Table::Register, keys::SCHEDULE)?;
+        if lower_bound.is_none_or(|bound| alarm < bound) {
             tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), alarm.clone());
         }
         tx.rows.put(Table::Alarm, alarm, value.to_vec());
@@ -82,12 +85,14 @@ fn scan_due(view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Row>
 /// Returns when the first task is due, or `None` if that is after `until_ms`. Both are in ms since the Unix epoch.
 pub(crate) fn next_due_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let due = scan_due(view, until_ms, 1)?;
-    Ok(due.first().and_then(|(alarm, _)| Some(keys::split_alarm(alarm)?.0)))
+    let first = due.first().and_then(|(alarm, _)| keys::split_alarm(alarm));
+    Ok(first.map(|(at_ms, _)| at_ms))
 }
 
 /// Runs at most `max` tasks. Returns whether more may be due.
 pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
     let due = scan_due(&tx.rows, tx.confirmed_ms(), max)?;
+    // All earlier tasks have run, so the lower bound can advance.
     if let Some((first, _)) = due.first() {
         tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), first.clone());
     }
@@ -100,7 +105,10 @@ pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
             Task::RemoveGrant => billing::remove_finished_grant(tx, row)?,
             Task::UpdateTerms => terms::update(tx, row, value)?,
             // This is a whole tick's work, and may cancel other tasks in `due`.
-            Task::RemoveOrphans => return terms::remove_orphans(tx, row).map(|()| true),
+            Task::RemoveOrphans => {
+                terms::remove_orphans(tx, row)?;
+                return Ok(true);
+            }
         }
     }
     Ok(due.len() == max)

@@ -10,7 +10,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::codec;
-use tallykeep_primitives::limit::Algorithm;
+use tallykeep_primitives::limit::{Algorithm, Limit};
 use tallykeep_primitives::terms::Terms;
 use tallykeep_primitives::usage::Action;
 
@@ -20,6 +20,7 @@ use super::policy::{self, PolicyRecord};
 use super::schedule::Task;
 use super::{calendar, plan};
 use crate::command::SetTerms;
+use crate::error::ApplyResult;
 use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_TERMS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
@@ -58,104 +59,128 @@ impl TermsRecord {
 }
 
 /// Sets and removes terms. The type must have a policy. Repeating the command changes nothing.
-pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> io::Result<Outcome> {
+pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> {
     let SetTerms { namespace, change, author } = set;
-    let (type_, identifier, now_ms) = (&*change.r#type, &*change.identifier, tx.now_ms());
-    let reject = |rejection| Ok(Outcome::Rejected(rejection));
-    let Some(policy) = policy::find(&tx.rows, *namespace, type_)? else {
-        return reject(Rejection::NoPolicy);
-    };
+    let type_ = &*change.r#type;
+    let identifier = &*change.identifier;
+    let now_ms = tx.now_ms();
+    let policy = policy::find(&tx.rows, *namespace, type_)?.ok_or(Rejection::NoPolicy)?;
     let key = keys::terms_key(policy.number, identifier);
     let stored: Option<TermsRecord> = read(&tx.rows, Table::Register, &key)?;
     let before = stored.clone().unwrap_or_default().advanced_to(now_ms).terms;
+
+    // Compute and validate the new terms. A term whose time has already passed takes effect at once.
     let mut terms = before.clone();
     change.apply(&mut terms);
     terms.advance_to(now_ms);
     for name in terms.plans() {
         if plan::find(&tx.rows, policy.number, name)?.is_none() {
-            return reject(Rejection::UnknownPlan);
+            return Err(Rejection::UnknownPlan.into());
         }
     }
-    // Overrides outlive the limits that they name.
+    // Overrides outlive the limits that they name, so they need a bound of their own.
     if terms.overrides.len() > COUNTS_MAX {
-        return reject(Rejection::LimitsFull);
+        return Err(Rejection::LimitsFull.into());
     }
 
-    // Loaded under the old terms, with which its past periods have ended.
+    // The account is loaded before the new terms are stored, because its past periods ended under the old ones.
     let mut billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
     let mut record = TermsRecord { terms, updated_ms: now_ms };
     let rule = Rule::new(&tx.rows, policy.clone(), record.clone())?;
-    let has_moved = record.terms.billing_period != before.billing_period;
-    if billed.apply_rule(&rule) && has_moved && !change.confirm {
-        return reject(Rejection::WouldEndPeriod);
+    let ends_period = billed.apply_rule(&rule);
+    let moves_period = record.terms.billing_period != before.billing_period;
+    if ends_period && moves_period && !change.confirm {
+        return Err(Rejection::WouldEndPeriod.into());
     }
-    if let Some(pending) = record.terms.pending_plan.as_mut().filter(|one| one.at_period_end)
-        && (has_moved || change.pending_plan.is_some())
+
+    // A change of plan at the period's end gets its time when it is requested, and again if the period moves.
+    let sets_pending_plan = change.pending_plan.is_some();
+    if let Some(pending) = &mut record.terms.pending_plan
+        && pending.at_period_end
+        && (moves_period || sets_pending_plan)
     {
-        let limits = rule.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
-        // The longest period need not end last: a week can outlast the month.
-        let longest = limits.max_by_key(|limit| {
-            let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
-            (limit.metered, end_ms - start_ms, end_ms)
-        });
-        match longest {
+        match find_billing_limit(&rule, now_ms) {
             Some(limit) => pending.time = billed.account.period_end_ms(limit, now_ms),
-            None if change.pending_plan.is_some() => return reject(Rejection::NoPeriod),
+            None if sets_pending_plan => return Err(Rejection::NoPeriod.into()),
             None => {}
         }
     }
+
     if record.terms == before {
         return Ok(Outcome::Done);
     }
     if stored.is_none() && policy::load_totals(&tx.rows)?.identifiers >= TERMS_MAX {
-        return reject(Rejection::TermsFull);
+        return Err(Rejection::TermsFull.into());
     }
     let after = record.terms.clone().into();
     billed.actions.push(Action::Terms { before: before.into(), after, author: author.clone() });
-    replace_row(tx, (keys::policy_key(*namespace, type_), policy), key, stored, record)?;
+    replace_row(tx, keys::policy_key(*namespace, type_), policy, key, stored, record)?;
     billed.write(tx)?;
     Ok(Outcome::Done)
+}
+
+/// Returns the limit whose period a pending plan waits for: the metered limit with the longest period, or else the calendar
+/// limit with the longest period.
+fn find_billing_limit<'a>(rule: &'a Rule, now_ms: u64) -> Option<&'a Limit> {
+    let candidates = rule.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
+    // The longest period need not end last: a week can outlast the month.
+    candidates.max_by_key(|limit| {
+        let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
+        (limit.metered, end_ms - start_ms, end_ms)
+    })
 }
 
 /// Replaces the row `key`, which contains `old`, and updates its task and the counts of its policy and plans.
 fn replace_row(
     tx: &mut Transaction,
-    (policy_key, mut policy): (Vec<u8>, PolicyRecord),
+    policy_key: Vec<u8>,
+    mut policy: PolicyRecord,
     key: Vec<u8>,
     old: Option<TermsRecord>,
     new: TermsRecord,
 ) -> io::Result<()> {
+    // A token bucket needs the time of the last change, even if no terms remain.
     let has_bucket = policy.limits.iter().any(|limit| limit.algorithm == Algorithm::TokenBucket);
-    let is_stored = !new.terms.is_empty() || (has_bucket && new != TermsRecord::default());
-    for (record, delta) in old.iter().map(|old| (old, -1)).chain([(&new, 1)]) {
-        for name in record.terms.plans() {
-            plan::add_identifiers(tx, policy.number, name, delta)?;
+    let has_terms = !new.terms.is_empty();
+    let is_stored = has_terms || (has_bucket && new != TermsRecord::default());
+
+    if let Some(old) = &old {
+        for name in old.terms.plans() {
+            plan::add_identifiers(tx, policy.number, name, -1)?;
         }
     }
+    for name in new.terms.plans() {
+        plan::add_identifiers(tx, policy.number, name, 1)?;
+    }
+
     Task::UpdateTerms.cancel(tx, old.as_ref().and_then(TermsRecord::due_ms), &key);
-    if let Some(due_ms) = new.due_ms().filter(|_| is_stored) {
+    if is_stored && let Some(due_ms) = new.due_ms() {
         Task::UpdateTerms.schedule(tx, due_ms, &key, &policy_key)?;
     }
-    let delta = i64::from(is_stored) - i64::from(old.is_some());
+
+    let rows_delta = i64::from(is_stored) - i64::from(old.is_some());
     let had_terms = old.is_some_and(|old| !old.terms.is_empty());
-    let gained = i64::from(!new.terms.is_empty()) - i64::from(had_terms);
-    if (delta, gained) != (0, 0) {
-        policy.rows = policy.rows.saturating_add_signed(delta);
-        policy.identifiers = policy.identifiers.saturating_add_signed(gained);
+    let identifiers_delta = i64::from(has_terms) - i64::from(had_terms);
+    if rows_delta != 0 || identifiers_delta != 0 {
+        policy.rows = policy.rows.saturating_add_signed(rows_delta);
+        policy.identifiers = policy.identifiers.saturating_add_signed(identifiers_delta);
         tx.rows.write(Table::Register, policy_key, &policy);
-        add_to_total(tx, delta)?;
+        add_to_total(tx, rows_delta)?;
     }
-    match is_stored {
-        true => tx.rows.write(Table::Register, key, &new),
-        false => tx.rows.delete(Table::Register, key),
+
+    if is_stored {
+        tx.rows.write(Table::Register, key, &new);
+    } else {
+        tx.rows.delete(Table::Register, key);
     }
     Ok(())
 }
 
+/// Adds to the number of rows of terms in all policies.
 fn add_to_total(tx: &mut Transaction, delta: i64) -> io::Result<()> {
-    let mut all = policy::load_totals(&tx.rows)?;
-    all.identifiers = all.identifiers.saturating_add_signed(delta);
-    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    let mut totals = policy::load_totals(&tx.rows)?;
+    totals.identifiers = totals.identifiers.saturating_add_signed(delta);
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     Ok(())
 }
 
@@ -165,24 +190,27 @@ pub(super) fn update(tx: &mut Transaction, key: &[u8], policy_key: &[u8]) -> io:
     let (number, _) = split_key(key)?;
     let policy: Option<PolicyRecord> = read(&tx.rows, Table::Register, policy_key)?;
     let Some(policy) = policy.filter(|policy| policy.number == number) else {
+        // The policy of these terms was deleted.
         tx.rows.delete(Table::Register, key.to_vec());
         return add_to_total(tx, -1);
     };
     let old: Option<TermsRecord> = read(&tx.rows, Table::Register, key)?;
     let old = old.ok_or_else(|| corrupt("an alarm refers to missing terms"))?;
     let new = old.clone().advanced_to(old.due_ms().unwrap_or_default());
-    replace_row(tx, (policy_key.to_vec(), policy), key.to_vec(), Some(old), new)
+    replace_row(tx, policy_key.to_vec(), policy, key.to_vec(), Some(old), new)
 }
 
 /// Removes some terms of a deleted policy, from the key `first` on, and schedules the removal of the rest.
 pub(super) fn remove_orphans(tx: &mut Transaction, first: &[u8]) -> io::Result<()> {
-    let to = keys::terms_key(split_key(first)?.0 + 1, "");
+    let (policy_number, _) = split_key(first)?;
+    let to = keys::terms_key(policy_number + 1, "");
     let rows = tx.rows.scan(Table::Register, first, &to, TICK_TERMS_MAX)?;
     if let Some((last, _)) = rows.get(TICK_TERMS_MAX - 1) {
         Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), last, &[])?;
     }
     for (key, value) in rows {
-        Task::UpdateTerms.cancel(tx, codec::decode_stored::<TermsRecord>(&value)?.due_ms(), &key);
+        let record: TermsRecord = codec::decode_stored(&value)?;
+        Task::UpdateTerms.cancel(tx, record.due_ms(), &key);
         tx.rows.delete(Table::Register, key);
         add_to_total(tx, -1)?;
     }
@@ -220,11 +248,13 @@ pub fn list(
     (first, limit): (&str, usize),
     now_ms: u64,
 ) -> io::Result<Vec<(String, Terms)>> {
-    let (from, to) =
-        (keys::terms_key(policy.number, first), keys::terms_key(policy.number + 1, ""));
-    let rows = view.scan(Table::Register, &from, &to, limit)?.into_iter().map(|(key, value)| {
-        let record = codec::decode_stored::<TermsRecord>(&value)?.advanced_to(now_ms);
-        Ok((split_key(&key)?.1.to_owned(), record.terms))
-    });
-    rows.collect()
+    let from = keys::terms_key(policy.number, first);
+    let to = keys::terms_key(policy.number + 1, "");
+    let mut listed = Vec::new();
+    for (key, value) in view.scan(Table::Register, &from, &to, limit)? {
+        let (_, identifier) = split_key(&key)?;
+        let record: TermsRecord = codec::decode_stored(&value)?;
+        listed.push((identifier.to_owned(), record.advanced_to(now_ms).terms));
+    }
+    Ok(listed)
 }

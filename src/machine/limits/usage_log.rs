@@ -37,16 +37,17 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     let mut terms = system_terms(&new.r#type, new.action.name());
     terms[Field::UserId as usize] = Some(&new.user_id);
     let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
-    match audit::append(tx, &mut record, &object, Some(day), entry)? {
-        true => Ok(()),
-        false => Err(corrupt("a usage log is a limiter")),
+    let is_shard = audit::append(tx, &mut record, &object, Some(day), entry)?;
+    if !is_shard {
+        return Err(corrupt("a usage log is a limiter"));
     }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_namespace_is_that_of_its_name() {
+    fn usage_namespace_id_is_derived_from_its_name() {
         assert_eq!(super::Namespace::new(super::NAME).id(), super::NAMESPACE);
     }
 }

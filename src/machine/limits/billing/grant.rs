@@ -10,6 +10,7 @@ use tallykeep_primitives::usage::{Action, Grant, GrantState};
 
 use super::LoadedAccount;
 use crate::command::{ChangeGrant, GrantAction, NewGrant};
+use crate::error::ApplyResult;
 use crate::format::GRANTS_MAX;
 use crate::limits::limiter::Rule;
 use crate::limits::schedule::Task;
@@ -27,32 +28,38 @@ pub struct FinishedGrant {
 }
 
 /// Creates or revokes a grant. Repeating either changes nothing.
-pub(crate) fn change_grant(tx: &mut Transaction, change: &ChangeGrant) -> io::Result<Outcome> {
+pub(crate) fn change_grant(tx: &mut Transaction, change: &ChangeGrant) -> ApplyResult<Outcome> {
     let ChangeGrant { namespace, type_, identifier, id, action, .. } = change;
     let billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
     let finished: Option<FinishedGrant> =
         read(&tx.rows, Table::Billing, &keys::grant_key(&billed.key, id))?;
-    let mut grants = billed.account.meters.iter().flat_map(|meter| &meter.grants);
-    let known = grants.find(|grant| grant.id == *id).or(finished.as_ref().map(|row| &row.grant));
-    let replay = |grant: Grant| Outcome::Grant { grant: grant.into(), is_replay: true };
-    Ok(match (known.cloned(), action) {
-        (None, GrantAction::Create(new)) => create(tx, billed, change, new)?,
-        (None, GrantAction::Revoke { .. }) => Outcome::Rejected(Rejection::UnknownGrant),
-        // The expiry is not compared, because a webhook's handler often computes it from the current time.
-        (Some(grant), GrantAction::Create(new)) => {
-            match (&grant.limit, grant.original_amount) == (&new.limit, new.amount) {
-                true => replay(grant),
-                false => Outcome::Rejected(Rejection::GrantExists),
+    let mut active = billed.account.meters.iter().flat_map(|meter| &meter.grants);
+    let existing =
+        active.find(|grant| grant.id == *id).or(finished.as_ref().map(|row| &row.grant)).cloned();
+    let replay = |grant: Grant| Ok(Outcome::Grant { grant: grant.into(), is_replay: true });
+
+    match action {
+        GrantAction::Create(new) => match existing {
+            None => create(tx, billed, change, new),
+            // The expiry is not compared, because a webhook's handler often computes it from the current time.
+            Some(grant) if grant.limit == new.limit && grant.original_amount == new.amount => {
+                replay(grant)
+            }
+            Some(_) => Err(Rejection::GrantExists.into()),
+        },
+        GrantAction::Revoke { amount } => {
+            let grant = existing.ok_or(Rejection::UnknownGrant)?;
+            if *amount > grant.original_amount {
+                return Err(Rejection::RevocationTooHigh.into());
+            }
+            match amount.cmp(&grant.amount) {
+                Ordering::Less => revoke(tx, billed, change, grant, finished, *amount),
+                Ordering::Equal => replay(grant),
+                // A later revocation has overtaken this one.
+                Ordering::Greater => replay(Grant { removed: 0, ..grant }),
             }
         }
-        (Some(grant), &GrantAction::Revoke { amount }) => match amount.cmp(&grant.amount) {
-            _ if amount > grant.original_amount => Outcome::Rejected(Rejection::RevocationTooHigh),
-            Ordering::Less => revoke(tx, billed, change, (grant, finished), amount)?,
-            Ordering::Equal => replay(grant),
-            // A later revocation has overtaken this one.
-            Ordering::Greater => replay(Grant { removed: 0, ..grant }),
-        },
-    })
+    }
 }
 
 /// Lowers the amount of `grant` to `amount`. `finished` is the grant's own row, if it has one.
@@ -60,55 +67,66 @@ fn revoke(
     tx: &mut Transaction,
     mut billed: LoadedAccount,
     change: &ChangeGrant,
-    (mut grant, finished): (Grant, Option<FinishedGrant>),
+    mut grant: Grant,
+    finished: Option<FinishedGrant>,
     amount: u64,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let ChangeGrant { namespace, type_, identifier, id, author, .. } = change;
-    grant.removed = grant.balance.min(grant.amount - amount);
-    (grant.amount, grant.balance) = (amount, grant.balance - grant.removed);
-    grant.state = match grant.state {
-        _ if amount == 0 => GrantState::Revoked,
-        GrantState::Active if grant.balance == 0 => GrantState::Used,
-        state => state,
-    };
+
+    // Credits that are already spent cannot be removed.
+    let reduction = grant.amount - amount;
+    grant.removed = reduction.min(grant.balance);
+    grant.balance -= grant.removed;
+    grant.amount = amount;
+    if amount == 0 {
+        grant.state = GrantState::Revoked;
+    } else if grant.state == GrantState::Active && grant.balance == 0 {
+        grant.state = GrantState::Used;
+    }
+
     billed.actions.push(Action::Revocation { grant: grant.clone(), author: author.clone() });
     if let Some(row) = finished {
         let row = FinishedGrant { grant: grant.clone(), ..row };
         tx.rows.write(Table::Billing, keys::grant_key(&billed.key, id), &row);
-    } else if let Some(meter) = billed.account.meters.iter().find(|it| it.name() == grant.limit) {
+    } else if let Some(meter) =
+        billed.account.meters.iter().find(|meter| meter.name() == grant.limit)
+    {
         let rule = Rule::load(&tx.rows, *namespace, type_, identifier, tx.now_ms())?;
         let limit = meter.limit.clone();
         let mut loaded = billed.meter(&tx.rows, &rule.unwrap_or_default(), &limit);
         loaded.current_period()?.sums.credits.revoked += grant.removed;
-        let stored = loaded.meter.grants.iter_mut().filter(|stored| stored.id == *id);
-        stored.for_each(|stored| stored.clone_from(&grant));
+        if let Some(stored) = loaded.meter.grants.iter_mut().find(|stored| stored.id == *id) {
+            stored.clone_from(&grant);
+        }
     }
     billed.write(tx)?;
     Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
 }
 
+/// Adds a grant to the meter of its limit.
 fn create(
     tx: &mut Transaction,
     mut billed: LoadedAccount,
     change: &ChangeGrant,
     new: &NewGrant,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let ChangeGrant { namespace, type_, identifier, id, author, .. } = change;
-    let (NewGrant { amount, expires_ms, .. }, now_ms) = (new, tx.now_ms());
-    let Some(rule) = Rule::load(&tx.rows, *namespace, type_, identifier, now_ms)? else {
-        return Ok(Outcome::Rejected(Rejection::NoPolicy));
-    };
-    let Some(limit) = rule.find_metered(&new.limit).filter(|limit| limit.period.is_some()) else {
-        return Ok(Outcome::Rejected(Rejection::NotGrantable));
-    };
+    let NewGrant { amount, expires_ms, .. } = new;
+    let now_ms = tx.now_ms();
+
+    let rule = Rule::load(&tx.rows, *namespace, type_, identifier, now_ms)?;
+    let rule = rule.ok_or(Rejection::NoPolicy)?;
+    let limit = rule.find_metered(&new.limit).filter(|limit| limit.period.is_some());
+    let limit = limit.ok_or(Rejection::NotGrantable)?;
     if expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms) {
-        return Ok(Outcome::Rejected(Rejection::GrantExpired));
+        return Err(Rejection::GrantExpired.into());
     }
     let mut loaded = billed.meter(&tx.rows, &rule, limit);
-    let live = loaded.meter.grants.iter().filter(|grant| grant.balance > 0);
-    if *amount > loaded.meter.credit_room() || live.count() >= GRANTS_MAX {
-        return Ok(Outcome::Rejected(Rejection::GrantsFull));
+    let active_grants = loaded.meter.grants.iter().filter(|grant| grant.balance > 0).count();
+    if *amount > loaded.meter.credit_room() || active_grants >= GRANTS_MAX {
+        return Err(Rejection::GrantsFull.into());
     }
+
     let period = loaded.current_period()?;
     period.sums.credits.granted += amount;
     period.is_exhausted = false;
@@ -124,11 +142,11 @@ fn create(
         expires_time: *expires_ms,
     };
     loaded.meter.grants.push(grant.clone());
+    // The sort is stable, so among grants with the same expiry, the oldest is used first.
     loaded.meter.grants.sort_by_key(|grant| grant.expires_time.unwrap_or(u64::MAX));
     loaded.actions.push(Action::Grant { grant: grant.clone(), author: author.clone() });
-    if let Some(rejection) = billed.check_quota(tx)? {
-        return Ok(Outcome::Rejected(rejection));
-    }
+
+    billed.check_quota(tx)?;
     billed.write(tx)?;
     Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
 }
@@ -142,7 +160,8 @@ pub(super) fn store_finished(
     if grant.state == GrantState::Active {
         grant.state = GrantState::Used;
     }
-    let (key, finished_ms) = (keys::grant_key(account_key, &grant.id), tx.now_ms());
+    let key = keys::grant_key(account_key, &grant.id);
+    let finished_ms = tx.now_ms();
     tx.rows.write(Table::Billing, key.clone(), &FinishedGrant { grant, finished_ms });
     remove_finished_grant(tx, &key)
 }

@@ -1,5 +1,6 @@
 //! A meter: the periods and grants of one identifier under one metered limit.
 
+use std::ops::Range;
 use std::{io, mem};
 
 use serde::{Deserialize, Serialize};
@@ -125,8 +126,9 @@ impl Sums {
         *sum = REQUESTS_MAX.min(*sum + total.unsigned_abs());
         self.overage += overage;
         match self.days.iter_mut().rfind(|(known, _)| *known == day) {
-            Some((_, sum)) => *sum = sum.saturating_add(total),
-            None => self.days.extend((total != 0).then_some((day, total))),
+            Some((_, day_total)) => *day_total = day_total.saturating_add(total),
+            None if total != 0 => self.days.push((day, total)),
+            None => {}
         }
     }
 }
@@ -182,43 +184,54 @@ impl Meter {
 
     /// Draws at most `max` of the credits that are valid at `now_ms` (rule 15), and returns how many.
     fn draw_credits(&mut self, max: u64, now_ms: u64) -> u64 {
-        let expiring = self.grants.partition_point(|grant| grant.expires_time.is_some());
-        let (expiring, lasting) = self.grants.split_at_mut(expiring);
-        let expiring = expiring.iter_mut().filter(|grant| grant.balance_at(now_ms) > 0);
-        let balances = expiring.map(|grant| &mut grant.balance).chain([&mut self.returned]);
-        let balances = balances.chain(lasting.iter_mut().map(|grant| &mut grant.balance));
-        balances.fold(0, |drawn, balance| drawn + take(balance, max - drawn))
+        // The grants are sorted by expiry, so those that never expire come last.
+        let expiring_count = self.grants.partition_point(|grant| grant.expires_time.is_some());
+        let (expiring, lasting) = self.grants.split_at_mut(expiring_count);
+
+        let mut drawn = 0;
+        // An expired grant keeps its balance until its expiry is confirmed, but must not be drawn.
+        for grant in expiring.iter_mut().filter(|grant| grant.balance_at(now_ms) > 0) {
+            drawn += take(&mut grant.balance, max - drawn);
+        }
+        drawn += take(&mut self.returned, max - drawn);
+        for grant in lasting {
+            drawn += take(&mut grant.balance, max - drawn);
+        }
+        drawn
     }
 
     /// Adopts the limit that applies at `now_ms` (rule 17). Returns true if that has ended the open period.
     pub(super) fn set_limit(&mut self, limit: &Limit, now_ms: u64) -> bool {
-        let mut has_ended = false;
-        let mut periods = self.periods.iter_mut();
-        if let Some(period) = periods.find(|period| period.contains(now_ms)) {
-            // After the clock was set back, a later period may be open.
-            let next_ms = periods.next().map_or(u64::MAX, |next| next.start_ms);
-            let new_end_ms = (!limit.shares_counter(&self.limit))
-                .then(|| calendar::window_range_ms(limit, now_ms))
-                .map(|(start_ms, end_ms)| start_ms..end_ms.min(next_ms))
-                // The same end is not enough, or a month's usage would count against the allowance of its last day.
-                .filter(|new| new.start > period.start_ms || new.end != period.end_ms)
-                .map(|new| new.end);
-            match new_end_ms {
-                Some(_) if period.start_ms < now_ms => {
-                    (period.end_ms, period.has_ended, has_ended) = (now_ms, true, true)
-                }
-                // A period that has only just begun cannot end now, so it becomes the new one.
-                end_ms => {
-                    period.is_exhausted &= period.allowance == limit.requests;
-                    (period.end_ms, period.allowance) =
-                        (end_ms.unwrap_or(period.end_ms), limit.requests);
-                }
-            }
-        }
+        let has_new_window = !limit.shares_counter(&self.limit);
         if self.limit != *limit {
             self.limit.clone_from(limit);
         }
-        has_ended
+        let Some(index) = self.periods.iter().position(|period| period.contains(now_ms)) else {
+            return false;
+        };
+        // After the clock was set back, a later period may be open.
+        let next_start_ms = self.periods.get(index + 1).map_or(u64::MAX, |next| next.start_ms);
+        let period = &mut self.periods[index];
+
+        if has_new_window {
+            let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
+            let end_ms = end_ms.min(next_start_ms);
+            // The same end is not enough, or a month's usage would count against the allowance of its last day.
+            let can_continue = start_ms <= period.start_ms && end_ms == period.end_ms;
+            if !can_continue && period.start_ms < now_ms {
+                period.end_ms = now_ms;
+                period.has_ended = true;
+                return true;
+            }
+            // A period that has only just begun cannot end now, so it becomes the new one.
+            period.end_ms = end_ms;
+        }
+
+        if period.allowance != limit.requests {
+            period.allowance = limit.requests;
+            period.is_exhausted = false;
+        }
+        false
     }
 
     /// Checks what must hold whenever the meter is stored.
@@ -227,14 +240,17 @@ impl Meter {
     /// If an invariant is violated.
     pub fn assert_invariants(&self) {
         let Self { periods, grants, .. } = self;
-        assert!(periods.is_sorted_by(|one, next| one.end_ms <= next.start_ms), "overlap: {self:?}");
-        let mut credits = Credits { opening: self.stated_balance, ..Credits::default() };
-        credits.add_changes(Credits::default());
+        let are_disjoint = periods.is_sorted_by(|period, next| period.end_ms <= next.start_ms);
+        assert!(are_disjoint, "periods overlap: {self:?}");
+
+        let mut credits = Credits::with_opening(self.stated_balance);
         for PeriodUsage { start_ms, end_ms, paid, sums, has_statement, .. } in periods {
             assert!(start_ms < end_ms || *end_ms == u64::MAX, "a period is empty: {self:?}");
-            let paid = (paid.total().cast_signed(), paid.overage.cast_signed());
-            let is_paid = *has_statement || paid == (sums.total(), sums.overage);
-            assert!(is_paid, "the statement would differ from what was paid: {self:?}");
+            // After a statement, the sums contain only the correction.
+            if !has_statement {
+                assert_eq!(sums.total(), paid.total().cast_signed(), "wrong total: {self:?}");
+                assert_eq!(sums.overage, paid.overage.cast_signed(), "wrong overage: {self:?}");
+            }
             credits.add_changes(sums.credits);
         }
         let balance = self.returned + grants.iter().map(|grant| grant.balance).sum::<u64>();
@@ -265,12 +281,18 @@ impl Meter {
         let PeriodUsage { start_ms, end_ms, allowance, .. } = *period;
         // The balance of a period before the last statement is no longer known.
         let has_balance = self.stated_balance > 0 && self.stated_until_ms < end_ms;
-        let credits = (has_balance || changes != Credits::default()).then(|| {
-            let mut credits = Credits { opening: self.stated_balance, ..Credits::default() };
-            credits.add_changes(changes);
-            (self.stated_balance, self.stated_until_ms) = (credits.closing, end_ms);
-            credits
-        });
+        let mut credits = None;
+        if has_balance || changes != Credits::default() {
+            let mut stated = Credits::with_opening(self.stated_balance);
+            stated.add_changes(changes);
+            self.stated_balance = stated.closing;
+            self.stated_until_ms = end_ms;
+            credits = Some(stated);
+        }
+
+        // Usage may be missing if the period overlaps the time that a restore has lost.
+        let incomplete =
+            record.lost_ms.iter().any(|&(from_ms, to_ms)| from_ms < end_ms && start_ms <= to_ms);
         let zone = period.time_zone.as_ref();
         Statement {
             limit: self.name().to_owned(),
@@ -285,10 +307,7 @@ impl Meter {
             overage,
             days: days.into_iter().map(|(day, total)| (day_name(day), total)).collect(),
             credits,
-            incomplete: record
-                .lost_ms
-                .iter()
-                .any(|&(from_ms, to_ms)| from_ms < end_ms && start_ms <= to_ms),
+            incomplete,
             author,
         }
     }
@@ -309,37 +328,70 @@ impl LoadedMeter<'_> {
     pub(super) fn period_at(&mut self, at_ms: u64) -> io::Result<&mut PeriodUsage> {
         // Times in the Raft log are not validated again, and no period can end after the last one.
         let at_ms = at_ms.min(u64::MAX - 1);
-        let index = self.meter.periods.partition_point(|period| period.end_ms <= at_ms);
-        let Meter { limit, periods, .. } = &*self.meter;
-        let next_ms = periods.get(index).map_or(u64::MAX, |next| next.start_ms);
-        if at_ms < next_ms {
-            let key = |start_ms| keys::period_key(self.account_key, self.meter.name(), start_ms);
-            let rows =
-                self.view.scan(Table::Billing, &key(at_ms), &[key(0), vec![0]].concat(), 1)?;
-            let closed = rows.first().map(|(_, row)| codec::decode_stored(row)).transpose()?;
-            let mut period: PeriodUsage = closed.unwrap_or_default();
-            let previous_ms = periods[..index].last().map_or(0, |previous| previous.end_ms);
-            if !period.contains(at_ms) || period.start_ms < previous_ms || next_ms < period.end_ms {
-                let (start_ms, mut end_ms) = calendar::window_range_ms(limit, at_ms);
-                if at_ms < self.now_ms {
-                    // Late usage must not open a period across later ones that are closed.
-                    let (from, to) = (key(end_ms - 1), key(at_ms));
-                    let later = self.view.scan(Table::Billing, &from, &to, LATER_PERIODS_MAX)?;
-                    if let Some((_, row)) = later.last() {
-                        end_ms = codec::decode_stored::<PeriodUsage>(row)?.start_ms;
-                    }
-                }
-                period = PeriodUsage {
-                    start_ms: start_ms.max(previous_ms).max(period.end_ms.min(at_ms)),
-                    end_ms: end_ms.min(next_ms),
-                    time_zone: limit.time_zone.clone(),
-                    allowance: limit.requests,
-                    ..PeriodUsage::default()
-                };
-            }
+
+        // The first open period that ends after `at_ms` either contains that time or follows it.
+        let periods = &self.meter.periods;
+        let index = periods.partition_point(|period| period.end_ms <= at_ms);
+        let next_start_ms = periods.get(index).map_or(u64::MAX, |next| next.start_ms);
+        if at_ms < next_start_ms {
+            let previous_end_ms = periods[..index].last().map_or(0, |previous| previous.end_ms);
+            let period = self.load_or_create_period(at_ms, previous_end_ms..next_start_ms)?;
             self.meter.periods.insert(index, period);
         }
         Ok(&mut self.meter.periods[index])
+    }
+
+    /// Returns a period that contains `at_ms`, and that lies within the gap between two open periods.
+    fn load_or_create_period(&self, at_ms: u64, gap_ms: Range<u64>) -> io::Result<PeriodUsage> {
+        // Reopen the closed period of that time, unless it would overlap an open one.
+        let mut earliest_start_ms = gap_ms.start;
+        if let Some(closed) = self.find_last_closed_period(at_ms)? {
+            let fits = gap_ms.start <= closed.start_ms && closed.end_ms <= gap_ms.end;
+            if closed.contains(at_ms) && fits {
+                return Ok(closed);
+            }
+            earliest_start_ms = earliest_start_ms.max(closed.end_ms.min(at_ms));
+        }
+
+        // Otherwise take the limit's window, and shorten it to fit between its neighbours.
+        let limit = &self.meter.limit;
+        let (start_ms, mut end_ms) = calendar::window_range_ms(limit, at_ms);
+        // Late usage must not open a period across later ones that are closed.
+        if at_ms < self.now_ms
+            && let Some(next) = self.find_next_closed_period(at_ms, end_ms)?
+        {
+            end_ms = next.start_ms;
+        }
+        Ok(PeriodUsage {
+            start_ms: start_ms.max(earliest_start_ms),
+            end_ms: end_ms.min(gap_ms.end),
+            time_zone: limit.time_zone.clone(),
+            allowance: limit.requests,
+            ..PeriodUsage::default()
+        })
+    }
+
+    /// Reads the last closed period that starts at or before `at_ms`.
+    fn find_last_closed_period(&self, at_ms: u64) -> io::Result<Option<PeriodUsage>> {
+        let from = self.period_key(at_ms);
+        // A scan excludes its end, so this is the first key after that of the oldest possible period.
+        let mut to = self.period_key(0);
+        to.push(0);
+        let rows = self.view.scan(Table::Billing, &from, &to, 1)?;
+        rows.first().map(|(_, row)| codec::decode_stored(row)).transpose()
+    }
+
+    /// Reads the first closed period that starts after `at_ms` and before `end_ms`.
+    fn find_next_closed_period(&self, at_ms: u64, end_ms: u64) -> io::Result<Option<PeriodUsage>> {
+        let from = self.period_key(end_ms - 1);
+        let to = self.period_key(at_ms);
+        let rows = self.view.scan(Table::Billing, &from, &to, LATER_PERIODS_MAX)?;
+        rows.last().map(|(_, row)| codec::decode_stored(row)).transpose()
+    }
+
+    /// Returns the key of the closed period that starts at `start_ms`. These keys sort from the newest period to the oldest.
+    fn period_key(&self, start_ms: u64) -> Vec<u8> {
+        keys::period_key(self.account_key, self.meter.name(), start_ms)
     }
 
     pub(super) fn current_period(&mut self) -> io::Result<&mut PeriodUsage> {
@@ -349,23 +401,32 @@ impl LoadedMeter<'_> {
     /// After the clock was set back, moves the usage of periods that have not begun into the current one.
     pub(super) fn correct_times(&mut self) -> io::Result<()> {
         let now_ms = self.now_ms;
-        let begun = self.meter.periods.partition_point(|period| period.start_ms <= now_ms);
-        let mut futures = self.meter.periods.split_off(begun);
-        // If a period has a statement, the rest of its usage remains its correction, and only its changes of credits move.
-        // It is put back first, because the current period must end before it.
-        for future in futures.iter_mut().filter(|future| future.has_statement) {
-            let sums = Sums { credits: mem::take(&mut future.sums.credits), ..Sums::default() };
-            let moved = PeriodUsage { sums, ..PeriodUsage::default() };
-            self.meter.periods.push(mem::replace(future, moved));
+        let begun_count = self.meter.periods.partition_point(|period| period.start_ms <= now_ms);
+        let future_periods = self.meter.periods.split_off(begun_count);
+
+        let mut moved = Vec::new();
+        for mut period in future_periods {
+            if period.has_statement {
+                // The usage remains a correction of that statement, so only the changes of credits move. The period is put back
+                // now, because the current period must end before it.
+                let credits = mem::take(&mut period.sums.credits);
+                moved.push((Payment::default(), Sums { credits, ..Sums::default() }));
+                self.meter.periods.push(period);
+            } else {
+                moved.push((period.paid, period.sums));
+            }
         }
-        for PeriodUsage { paid, sums, .. } in futures {
+
+        for (paid, sums) in moved {
             let period = self.current_period()?;
-            period.sums.credits.add_changes(sums.credits);
-            let day = calendar::local_day(period.time_zone.as_ref(), now_ms);
             period.paid.add(paid);
+            period.sums.credits.add_changes(sums.credits);
+            // The admitted and refunded costs are added separately, because a statement shows both.
+            let today = calendar::local_day(period.time_zone.as_ref(), now_ms);
             let refunded = sums.refunded.cast_signed();
-            period.sums.add(day, sums.total() + refunded, sums.overage);
-            period.sums.add(day, -refunded, 0);
+            let admitted = sums.total() + refunded;
+            period.sums.add(today, admitted, sums.overage);
+            period.sums.add(today, -refunded, 0);
         }
         Ok(())
     }
@@ -374,10 +435,14 @@ impl LoadedMeter<'_> {
     pub(super) fn expire_grants(&mut self, confirmed_ms: u64) -> io::Result<()> {
         for index in 0..self.meter.grants.len() {
             let grant = &mut self.meter.grants[index];
-            if let Some(expires_ms) = grant.expires_time.filter(|at_ms| *at_ms <= confirmed_ms) {
+            if let Some(expires_ms) = grant.expires_time
+                && expires_ms <= confirmed_ms
+            {
                 grant.state = GrantState::Expired;
                 let lost = mem::take(&mut grant.balance);
-                self.period_at(expires_ms - 1)?.sums.credits.expired += lost;
+                // A grant that expires exactly at the end of a period appears in that period's statement.
+                let period = self.period_at(expires_ms - 1)?;
+                period.sums.credits.expired += lost;
             }
         }
         Ok(())
@@ -390,14 +455,22 @@ impl LoadedMeter<'_> {
         if cost == 0 {
             return Ok(());
         }
-        let PeriodUsage { allowance, paid: before, .. } = *self.period_at(at_ms)?;
-        let allowance = cost.min(allowance.saturating_sub(before.allowance));
+
+        let period = self.period_at(at_ms)?;
+        let previous_total = period.paid.total();
+        let unused_allowance = period.allowance.saturating_sub(period.paid.allowance);
+        let allowance = cost.min(unused_allowance);
         let credits = self.meter.draw_credits(cost - allowance, self.now_ms);
-        // Charges have no limit, but JSON numbers do.
-        let room = REQUESTS_MAX.saturating_sub(before.total().saturating_add(allowance + credits));
-        let paid = Payment { allowance, credits, overage: room.min(cost - allowance - credits) };
+        let covered = allowance + credits;
+        // Charges have no limit, but the period's total must remain an exact JSON number.
+        let overage_max = REQUESTS_MAX.saturating_sub(previous_total.saturating_add(covered));
+        let overage = overage_max.min(cost - covered);
+        let paid = Payment { allowance, credits, overage };
+
+        // The balance changes in the current period, even if the usage belongs to an earlier one.
         self.current_period()?.sums.credits.used += credits;
-        self.record(at_ms, paid, 1, author)?.paid.add(paid);
+        let period = self.record(at_ms, paid, 1, author)?;
+        period.paid.add(paid);
         Ok(())
     }
 
@@ -409,25 +482,30 @@ impl LoadedMeter<'_> {
         author: Option<&str>,
     ) -> io::Result<Payment> {
         let room = self.meter.credit_room();
+
+        // A refund reverses the order in which costs are paid.
         let paid = &mut self.period_at(at_ms)?.paid;
         let overage = take(&mut paid.overage, amount);
         let credits = take(&mut paid.credits, room.min(amount - overage));
         let allowance = take(&mut paid.allowance, amount - overage - credits);
         let returned = Payment { allowance, credits, overage };
-        if returned.total() > 0 {
-            self.record(at_ms, returned, -1, author)?;
-            self.meter.returned += credits;
-            let current = self.current_period()?;
-            current.sums.credits.returned += credits;
-            current.is_exhausted = false;
-            self.actions.push(Action::Refund {
-                limit: self.meter.name().to_owned(),
-                amount: returned.total(),
-                returned,
-                time: at_ms,
-                author: author.map(str::to_owned),
-            });
+        if returned.total() == 0 {
+            return Ok(returned);
         }
+        self.record(at_ms, returned, -1, author)?;
+
+        // The balance changes in the current period, even if the usage belongs to an earlier one.
+        self.meter.returned += credits;
+        let current = self.current_period()?;
+        current.sums.credits.returned += credits;
+        current.is_exhausted = false;
+        self.actions.push(Action::Refund {
+            limit: self.meter.name().to_owned(),
+            amount: returned.total(),
+            returned,
+            time: at_ms,
+            author: author.map(str::to_owned),
+        });
         Ok(returned)
     }
 
@@ -442,40 +520,51 @@ impl LoadedMeter<'_> {
         let now_ms = self.now_ms;
         let period = self.period_at(at_ms)?;
         let day = calendar::local_day(period.time_zone.as_ref(), at_ms);
-        let [total, overage] = [payment.total(), payment.overage].map(u64::cast_signed);
+        let total = payment.total().cast_signed();
+        let overage = payment.overage.cast_signed();
         period.sums.add(day, sign * total, sign * overage);
+        // A change to a period that has ended is attributed to its token.
         if period.end_ms <= now_ms && total > 0 {
             period.sums.author = author.map(str::to_owned);
         }
         Ok(period)
     }
 
-    /// Logs each threshold that the current period's total has newly reached, and each that the remaining allowance and
-    /// credits have newly fallen to (rule 22).
+    /// Logs the alerts that have become due (rule 22).
     pub(super) fn log_alerts(&mut self) {
-        let remaining = self.meter.remaining_at(self.now_ms);
-        let Meter { limit, periods, last_remaining, .. } = self.meter;
-        let name = || limit.key().into_owned();
-        if let Some(period) = periods.iter_mut().find(|one| one.contains(self.now_ms)) {
-            let (allowance, total, alerted) =
-                (period.allowance, period.paid.total(), period.alerted);
-            for &percent in &limit.alert_percents {
-                let due = allowance.saturating_mul(percent.into()).div_ceil(100);
-                if alerted < due && due <= total {
-                    period.alerted = due;
-                    self.actions.push(Action::Threshold {
-                        limit: name(),
-                        percent,
-                        allowance,
-                        total,
-                    });
-                }
+        self.log_usage_alerts();
+        self.log_low_balance_alerts();
+    }
+
+    /// Logs each percentage of the allowance that the current period's total has newly reached.
+    fn log_usage_alerts(&mut self) {
+        let Meter { limit, periods, .. } = self.meter;
+        let Some(period) = periods.iter_mut().find(|period| period.contains(self.now_ms)) else {
+            return;
+        };
+        let allowance = period.allowance;
+        let total = period.paid.total();
+        let already_alerted = period.alerted;
+        for &percent in &limit.alert_percents {
+            let threshold = allowance.saturating_mul(percent.into()).div_ceil(100);
+            if already_alerted < threshold && threshold <= total {
+                period.alerted = threshold;
+                let limit = limit.key().into_owned();
+                self.actions.push(Action::Threshold { limit, percent, allowance, total });
             }
         }
-        let crossed = remaining..mem::replace(last_remaining, remaining);
-        for &threshold in limit.alert_remaining.iter().rev().filter(|one| crossed.contains(one)) {
-            self.actions.push(Action::LowBalance { limit: name(), threshold, remaining });
+    }
+
+    /// Logs each threshold that the remaining allowance and credits have newly fallen to.
+    fn log_low_balance_alerts(&mut self) {
+        let remaining = self.meter.remaining_at(self.now_ms);
+        for &threshold in self.meter.limit.alert_remaining.iter().rev() {
+            if remaining <= threshold && threshold < self.meter.last_remaining {
+                let limit = self.meter.limit.key().into_owned();
+                self.actions.push(Action::LowBalance { limit, threshold, remaining });
+            }
         }
+        self.meter.last_remaining = remaining;
     }
 
     /// Holds `cost` for a new reservation, and returns its claim.
@@ -490,7 +579,7 @@ impl LoadedMeter<'_> {
     pub(crate) fn record_denial(&mut self, cost: u64) -> io::Result<()> {
         // Holds are ignored, because the flag would outlast them.
         let available = self.meter.remaining_at(self.now_ms);
-        let is_exhausted = !self.meter.limit.soft && (1..cost).contains(&available);
+        let is_exhausted = !self.meter.limit.soft && 0 < available && available < cost;
         self.current_period()?.is_exhausted |= is_exhausted;
         Ok(())
     }

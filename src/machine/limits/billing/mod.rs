@@ -30,6 +30,7 @@ use super::reservation::ReservedCounts;
 use super::schedule::Task;
 use super::{calendar, usage_log};
 use crate::command::{Check, CheckLimits};
+use crate::error::ApplyResult;
 use crate::format::{
     COUNTS_MAX, EARLY_USAGE_MS_MAX, LATE_USAGE_MS_MAX, RESERVED_RETRY_MS, RESTORES_MAX,
 };
@@ -93,19 +94,25 @@ impl Account {
     pub fn due_ms(&self) -> Option<u64> {
         let periods = self.meters.iter().flat_map(|meter| &meter.periods);
         let grants = self.meters.iter().flat_map(|meter| &meter.grants);
-        grants.filter_map(|grant| grant.expires_time).chain(periods.map(|one| one.end_ms)).min()
+        let ends_ms = periods.map(|period| period.end_ms);
+        let expiries_ms = grants.filter_map(|grant| grant.expires_time);
+        ends_ms.chain(expiries_ms).min()
     }
 
     /// Returns the total of the period of `limit` at `now_ms`, plus what reservations hold.
     pub fn count_at(&self, limit: &Limit, now_ms: u64) -> u64 {
         let total = self.find_period(limit, now_ms).map_or(0, |period| period.paid.total());
-        total.saturating_add(self.find_meter(limit).map_or(0, Meter::held)).min(REQUESTS_MAX)
+        let held = self.find_meter(limit).map_or(0, Meter::held);
+        total.saturating_add(held).min(REQUESTS_MAX)
     }
 
     /// Returns when the period of `limit` at `now_ms` ends, in ms since the Unix epoch.
     pub(super) fn period_end_ms(&self, limit: &Limit, now_ms: u64) -> u64 {
-        let period = self.find_period(limit, now_ms);
-        period.map_or_else(|| calendar::window_range_ms(limit, now_ms).1, |one| one.end_ms)
+        if let Some(period) = self.find_period(limit, now_ms) {
+            return period.end_ms;
+        }
+        let (_, end_ms) = calendar::window_range_ms(limit, now_ms);
+        end_ms
     }
 
     fn count_periods(&self) -> u64 {
@@ -125,35 +132,54 @@ impl Account {
     pub(super) fn evaluate(
         &self,
         limit: &Limit,
-        (cost, count): (u64, CountMode),
+        cost: u64,
+        mode: CountMode,
         now_ms: u64,
     ) -> LimitDecision {
         let meter = self.find_meter(limit);
-        let balance_at = |at_ms| meter.map_or(0, |meter| meter.balance_at(at_ms));
-        let balance = balance_at(now_ms);
         let period = self.find_period(limit, now_ms);
-        let free = limit.requests.saturating_sub(period.map_or(0, |one| one.paid.allowance));
-        let unspent = free.saturating_add(balance);
-        let available = unspent.saturating_sub(meter.map_or(0, Meter::held));
-        let is_exhausted =
-            count == CountMode::Hit && cost == 0 && period.is_some_and(|one| one.is_exhausted);
-        let fits = |amount| cost.max(1) <= amount;
-        let allowed =
-            limit.soft || count == CountMode::Charged || (!is_exhausted && fits(available));
-        let remaining = available.saturating_sub(if allowed { cost } else { 0 }).min(REQUESTS_MAX);
+        let balance_at = |at_ms| meter.map_or(0, |meter| meter.balance_at(at_ms));
+
+        let balance = balance_at(now_ms);
+        let used_allowance = period.map_or(0, |period| period.paid.allowance);
+        let unused_allowance = limit.requests.saturating_sub(used_allowance);
+        let unspent = unused_allowance.saturating_add(balance);
+        let held = meter.map_or(0, Meter::held);
+        let available = unspent.saturating_sub(held);
+
+        // A peek is allowed if a cost of 1 would be, unless a cost that a gateway stated did not fit (rule 23).
+        let needed = cost.max(1);
+        let is_gateway_peek = mode == CountMode::Hit && cost == 0;
+        let is_exhausted = is_gateway_peek && period.is_some_and(|period| period.is_exhausted);
+        let allows_overage = limit.soft || mode == CountMode::Charged;
+        let allowed = allows_overage || (!is_exhausted && needed <= available);
+
         let reset_ms = self.period_end_ms(limit, now_ms);
         let retry_ms = if allowed {
             now_ms
-        } else if !is_exhausted && fits(unspent) {
+        } else if !is_exhausted && needed <= unspent {
+            // Only holds prevent the request, and they can end at any moment.
             reset_ms.min(now_ms.saturating_add(RESERVED_RETRY_MS))
-        } else if fits(limit.requests.saturating_add(balance_at(reset_ms))) {
+        } else if needed <= limit.requests.saturating_add(balance_at(reset_ms)) {
+            // The next period's allowance covers the request, with the credits that are still valid then.
             reset_ms
         } else {
             LimitDecision::NEVER_MS
         };
-        let balance = limit.period.map(|_| balance.min(remaining));
-        let (is_soft, limit) = (limit.soft, limit.requests);
-        LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }
+
+        let counted = if allowed { cost } else { 0 };
+        let remaining = available.saturating_sub(counted).min(REQUESTS_MAX);
+        // Only a calendar limit can have credits. They are spent last, so they are the last part of what remains.
+        let balance = limit.period.is_some().then_some(balance.min(remaining));
+        LimitDecision {
+            allowed,
+            is_soft: limit.soft,
+            limit: limit.requests,
+            remaining,
+            reset_ms,
+            retry_ms,
+            balance,
+        }
     }
 }
 
@@ -183,48 +209,59 @@ impl<'a> LoadedAccount<'a> {
     ) -> io::Result<Self> {
         let key = keys::account_key(namespace, keys::type_hash(type_), identifier);
         let stored: Option<Account> = read(&tx.rows, Table::Cell, &key)?;
-        let (was_stored, now_ms, actions) = (stored.is_some(), tx.now_ms(), Vec::new());
+        let was_stored = stored.is_some();
         let account = stored.unwrap_or_else(|| Account { type_: type_.into(), meters: Vec::new() });
-        let (due_ms, periods) = (account.due_ms(), account.count_periods());
         let mut billed = Self {
-            account,
             namespace,
             identifier,
             key,
-            now_ms,
+            now_ms: tx.now_ms(),
             was_stored,
-            due_ms,
-            periods,
-            actions,
+            due_ms: account.due_ms(),
+            periods: account.count_periods(),
+            account,
+            actions: Vec::new(),
         };
+
         for index in 0..billed.account.meters.len() {
             let mut loaded = billed.meter_at(&tx.rows, index);
             loaded.correct_times()?;
             loaded.expire_grants(tx.confirmed_ms())?;
-            let Meter { limit, periods, .. } = loaded.meter;
-            for period in periods.iter_mut().filter(|one| !one.has_ended && one.end_ms <= now_ms) {
-                // The plan may have changed between the period's last request and its end.
-                let rule = Rule::load(&tx.rows, namespace, type_, identifier, period.end_ms - 1)?;
-                if let Some(rule) = rule.filter(|rule| rule.changed_ms < period.end_ms)
-                    && let Some(limit) = rule.limits.iter().find(|one| one.shares_counter(limit))
-                {
-                    period.allowance = limit.requests;
-                }
-                period.has_ended = true;
-            }
+            billed.end_past_periods(&tx.rows, index)?;
         }
+
         // An expiry or a new period may cause an alert, which must follow the current terms.
-        if due_ms.is_some_and(|due_ms| due_ms <= now_ms)
-            && let Some(rule) = Rule::load(&tx.rows, namespace, type_, identifier, now_ms)?
-        {
+        let now_ms = billed.now_ms;
+        let is_due = billed.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if is_due && let Some(rule) = Rule::load(&tx.rows, namespace, type_, identifier, now_ms)? {
             for meter in &mut billed.account.meters {
-                if let Some(limit) = rule.limits.iter().find(|one| one.shares_counter(&meter.limit))
-                {
+                if let Some(limit) = rule.find_by_counter(&meter.limit) {
                     meter.set_limit(limit, now_ms);
                 }
             }
         }
         Ok(billed)
+    }
+
+    /// Marks the past periods of the meter at `index` as ended, which makes their allowances final.
+    fn end_past_periods(&mut self, view: &dyn View, index: usize) -> io::Result<()> {
+        let Account { type_, meters } = &mut self.account;
+        let meter = &mut meters[index];
+        for period in &mut meter.periods {
+            if period.has_ended || self.now_ms < period.end_ms {
+                continue;
+            }
+            // The plan may have changed between the period's last request and its end.
+            let rule = Rule::load(view, self.namespace, type_, self.identifier, period.end_ms - 1)?;
+            if let Some(rule) = rule
+                && rule.changed_ms < period.end_ms
+                && let Some(limit) = rule.find_by_counter(&meter.limit)
+            {
+                period.allowance = limit.requests;
+            }
+            period.has_ended = true;
+        }
+        Ok(())
     }
 
     /// Reads the account of a check, and opens the current periods of `rule`. Returns `None` if no limit is metered.
@@ -233,9 +270,10 @@ impl<'a> LoadedAccount<'a> {
         check: &'a Check,
         rule: &Rule,
     ) -> io::Result<Option<Self>> {
-        let (CheckLimits::Policy(type_), true) = (&check.limits, rule.is_metered()) else {
+        let CheckLimits::Policy(type_) = &check.limits else { return Ok(None) };
+        if !rule.is_metered() {
             return Ok(None);
-        };
+        }
         let mut billed = Self::read(tx, check.object.namespace, type_, &check.identifier)?;
         for limit in rule.metered_limits() {
             billed.meter(&tx.rows, rule, limit).current_period()?;
@@ -262,11 +300,14 @@ impl<'a> LoadedAccount<'a> {
         limit: &Limit,
     ) -> LoadedMeter<'b> {
         let meters = &mut self.account.meters;
-        let index = meters.iter().take_while(|meter| meter.limit.name != limit.name).count();
         let current = rule.find_metered(&limit.key());
-        if index == meters.len() {
-            meters.push(Meter::new(current.unwrap_or(limit).clone()));
-        }
+        let index = match meters.iter().position(|meter| meter.limit.name == limit.name) {
+            Some(index) => index,
+            None => {
+                meters.push(Meter::new(current.unwrap_or(limit).clone()));
+                meters.len() - 1
+            }
+        };
         if let Some(limit) = current {
             meters[index].set_limit(limit, self.now_ms);
         }
@@ -277,19 +318,30 @@ impl<'a> LoadedAccount<'a> {
     }
 
     fn meter_at<'b>(&'b mut self, view: &'b dyn View, index: usize) -> LoadedMeter<'b> {
-        let (meter, actions) = (&mut self.account.meters[index], &mut self.actions);
-        LoadedMeter { meter, actions, account_key: &self.key, view, now_ms: self.now_ms }
+        LoadedMeter {
+            meter: &mut self.account.meters[index],
+            actions: &mut self.actions,
+            account_key: &self.key,
+            view,
+            now_ms: self.now_ms,
+        }
     }
 
-    /// Returns a rejection if the account has too many meters, or is new and exceeds the namespace's quota of objects.
-    pub(super) fn check_quota(&self, tx: &Transaction) -> io::Result<Option<Rejection>> {
-        let max = tx.settings.quotas.get(&self.namespace).and_then(|quota| quota.objects_max);
-        if let Some(max) = max.filter(|_| !self.was_stored)
-            && BillingRecord::load(&tx.rows)?.accounts.get(&self.namespace) >= Some(&max)
+    /// Rejects an account that has too many meters, or that is new and exceeds the namespace's quota of objects.
+    pub(super) fn check_quota(&self, tx: &Transaction) -> ApplyResult<()> {
+        let quota = tx.settings.quotas.get(&self.namespace);
+        if !self.was_stored
+            && let Some(max) = quota.and_then(|quota| quota.objects_max)
         {
-            return Ok(Some(Rejection::ObjectsFull));
+            let record = BillingRecord::load(&tx.rows)?;
+            if record.accounts.get(&self.namespace).is_some_and(|accounts| *accounts >= max) {
+                return Err(Rejection::ObjectsFull.into());
+            }
         }
-        Ok((self.account.meters.len() > COUNTS_MAX).then_some(Rejection::LimitsFull))
+        if self.account.meters.len() > COUNTS_MAX {
+            return Err(Rejection::LimitsFull.into());
+        }
+        Ok(())
     }
 
     /// Closes the periods that have ended, appends to the usage log, and stores or removes the row.
@@ -305,44 +357,71 @@ impl<'a> LoadedAccount<'a> {
                 self.account.meters[index].assert_invariants();
             }
         }
-        let Self { mut account, namespace, identifier, key, was_stored, due_ms, actions, .. } =
-            self;
-        for action in actions {
-            let (r#type, user_id) = (account.type_.clone(), identifier.to_owned());
-            let namespace = hex::encode(namespace.0);
-            usage_log::log(tx, &UsageEntry { r#type, action, user_id, namespace })?;
+
+        for action in mem::take(&mut self.actions) {
+            let entry = UsageEntry {
+                r#type: self.account.type_.clone(),
+                action,
+                user_id: self.identifier.to_owned(),
+                namespace: hex::encode(self.namespace.0),
+            };
+            usage_log::log(tx, &entry)?;
         }
 
-        account.meters.retain(|meter| !meter.is_empty());
-        if account.due_ms() != due_ms {
-            Task::UpdateAccount.cancel(tx, due_ms, &key);
-            if let Some(due_ms) = account.due_ms() {
-                Task::UpdateAccount.schedule(tx, due_ms, &key, &[])?;
-            }
-        }
-        if account.count_periods() != self.periods {
-            let key = keys::period_count_key(namespace, &account.type_);
-            let stored = read_as(&OPEN_PERIODS, &tx.rows, Table::Register, &key)?.unwrap_or(0);
-            match (stored + account.count_periods()).saturating_sub(self.periods) {
-                0 => tx.rows.delete(Table::Register, key),
-                count => tx.rows.put(Table::Register, key, OPEN_PERIODS.encode(&count)),
-            }
-        }
-        let is_stored = !account.meters.is_empty();
-        if is_stored != was_stored {
+        self.account.meters.retain(|meter| !meter.is_empty());
+        self.reschedule_task(tx)?;
+        self.update_period_count(tx)?;
+
+        let is_stored = !self.account.meters.is_empty();
+        if is_stored != self.was_stored {
             let mut record = BillingRecord::load(&tx.rows)?;
-            let accounts = record.accounts.entry(namespace).or_default();
-            *accounts = *accounts + u64::from(is_stored) - u64::from(was_stored);
+            let accounts = record.accounts.entry(self.namespace).or_default();
+            if is_stored {
+                *accounts += 1;
+            } else {
+                *accounts -= 1;
+            }
             tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
         }
         if is_stored {
-            tx.rows.write(Table::Cell, key, &account);
-        } else if was_stored {
-            tx.rows.delete(Table::Cell, key);
+            tx.rows.write(Table::Cell, self.key, &self.account);
+        } else if self.was_stored {
+            tx.rows.delete(Table::Cell, self.key);
         }
         Ok(())
     }
 
+    /// Moves the account's task to the next end of a period or expiry of a grant.
+    fn reschedule_task(&self, tx: &mut Transaction) -> io::Result<()> {
+        let due_ms = self.account.due_ms();
+        if due_ms == self.due_ms {
+            return Ok(());
+        }
+        Task::UpdateAccount.cancel(tx, self.due_ms, &self.key);
+        if let Some(due_ms) = due_ms {
+            Task::UpdateAccount.schedule(tx, due_ms, &self.key, &[])?;
+        }
+        Ok(())
+    }
+
+    /// Updates the number of open periods of the account's type.
+    fn update_period_count(&self, tx: &mut Transaction) -> io::Result<()> {
+        let periods = self.account.count_periods();
+        if periods == self.periods {
+            return Ok(());
+        }
+        let key = keys::period_count_key(self.namespace, &self.account.type_);
+        let old_count = read_as(&OPEN_PERIODS, &tx.rows, Table::Register, &key)?.unwrap_or(0);
+        let new_count = (old_count + periods).saturating_sub(self.periods);
+        if new_count == 0 {
+            tx.rows.delete(Table::Register, key);
+        } else {
+            tx.rows.put(Table::Register, key, OPEN_PERIODS.encode(&new_count));
+        }
+        Ok(())
+    }
+
+    /// Closes the periods of the meter at `index` whose end is confirmed, and logs their statements.
     fn close_periods(&mut self, tx: &mut Transaction, index: usize) -> io::Result<()> {
         let meter = &mut self.account.meters[index];
         meter.periods.retain(|period| !period.is_unused());
@@ -350,14 +429,20 @@ impl<'a> LoadedAccount<'a> {
         while meter.periods.len() > COUNTS_MAX
             || meter.periods.first().is_some_and(|period| period.end_ms <= tx.confirmed_ms())
         {
-            let mut period = PeriodUsage { has_ended: true, ..meter.periods.remove(0) };
+            let mut period = meter.periods.remove(0);
+            period.has_ended = true;
             if period.sums != Sums::default() {
-                let statement = meter.take_statement(&mut period, &BillingRecord::load(&tx.rows)?);
-                self.actions.push(match mem::replace(&mut period.has_statement, true) {
-                    true => Action::Correction(statement),
-                    false => Action::Statement(statement),
-                });
+                let record = BillingRecord::load(&tx.rows)?;
+                let statement = meter.take_statement(&mut period, &record);
+                if period.has_statement {
+                    self.actions.push(Action::Correction(statement));
+                } else {
+                    self.actions.push(Action::Statement(statement));
+                }
+                period.has_statement = true;
             }
+
+            // The closed period is kept for as long as late usage can reopen it.
             let key = keys::period_key(&self.key, meter.name(), period.start_ms);
             let removal_ms = period.end_ms.saturating_add(LATE_USAGE_MS_MAX);
             Task::RemovePeriod.schedule(tx, removal_ms, &key, &[])?;
@@ -369,16 +454,19 @@ impl<'a> LoadedAccount<'a> {
 
 /// Expires the grants and closes the periods of the account with this key.
 pub(super) fn update_account(tx: &mut Transaction, key: &[u8]) -> io::Result<()> {
-    let found = keys::split_account(key).zip(read::<Account>(&tx.rows, Table::Cell, key)?);
-    let ((namespace, _, identifier), account) =
-        found.ok_or_else(|| corrupt("an alarm refers to a missing account"))?;
+    let (namespace, _, identifier) =
+        keys::split_account(key).ok_or_else(|| corrupt("invalid account key"))?;
+    let account: Option<Account> = read(&tx.rows, Table::Cell, key)?;
+    let account = account.ok_or_else(|| corrupt("an alarm refers to a missing account"))?;
+    // Reading the account expires its grants, and writing it closes its periods.
     LoadedAccount::read(tx, namespace, &account.type_, identifier)?.write(tx)
 }
 
 /// Returns true if a charge or a refund may have the time `at_ms`.
 pub(super) fn can_backdate(at_ms: u64, now_ms: u64) -> bool {
-    (now_ms.saturating_sub(LATE_USAGE_MS_MAX)..=now_ms.saturating_add(EARLY_USAGE_MS_MAX))
-        .contains(&at_ms)
+    let earliest_ms = now_ms.saturating_sub(LATE_USAGE_MS_MAX);
+    let latest_ms = now_ms.saturating_add(EARLY_USAGE_MS_MAX);
+    (earliest_ms..=latest_ms).contains(&at_ms)
 }
 
 /// Bills usage that happened at `at_ms` (rule 18). The decision reports the current periods.
@@ -387,34 +475,34 @@ pub(crate) fn charge_late(
     check: &Check,
     at_ms: u64,
     author: Option<&str>,
-) -> io::Result<Outcome> {
+) -> ApplyResult<Outcome> {
     let now_ms = tx.now_ms();
     if !can_backdate(at_ms, now_ms) {
-        return Ok(Outcome::Rejected(Rejection::TimeOutOfRange));
+        return Err(Rejection::TimeOutOfRange.into());
     }
-    let mut rule = match Rule::for_check(&tx.rows, check, now_ms)? {
-        Ok(rule) => rule,
-        Err(rejection) => return Ok(Outcome::Rejected(rejection)),
-    };
+
+    // Past usage does not count against the current windows of unmetered limits.
+    let mut rule = Rule::for_check(&tx.rows, check, now_ms)?;
     rule.retain_limits(&|limit| limit.metered);
-    let report = |account: &Account| {
-        let (mut counters, nothing) = (Counters::default(), Cost::new(0));
-        let decided = rule.decide(&mut counters, account, &nothing, CountMode::Charged, now_ms);
-        decided.map_or_else(Outcome::Rejected, |decided| Outcome::Checked(decided.decision))
+    // A charge of 0 reports what remains, and is always allowed.
+    let report = |account: &Account| -> ApplyResult<Outcome> {
+        let mut counters = Counters::default();
+        let decided =
+            rule.decide(&mut counters, account, &Cost::new(0), CountMode::Charged, now_ms)?;
+        Ok(Outcome::Checked(decided.decision))
     };
+
     let Some(mut billed) = LoadedAccount::for_check(tx, check, &rule)? else {
-        return Ok(report(&NO_ACCOUNT));
+        return report(&NO_ACCOUNT);
     };
-    if let Some(rejection) = billed.check_quota(tx)? {
-        return Ok(Outcome::Rejected(rejection));
-    }
+    billed.check_quota(tx)?;
     for limit in rule.metered_limits() {
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
         // A window that was only opened for the decision must not cut off the one that this charge opens.
         loaded.meter.periods.retain(|period| !period.is_unused());
         loaded.bill(check.cost.for_limit(limit), at_ms.min(now_ms), author)?;
     }
-    let outcome = report(&billed.account);
+    let outcome = report(&billed.account)?;
     billed.write(tx)?;
     Ok(outcome)
 }
@@ -427,15 +515,23 @@ pub(super) fn settle(
     cost: Option<&Cost>,
     author: Option<&str>,
 ) -> io::Result<()> {
-    let is_metered = !part.claims.metered.is_empty();
-    let Some(type_) = part.policy.as_ref().filter(|_| is_metered) else { return Ok(()) };
+    let Some(type_) = &part.policy else { return Ok(()) };
+    if part.claims.metered.is_empty() {
+        return Ok(());
+    }
+    // If the policy was deleted, the meters keep their last limits.
     let rule = part.load_rule(tx)?.unwrap_or_default();
-    let at_ms = part.created_ms.clamp(tx.now_ms().saturating_sub(LATE_USAGE_MS_MAX), tx.now_ms());
+    // The clock may have been set since the reservation was made.
+    let earliest_ms = tx.now_ms().saturating_sub(LATE_USAGE_MS_MAX);
+    let at_ms = part.created_ms.clamp(earliest_ms, tx.now_ms());
+
     let mut billed = LoadedAccount::read(tx, part.object.namespace, type_, &part.identifier)?;
     for MeteredClaim { limit, reserved, held } in &mut part.claims.metered {
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
-        loaded.meter.holds -= u128::from(mem::take(held));
-        loaded.bill(limiter::actual_cost(limit, *reserved, cost), at_ms, author)?;
+        loaded.meter.holds -= u128::from(*held);
+        *held = 0;
+        let actual_cost = limiter::actual_cost(limit, *reserved, cost);
+        loaded.bill(actual_cost, at_ms, author)?;
     }
     billed.write(tx)
 }
@@ -446,18 +542,19 @@ pub(crate) fn detect_restore(
     incarnation: Option<u128>,
     to_ms: u64,
 ) -> io::Result<()> {
-    if SettingsRecord::load(&tx.rows)?
-        .incarnation
-        .zip(incarnation)
-        .is_some_and(|(old, new)| old != new)
-    {
-        let mut record = BillingRecord::load(&tx.rows)?;
-        record.lost_ms.push((tx.now_ms(), to_ms));
-        if record.lost_ms.len() > RESTORES_MAX {
-            let (from_ms, _) = record.lost_ms.remove(0);
-            record.lost_ms[0].0 = from_ms;
-        }
-        tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
+    let previous = SettingsRecord::load(&tx.rows)?.incarnation;
+    let is_restored = previous.zip(incarnation).is_some_and(|(old, new)| old != new);
+    if !is_restored {
+        return Ok(());
     }
+
+    let mut record = BillingRecord::load(&tx.rows)?;
+    record.lost_ms.push((tx.now_ms(), to_ms));
+    if record.lost_ms.len() > RESTORES_MAX {
+        // Merging the two oldest ranges bounds the record, and can only mark more statements as incomplete.
+        let (from_ms, _) = record.lost_ms.remove(0);
+        record.lost_ms[0].0 = from_ms;
+    }
+    tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
     Ok(())
 }

@@ -68,27 +68,31 @@ impl Concurrency {
 pub(super) fn acquire(
     state: Option<Concurrency>,
     limit: &Limit,
-    Request { cost, count, now_ms, .. }: Request,
+    Request { cost, mode, now_ms, .. }: Request,
 ) -> (LimitDecision, Option<Concurrency>) {
     let new =
-        Concurrency { first: count.reservation_number().unwrap_or(0), ..Concurrency::default() };
+        Concurrency { first: mode.reservation_number().unwrap_or(0), ..Concurrency::default() };
     let mut state = state.unwrap_or(new);
+    let fits = state.count_at(now_ms).saturating_add(cost.max(1)) <= limit.requests;
     // A charge counts nothing here, because its request has already finished.
-    let allowed = count == CountMode::Charged
-        || state.count_at(now_ms).saturating_add(cost.max(1)) <= limit.requests;
+    let allowed = mode == CountMode::Charged || fits;
     let retry_ms = if allowed { now_ms } else { now_ms.saturating_add(RESERVED_RETRY_MS) };
-    let until_ms = match count {
-        CountMode::Reserved(mark) if allowed && cost > 0 => Some(mark.until_ms),
-        _ => None,
-    };
-    if let Some(until_ms) = until_ms {
+
+    let mut is_counted = false;
+    if let CountMode::Reserved(reservation) = mode
+        && allowed
+        && cost > 0
+    {
+        // Expired reservations are dropped here, so that the state stays small.
         state.until_ms.retain(|until_ms, _| now_ms < *until_ms);
-        let requests = state.until_ms.entry(until_ms).or_default();
+        let requests = state.until_ms.entry(reservation.until_ms).or_default();
         *requests = requests.saturating_add(cost);
+        is_counted = true;
     }
+
     let remaining = limit.requests.saturating_sub(state.count_at(now_ms));
     let reset_ms = state.ends_ms().max(now_ms);
     let limit_decision =
         LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
-    (limit_decision, until_ms.map(|_| state))
+    (limit_decision, is_counted.then_some(state))
 }

@@ -121,7 +121,8 @@ pub(super) fn acquire(
     limit: &Limit,
     request: Request,
 ) -> (LimitDecision, Option<Counter>) {
-    macro_rules! take {
+    // Unwraps the algorithm's state, applies the request to it, and wraps the new state.
+    macro_rules! acquire_with {
         ($algorithm:ident, $module:ident) => {{
             let state = match counter {
                 Some(Counter::$algorithm(state)) => Some(state.clone()),
@@ -132,9 +133,9 @@ pub(super) fn acquire(
         }};
     }
     match limit.algorithm {
-        Algorithm::FixedWindow => take!(FixedWindow, fixed_window),
-        Algorithm::SlidingWindow => take!(SlidingWindow, sliding_window),
-        Algorithm::TokenBucket => take!(TokenBucket, token_bucket),
-        Algorithm::Concurrency => take!(Concurrency, concurrency),
+        Algorithm::FixedWindow => acquire_with!(FixedWindow, fixed_window),
+        Algorithm::SlidingWindow => acquire_with!(SlidingWindow, sliding_window),
+        Algorithm::TokenBucket => acquire_with!(TokenBucket, token_bucket),
+        Algorithm::Concurrency => acquire_with!(Concurrency, concurrency),
     }
 }

@@ -37,15 +37,18 @@ pub struct LimitCounter {
 impl Counters {
     /// Returns the counter of a limit, unless it has expired at `now_ms`. See [`LimitCounter::is_guide`].
     pub fn get(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<&LimitCounter> {
-        self.find_index(limit, is_guide, now_ms).map(|at| &self.0[at])
+        self.find_index(limit, is_guide, now_ms).map(|index| &self.0[index])
     }
 
     fn find_index(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<usize> {
         let find = |predicate: &dyn Fn(&LimitCounter) -> bool| {
-            self.0.iter().position(|one| predicate(one) && now_ms < one.counter.ends_ms())
+            self.0.iter().position(|stored| predicate(stored) && now_ms < stored.counter.ends_ms())
         };
-        find(&|one| one.limit.shares_counter(limit))
-            .or_else(|| find(&|one| is_guide && one.is_guide))
+        match find(&|stored| stored.limit.shares_counter(limit)) {
+            // A request in the guide's form takes over the window of the previous such request.
+            None if is_guide => find(&|stored| stored.is_guide),
+            index => index,
+        }
     }
 
     /// Evaluates a request against one limit of `rule`. Returns the decision, and the new counter if it changes.
@@ -53,19 +56,27 @@ impl Counters {
         &self,
         rule: &Rule,
         limit: &Limit,
-        (cost, count): (u64, CountMode),
+        cost: u64,
+        mode: CountMode,
         now_ms: u64,
     ) -> (LimitDecision, Option<Counter>) {
-        let counter = self.get(limit, rule.is_guide(count), now_ms).map(|tally| &tally.counter);
-        let request = Request { cost, count, now_ms, rule: Some(rule) };
+        let counter = self.get(limit, rule.is_guide(mode), now_ms).map(|stored| &stored.counter);
+        let request = Request { cost, mode, now_ms, rule: Some(rule) };
         let (mut decision, changed) = counter::acquire(counter, limit, request);
-        if !decision.allowed && cost.max(1) > limit.capacity() {
+        if decision.allowed {
+            return (decision, changed);
+        }
+
+        if cost.max(1) > limit.capacity() {
             decision.retry_ms = LimitDecision::NEVER_MS;
-        } else if let Some(mut released) = counter.filter(|_| !decision.allowed).cloned() {
-            released.release_reservations(count.reservation_number());
-            let released_ms = counter::acquire(Some(&released), limit, request).0.retry_ms;
+        } else if let Some(counter) = counter {
+            // Open reservations can be released at any moment, so the client should not wait for their counts to expire.
+            let mut released = counter.clone();
+            released.release_reservations(mode.reservation_number());
+            let (after_release, _) = counter::acquire(Some(&released), limit, request);
             let soonest_ms = now_ms.saturating_add(RESERVED_RETRY_MS);
-            decision.retry_ms = decision.retry_ms.min(released_ms.max(soonest_ms));
+            let released_retry_ms = after_release.retry_ms.max(soonest_ms);
+            decision.retry_ms = decision.retry_ms.min(released_retry_ms);
         }
         (decision, changed)
     }
@@ -79,13 +90,13 @@ impl Counters {
         now_ms: u64,
     ) -> Result<(), Rejection> {
         self.remove_expired(now_ms);
-        let at = self.find_index(limit, is_guide, now_ms);
+        let index = self.find_index(limit, is_guide, now_ms);
         // Once a policy or a reservation has counted here, the count keeps its window.
-        let is_guide = is_guide && at.is_none_or(|at| self.0[at].is_guide);
-        let tally = LimitCounter { limit: limit.clone(), is_guide, counter };
-        match at {
-            Some(at) => self.0[at] = tally,
-            None if self.0.len() < COUNTS_MAX => self.0.push(tally),
+        let is_guide = is_guide && index.is_none_or(|index| self.0[index].is_guide);
+        let stored = LimitCounter { limit: limit.clone(), is_guide, counter };
+        match index {
+            Some(index) => self.0[index] = stored,
+            None if self.0.len() < COUNTS_MAX => self.0.push(stored),
             None => return Err(Rejection::LimitsFull),
         }
         Ok(())
@@ -98,8 +109,8 @@ impl Counters {
         claim: &LimitClaim,
         now_ms: u64,
     ) -> Option<&mut Counter> {
-        let at = self.find_index(&claim.limit, false, now_ms)?;
-        Some(&mut self.0[at].counter)
+        let index = self.find_index(&claim.limit, false, now_ms)?;
+        Some(&mut self.0[index].counter)
     }
 
     /// Adds `cost` to the counter in which a reservation (`claim`) was counted, even beyond its limit. The limit may
@@ -112,16 +123,18 @@ impl Counters {
         cost: u64,
         now_ms: u64,
     ) -> Result<(), Rejection> {
-        let current =
-            rule.and_then(|rule| rule.limits.iter().find(|one| one.shares_counter(&claim.limit)));
-        let request = Request { cost, count: CountMode::Charged, now_ms, rule };
-        let Some(at) = self.find_index(&claim.limit, false, now_ms) else {
+        let current = rule.and_then(|rule| rule.find_by_counter(&claim.limit));
+        let request = Request { cost, mode: CountMode::Charged, now_ms, rule };
+        let Some(index) = self.find_index(&claim.limit, false, now_ms) else {
+            // The reservation's counter has expired, so the cost starts a new one.
             let limit = current.unwrap_or(&claim.limit);
-            let (_, new) = counter::acquire(None, limit, request);
-            return new.map_or(Ok(()), |new| self.set(limit, false, new, now_ms));
+            if let (_, Some(counter)) = counter::acquire(None, limit, request) {
+                self.set(limit, false, counter, now_ms)?;
+            }
+            return Ok(());
         };
-        self.0[at].is_guide = false;
-        match &mut self.0[at] {
+        self.0[index].is_guide = false;
+        match &mut self.0[index] {
             LimitCounter { counter: Counter::FixedWindow(window), .. } => window.add(cost, None),
             LimitCounter { limit, counter, .. } => {
                 *limit = current.unwrap_or(limit).clone();
@@ -141,17 +154,20 @@ impl Counters {
         filter: impl Fn(&LimitCounter) -> bool,
         now_ms: u64,
     ) -> u64 {
-        let matching = self.0.iter_mut().filter(|one| filter(one));
-        let refunds = matching.map(|one| one.counter.refund(amount.for_limit(&one.limit), now_ms));
-        refunds.max().unwrap_or(0)
+        let mut largest = 0;
+        for stored in self.0.iter_mut().filter(|stored| filter(stored)) {
+            let refunded = stored.counter.refund(amount.for_limit(&stored.limit), now_ms);
+            largest = largest.max(refunded);
+        }
+        largest
     }
 
     pub(super) fn remove_expired(&mut self, now_ms: u64) {
-        self.0.retain(|one| now_ms < one.counter.ends_ms());
+        self.0.retain(|stored| now_ms < stored.counter.ends_ms());
     }
 
     /// Returns when the last counter expires, in ms since the Unix epoch, or `None` if there are no counters.
     pub fn ends_ms(&self) -> Option<u64> {
-        self.0.iter().map(|one| one.counter.ends_ms()).max()
+        self.0.iter().map(|stored| stored.counter.ends_ms()).max()
     }
 }

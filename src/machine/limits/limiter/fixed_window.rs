@@ -37,11 +37,13 @@ impl Window {
 
     /// Whether the window is open at `now_ms` for a request with this limit.
     pub fn is_open(&self, limit: &Limit, now_ms: u64) -> bool {
-        now_ms < self.ends_ms
-            && match calendar::period_range_ms(limit, now_ms) {
-                Some((start_ms, _)) => start_ms <= self.start_ms,
-                None => now_ms < self.start_ms.saturating_add(limit.window_ms),
-            }
+        if self.ends_ms <= now_ms {
+            return false;
+        }
+        match calendar::period_range_ms(limit, now_ms) {
+            Some((start_ms, _)) => start_ms <= self.start_ms,
+            None => now_ms < self.start_ms.saturating_add(limit.window_ms),
+        }
     }
 
     /// Counts `cost` requests: for the reservation with the given number, or permanently if that is `None`.
@@ -74,7 +76,7 @@ impl Window {
 pub(super) fn acquire(
     window: Option<Window>,
     limit: &Limit,
-    Request { cost, count, now_ms, .. }: Request,
+    Request { cost, mode, now_ms, .. }: Request,
 ) -> (LimitDecision, Option<Window>) {
     let open = window.filter(|window| window.is_open(limit, now_ms));
     let new = Window::new(limit, now_ms);
@@ -86,11 +88,13 @@ pub(super) fn acquire(
     let is_longer = open.as_ref().is_some_and(|open| open.ends_ms < reset_ms);
     let mut window = open.unwrap_or(new);
     window.ends_ms = window.ends_ms.max(reset_ms);
+
+    // A peek, whose cost is 0, is allowed if one more request would fit.
     let fits = window.count.saturating_add(cost.max(1)) <= limit.requests;
-    let allowed = count == CountMode::Charged || fits;
+    let allowed = mode == CountMode::Charged || fits;
     let is_counted = allowed && cost > 0;
     if is_counted {
-        window.add(cost, count.reservation_number());
+        window.add(cost, mode.reservation_number());
     }
     let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };

@@ -2,8 +2,8 @@
 //!
 //! A cell contains the counters of one identifier. `rule.rs` determines which limits apply to a check, and
 //! `counters.rs` which counter belongs to a limit. Each algorithm has its own file, and computes a counter's new state.
-//! This file stores the cells, and removes them when they expire. Metered limits are counted in
-//! [`billing`] instead.
+//! `check.rs` combines these steps to apply a check. This file stores the cells, and removes them when they expire.
+//! Metered limits are counted in [`billing`] instead.
 //!
 //! Invariants:
 //! - A cell exists exactly while one alarm row names it, at [`Cell::alarm_ms`].
@@ -11,6 +11,7 @@
 //!   depends on when ticks run.
 //! - An object has a row exactly while it has cells. The row contains their size in bytes.
 
+mod check;
 mod concurrency;
 mod counter;
 mod counters;
@@ -35,12 +36,14 @@ use super::reservation::ReservedCounts;
 use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::quota::KEY_BYTES;
-use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
+use crate::command::{CheckLimits, Refund, RefundScope, Reset};
+use crate::error::ApplyResult;
 use crate::keys::{self, Alarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
-use crate::outcome::{Decision, Outcome, Rejection, TickStats};
+use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
 
+pub(crate) use check::{Checked, charge_denied, check, peek, peek_after_denial};
 pub use concurrency::Concurrency;
 pub use counter::Counter;
 pub use counters::{Counters, LimitCounter};
@@ -88,7 +91,7 @@ pub struct ReservationRef {
 #[derive(Clone, Copy, Debug)]
 struct Request<'a> {
     cost: u64,
-    count: CountMode,
+    mode: CountMode,
     now_ms: u64,
     /// The rule that the limit belongs to, if known.
     rule: Option<&'a Rule<'a>>,
@@ -106,10 +109,12 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Returns true if the reservation includes the limit with this name.
     pub(super) fn has_limit(&self, name: &str) -> bool {
-        let unmetered = self.unmetered.iter().map(|claim| &claim.limit);
-        let limits = unmetered.chain(self.metered.iter().map(|claim| &claim.limit));
-        limits.flat_map(|limit| &limit.name).chain(&self.uncounted).any(|known| known == name)
+        let has_name = |limit: &Limit| limit.name.as_deref() == Some(name);
+        self.unmetered.iter().any(|claim| has_name(&claim.limit))
+            || self.metered.iter().any(|claim| has_name(&claim.limit))
+            || self.uncounted.iter().any(|uncounted| uncounted == name)
     }
 }
 
@@ -145,7 +150,9 @@ impl Cell {
     /// rows.
     pub fn correct_times(&mut self, clock: &Clock) {
         let Some(correction) = clock.correction_since(self.offset_ms) else { return };
-        self.counters.0.iter_mut().for_each(|tally| tally.counter.correct_times(correction));
+        for stored in &mut self.counters.0 {
+            stored.counter.correct_times(correction);
+        }
         self.offset_ms = clock.offset_ms;
     }
 
@@ -156,138 +163,17 @@ impl Cell {
 
     /// Returns the cell's size in bytes, as counted by its object's quota: see [`crate::cluster::quota`].
     pub fn quota_bytes(&self, identifier: &str) -> u64 {
-        let names = self.counters.0.iter().map(|tally| tally.limit.name.as_ref().map(String::len));
-        let (unnamed, named) = names.fold((0, 0), |(unnamed, named), name| match name {
-            Some(bytes) => (unnamed, named + KEY_BYTES + bytes as u64),
-            None => (unnamed + KEY_BYTES, named),
-        });
+        let mut named_bytes = 0;
+        let mut unnamed_bytes = 0;
+        for stored in &self.counters.0 {
+            match &stored.limit.name {
+                Some(name) => named_bytes += KEY_BYTES + name.len() as u64,
+                None => unnamed_bytes += KEY_BYTES,
+            }
+        }
         // The Durable Objects guide stores one count under the identifier itself.
-        unnamed.max(KEY_BYTES) + identifier.len() as u64 + named
+        unnamed_bytes.max(KEY_BYTES) + identifier.len() as u64 + named_bytes
     }
-}
-
-/// The decision on a request and, for a reservation, what it has counted in each limit; or the reason why the request
-/// was rejected.
-type CheckResult = Result<(Decision, Claims), Rejection>;
-
-/// Decides a request, and counts it if all its limits allow it. A charge is always counted.
-///
-/// A check with cost 0 (a peek) changes nothing. The client may charge the actual cost later, so a peek is rejected if
-/// the storage quota leaves no space to count one request.
-pub(crate) fn check(
-    tx: &mut Transaction,
-    check: &Check,
-    count: CountMode,
-) -> io::Result<CheckResult> {
-    let is_peek = matches!(count, CountMode::Checked | CountMode::Hit) && check.cost.is_zero();
-    decide(tx, check, count, if is_peek { Access::Probe } else { Access::Count })
-}
-
-/// Returns the decision that the next request would get, ignoring storage quotas. Changes nothing.
-pub(crate) fn peek(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Rejection>> {
-    Ok(decide(tx, check, CountMode::Checked, Access::Read)?.map(|(decision, _)| decision))
-}
-
-/// Returns the decision that the next request would get, and applies the side effect of a denied `check`: a single
-/// unnamed fixed window, as in the Durable Objects guide, may be extended.
-pub(crate) fn peek_after_denial(
-    tx: &mut Transaction,
-    check: &Check,
-    count: CountMode,
-) -> io::Result<Result<Decision, Rejection>> {
-    Ok(decide(tx, check, count, Access::Write)?.map(|(decision, _)| decision))
-}
-
-/// Charges the unmetered limits for a gateway's request that was denied. Nothing is billed.
-pub(crate) fn charge_denied(tx: &mut Transaction, check: &Check) -> io::Result<CheckResult> {
-    decide(tx, check, CountMode::Charged, Access::CountDenied)
-}
-
-/// What a decision may change.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
-    /// Ignores the cost, and changes nothing.
-    Read,
-    /// Like `Read`, but rejects the check if a request could not be stored.
-    Probe,
-    /// Ignores the cost, but stores a window that was extended.
-    Write,
-    /// Counts and bills the request if it is allowed.
-    Count,
-    /// Counts the request, but does not bill it.
-    CountDenied,
-}
-
-fn decide(
-    tx: &mut Transaction,
-    check: &Check,
-    count: CountMode,
-    access: Access,
-) -> io::Result<CheckResult> {
-    let (now_ms, nothing) = (tx.now_ms(), Cost::new(0));
-    let rule = match Rule::for_check(&tx.rows, check, now_ms)? {
-        Ok(rule) => rule,
-        Err(rejection) => return Ok(Err(rejection)),
-    };
-    let cost = if matches!(access, Access::Read | Access::Write) { &nothing } else { &check.cost };
-    let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
-    let billed = LoadedAccount::for_check(tx, check, &rule)?;
-    let account = billed.as_ref().map_or(&billing::NO_ACCOUNT, |billed| &billed.account);
-    let RuleDecision { decision, is_changed } =
-        match rule.decide(&mut loaded.cell.counters, account, cost, count, now_ms) {
-            Ok(decided) => decided,
-            Err(rejection) => return Ok(Err(rejection)),
-        };
-
-    let is_admitted =
-        decision.limit_decision.allowed && !matches!(access, Access::Read | Access::Write);
-    if let Some(billed) = billed.as_ref().filter(|_| is_admitted)
-        && let Some(rejection) = billed.check_quota(tx)?
-    {
-        return Ok(Err(rejection));
-    }
-    let rejection = match access {
-        Access::Probe => match loaded.predict_growth_bytes(&rule, account, now_ms) {
-            Ok(Some(bytes)) => check_quota(tx, &check.object, bytes)?.err(),
-            other => other.err(),
-        },
-        _ if is_changed && access != Access::Read => loaded.write(tx)?,
-        _ => None,
-    };
-    let mut claims = Claims::default();
-    if rejection.is_some() || !is_admitted || access == Access::Probe {
-        // If a lower allowance leaves nothing, all requests are denied, so a denial must log the alert.
-        let is_denied = matches!(access, Access::Count | Access::Write) && !is_admitted;
-        if let Some(billed) = billed.filter(|billed| is_denied && !billed.actions.is_empty()) {
-            billed.write(tx)?;
-        }
-        return Ok(rejection.map_or(Ok((decision, claims)), Err));
-    }
-
-    if let CountMode::Reserved(mark) = count {
-        for (index, limit) in rule.limits.iter().cloned().enumerate() {
-            if decision.limits.get(index).is_some_and(|(_, one)| !one.allowed) {
-                claims.uncounted.extend(limit.name);
-            } else if !limit.metered {
-                let reserved = cost.for_limit(&limit);
-                let mark = (reserved > 0).then_some(mark);
-                claims.unmetered.push(LimitClaim { limit, reserved, requests: reserved, mark });
-            }
-        }
-    }
-    if let Some(mut billed) = billed {
-        let unchecked = rule.unchecked.iter().filter(|_| matches!(count, CountMode::Reserved(_)));
-        for limit in rule.metered_limits().chain(unchecked) {
-            let (mut meter, cost) = (billed.meter(&tx.rows, &rule, limit), cost.for_limit(limit));
-            match count {
-                CountMode::Reserved(_) => claims.metered.push(meter.reserve(cost)?),
-                _ if access == Access::CountDenied => meter.record_denial(cost)?,
-                _ => meter.bill(cost, now_ms, None)?,
-            }
-        }
-        billed.write(tx)?;
-    }
-    Ok(Ok((decision, claims)))
 }
 
 /// Returns the actual cost for one limit of a reservation, given the cost in the commit.
@@ -301,39 +187,46 @@ pub(super) fn actual_cost(limit: &Limit, reserved: u64, cost: Option<&Cost>) -> 
 }
 
 /// Settles what a reservation has counted in the unmetered limits of one identifier. If more than `cost` was reserved, the
-/// surplus is refunded, unless it has already left the counter. If less was reserved, the difference is charged. Returns
-/// the rejection if that fails.
+/// surplus is refunded, unless it has already left the counter. If less was reserved, the difference is charged, which a
+/// quota may reject.
 pub(crate) fn settle_reserved(
     tx: &mut Transaction,
     part: &mut ReservedCounts,
     cost: Option<&Cost>,
-) -> io::Result<Option<Rejection>> {
+) -> ApplyResult<()> {
     let now_ms = tx.now_ms();
-    let cost = |claim: &LimitClaim| actual_cost(&claim.limit, claim.reserved, cost);
-    let has_more = part.claims.unmetered.iter().any(|claim| cost(claim) > claim.requests);
-    let rule = if has_more { part.load_rule(tx)? } else { None };
+    let cost_of = |claim: &LimitClaim| actual_cost(&claim.limit, claim.reserved, cost);
+
+    // Only a charge needs the current rule, so most settlements do not read it.
+    let has_shortfall = part.claims.unmetered.iter().any(|claim| cost_of(claim) > claim.requests);
+    let rule = if has_shortfall { part.load_rule(tx)? } else { None };
+
     let mut loaded = LoadedCell::read(tx, &part.object, &part.identifier)?;
     let counters = &mut loaded.cell.counters;
-    // Otherwise the outcome would depend on when ticks run.
+    // Expired counters are removed first, so that the outcome does not depend on when ticks run.
     counters.remove_expired(now_ms);
     let before = counters.clone();
+
     for claim in &mut part.claims.unmetered {
-        let cost = cost(claim);
-        if let (Some(mark), Some(counter)) = (claim.mark, counters.find_for_claim(claim, now_ms)) {
-            let surplus = claim.requests.saturating_sub(cost);
-            claim.requests -= counter.settle(mark, claim.requests, surplus, now_ms);
-        }
-        claim.mark = None;
-        if cost > claim.requests
-            && let Err(rejection) =
-                counters.charge(claim, rule.as_ref(), cost - claim.requests, now_ms)
+        let cost = cost_of(claim);
+        // The mark is removed, so that a commit after an expiry does not refund the surplus again.
+        if let Some(mark) = claim.mark.take()
+            && let Some(counter) = counters.find_for_claim(claim, now_ms)
         {
-            return Ok(Some(rejection));
+            let surplus = claim.requests.saturating_sub(cost);
+            let refunded = counter.settle(mark, claim.requests, surplus, now_ms);
+            claim.requests -= refunded;
+        }
+        let shortfall = cost.saturating_sub(claim.requests);
+        if shortfall > 0 {
+            counters.charge(claim, rule.as_ref(), shortfall, now_ms)?;
         }
     }
+
     if *counters == before {
-        return Ok(None);
+        return Ok(());
     }
+    // The refund may have emptied a counter.
     counters.remove_expired(now_ms);
     loaded.write(tx)
 }
@@ -345,9 +238,9 @@ pub(crate) fn extend_reserved(
     identifier: &str,
     claims: &mut [LimitClaim],
     until_ms: u64,
-) -> io::Result<Option<Rejection>> {
+) -> ApplyResult<()> {
     if !claims.iter().any(|claim| claim.limit.algorithm == Algorithm::Concurrency) {
-        return Ok(None);
+        return Ok(());
     }
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     for claim in claims {
@@ -367,59 +260,72 @@ struct LoadedCell<'a> {
     object: &'a ObjectRef,
     identifier: &'a str,
     key: Vec<u8>,
-    /// If the cell is stored: the time for which its expiry is scheduled, and its size in bytes.
-    stored: Option<(u64, u64)>,
+    /// The cell's row as it was read, or `None` if the cell is new.
+    stored: Option<StoredCell>,
     cell: Cell,
+}
+
+/// The properties of a cell's row that other rows depend on.
+#[derive(Clone, Copy)]
+struct StoredCell {
+    /// The time of the cell's alarm, in ms of steady time.
+    alarm_ms: u64,
+    /// The cell's part of its object's size.
+    bytes: u64,
 }
 
 impl<'a> LoadedCell<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
         let cell: Option<Cell> = read(&tx.rows, Table::Cell, &key)?;
-        let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.quota_bytes(identifier)));
+        let stored = cell.as_ref().map(|cell| StoredCell {
+            alarm_ms: cell.alarm_ms,
+            bytes: cell.quota_bytes(identifier),
+        });
         let mut cell = cell.unwrap_or_default();
         cell.correct_times(tx.clock());
         Ok(Self { object, identifier, key, stored, cell })
     }
 
-    /// Returns the number of bytes by which one more request would grow the cell, if any, or the reason why the request
-    /// could not be counted.
+    /// Returns the number of bytes by which one more request would grow the cell.
     fn predict_growth_bytes(
         mut self,
         rule: &Rule,
         account: &Account,
         now_ms: u64,
-    ) -> Result<Option<u64>, Rejection> {
+    ) -> Result<u64, Rejection> {
         let RuleDecision { decision, is_changed } =
             rule.decide(&mut self.cell.counters, account, &Cost::new(1), CountMode::Hit, now_ms)?;
-        let before = self.stored.map_or(0, |(_, bytes)| bytes);
-        let growth = self.cell.quota_bytes(self.identifier).saturating_sub(before);
-        Ok((decision.limit_decision.allowed && is_changed && growth > 0).then_some(growth))
+        if !decision.limit_decision.allowed || !is_changed {
+            return Ok(0);
+        }
+        let old_bytes = self.stored.map_or(0, |stored| stored.bytes);
+        let new_bytes = self.cell.quota_bytes(self.identifier);
+        Ok(new_bytes.saturating_sub(old_bytes))
     }
 
-    /// Stores the cell, or removes it if it has no counters. Returns the rejection if the cell cannot be stored.
-    fn write(self, tx: &mut Transaction) -> io::Result<Option<Rejection>> {
+    /// Stores the cell, or removes it if it has no counters. A quota may reject a cell that is new or has grown.
+    fn write(self, tx: &mut Transaction) -> ApplyResult<()> {
         let Self { object, identifier, key, stored, cell } = self;
-        let bytes_before = stored.map(|(_, bytes)| bytes);
-        if cell.counters == Counters::default() {
-            if let Some((alarm_ms, bytes)) = stored {
+        if cell.counters.0.is_empty() {
+            if let Some(StoredCell { alarm_ms, bytes }) = stored {
                 tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
                 shrink_object(tx, &key, bytes, None)?;
                 tx.rows.delete(Table::Cell, key);
             }
-            return Ok(None);
+            return Ok(());
         }
-        let bytes = cell.quota_bytes(identifier);
-        match bytes_before {
-            Some(before) if bytes <= before => shrink_object(tx, &key, before, Some(bytes))?,
-            _ => {
-                if let Some(rejection) = grow_object(tx, object, bytes_before, bytes)? {
-                    return Ok(Some(rejection));
-                }
+
+        let old_bytes = stored.map(|stored| stored.bytes);
+        let new_bytes = cell.quota_bytes(identifier);
+        match old_bytes {
+            Some(old_bytes) if new_bytes <= old_bytes => {
+                shrink_object(tx, &key, old_bytes, Some(new_bytes))?
             }
+            _ => grow_object(tx, object, old_bytes, new_bytes)?,
         }
-        write_cell(tx, key, cell, stored.map(|(alarm_ms, _)| alarm_ms));
-        Ok(None)
+        write_cell(tx, key, cell, stored.map(|stored| stored.alarm_ms));
+        Ok(())
     }
 }
 
@@ -444,22 +350,29 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Opti
 }
 
 /// Clears the unmetered counts of an identifier, under all limits or under one.
-pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
+pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> ApplyResult<Outcome> {
     let Reset { object, identifier, type_, limit: name } = reset;
     let is_reset = |limit: &Limit| name.is_none() || limit.name == *name;
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     let counters = &mut loaded.cell.counters;
     counters.remove_expired(tx.now_ms());
-    let existed = counters.0.extract_if(.., |one| is_reset(&one.limit)).count() > 0;
-    if let (Some(type_), Some(name), false) = (type_, name, existed)
+    let existed = counters.0.iter().any(|stored| is_reset(&stored.limit));
+    counters.0.retain(|stored| !is_reset(&stored.limit));
+
+    // If no counter has the name, the policy shows whether the name is wrong or the counter has merely expired.
+    if !existed
+        && let Some(type_) = type_
+        && let Some(name) = name
         && let Some(rule) = Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?
     {
         if rule.find_metered(name).is_some() {
-            return Ok(Outcome::Rejected(Rejection::NotResettable));
-        } else if !rule.has_limit(name) {
-            return Ok(Outcome::Rejected(Rejection::UnknownLimit));
+            return Err(Rejection::NotResettable.into());
+        }
+        if !rule.has_limit(name) {
+            return Err(Rejection::UnknownLimit.into());
         }
     }
+
     // The cell only shrinks, so no quota can reject it.
     loaded.write(tx)?;
     Ok(Outcome::Reset { existed })
@@ -469,65 +382,92 @@ pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> 
 ///
 /// Only the policy or the request's own limits can show whether a limit name is misspelt or its counter has merely
 /// expired. Without them, the name is reported as unmatched, and the refund is not rejected.
-pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcome> {
+pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outcome> {
     let now_ms = tx.now_ms();
     let Refund { scope, object, identifier, amount } = refund;
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     let counters = &mut loaded.cell.counters;
-    // Otherwise the outcome would depend on when ticks run.
+    // Expired counters are removed first, so that the outcome does not depend on when ticks run.
     counters.remove_expired(now_ms);
-    let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
+
+    // A backdated refund changes only bills, so it matches no counter.
     let is_backdated = matches!(scope, RefundScope::Billed { at_ms: Some(_), .. });
-    let mut unmatched: Vec<_> =
-        amount.by_name.keys().filter(|name| is_backdated || !has_count(name)).cloned().collect();
-    let stored = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms);
-    let rule = match scope {
-        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::from_config(limits)),
-        RefundScope::Charged(CheckLimits::Policy(type_)) | RefundScope::Billed { type_, .. } => {
-            stored(type_)?
-        }
-        RefundScope::All(Some(type_)) if !unmatched.is_empty() => stored(type_)?,
-        RefundScope::All(_) => None,
-    };
-    if rule.as_ref().is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
-        return Ok(Outcome::Rejected(Rejection::UnknownLimit));
-    }
-    if let RefundScope::Billed { at_ms: Some(at_ms), .. } = scope {
-        if rule.is_none() {
-            return Ok(Outcome::Rejected(Rejection::NoPolicy));
-        } else if !billing::can_backdate(*at_ms, now_ms) {
-            return Ok(Outcome::Rejected(Rejection::TimeOutOfRange));
+    let mut unmatched = Vec::new();
+    for name in amount.by_name.keys() {
+        let has_counter = counters.0.iter().any(|stored| stored.limit.name.as_ref() == Some(name));
+        if is_backdated || !has_counter {
+            unmatched.push(name.clone());
         }
     }
+    let rule = validate_refund(tx, refund, &unmatched)?;
+
+    // Refund the unmetered limits.
     let before = counters.clone();
-    let in_scope = |tally: &LimitCounter| match scope {
+    let is_in_scope = |stored: &LimitCounter| match scope {
         RefundScope::All(_) | RefundScope::Billed { .. } => !is_backdated,
-        RefundScope::Charged(_) => rule
-            .as_ref()
-            .is_some_and(|rule| rule.limits.iter().any(|one| one.shares_counter(&tally.limit))),
+        RefundScope::Charged(_) => {
+            rule.as_ref().is_some_and(|rule| rule.find_by_counter(&stored.limit).is_some())
+        }
     };
-    let mut requests = counters.refund(amount, in_scope, now_ms);
+    let mut requests = counters.refund(amount, is_in_scope, now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_expired(now_ms);
-        if let Some(rejection) = loaded.write(tx)? {
-            return Ok(Outcome::Rejected(rejection));
-        }
+        loaded.write(tx)?;
     }
+
+    // Refund the metered limits.
     let mut metered = BTreeMap::new();
-    if let (RefundScope::Billed { type_, at_ms, author }, Some(rule)) = (scope, &rule) {
-        let at_ms = at_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms));
+    if let RefundScope::Billed { type_, at_ms, author } = scope
+        && let Some(rule) = &rule
+    {
+        let at_ms = at_ms.unwrap_or(now_ms).min(now_ms);
         let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
         for limit in rule.metered_limits().filter(|limit| amount.applies_to(limit)) {
             let mut meter = billed.meter(&tx.rows, rule, limit);
             let returned = meter.refund(amount.for_limit(limit), at_ms, author.as_deref())?;
             requests = requests.max(returned.total());
-            unmatched.retain(|name| returned.total() == 0 || *name != limit.key());
+            if returned.total() > 0 {
+                unmatched.retain(|name| *name != limit.key());
+            }
             metered.insert(limit.key().into_owned(), returned);
         }
         billed.write(tx)?;
     }
     Ok(Outcome::Refunded { requests, unmatched, metered })
+}
+
+/// Validates the time of a refund, and the limit names in `unmatched`, which have no counter. Returns the refund's rule, if
+/// it has one and needs it.
+fn validate_refund<'a>(
+    tx: &Transaction,
+    refund: &'a Refund,
+    unmatched: &[String],
+) -> ApplyResult<Option<Rule<'a>>> {
+    let Refund { scope, object, identifier, .. } = refund;
+    let load_rule = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
+    let rule = match scope {
+        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::from_config(limits)),
+        RefundScope::Charged(CheckLimits::Policy(type_)) | RefundScope::Billed { type_, .. } => {
+            load_rule(type_)?
+        }
+        RefundScope::All(Some(type_)) if !unmatched.is_empty() => load_rule(type_)?,
+        RefundScope::All(_) => None,
+    };
+    if let Some(rule) = &rule
+        && unmatched.iter().any(|name| !rule.has_limit(name))
+    {
+        return Err(Rejection::UnknownLimit.into());
+    }
+    if let RefundScope::Billed { at_ms: Some(at_ms), .. } = scope {
+        if rule.is_none() {
+            return Err(Rejection::NoPolicy.into());
+        }
+        if !billing::can_backdate(*at_ms, tx.now_ms()) {
+            return Err(Rejection::TimeOutOfRange.into());
+        }
+    }
+    Ok(rule)
 }
 
 /// Removes expired counters from at most `max` cells that are due, and records the result in `stats`.
@@ -568,7 +508,8 @@ pub(crate) fn expire_cells(
         }
     }
     let more = due.len() == max;
-    if let Some((last, _)) = due.last().filter(|_| more) {
+    // If the scan was cut short, the next tick continues where it stopped.
+    if more && let Some((last, _)) = due.last() {
         let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| corrupt("invalid alarm key"))?;
         tx.registers.windows_from_ms = last_ms;
     }
@@ -576,34 +517,32 @@ pub(crate) fn expire_cells(
     Ok(())
 }
 
-/// Checks that a limiter may grow by `bytes`. Returns its record (`None` if it is new), or the rejection.
+/// Rejects the growth of a limiter by `bytes` if that exceeds a quota. Returns the limiter's record, or `None` if it is new.
 fn check_quota(
     tx: &mut Transaction,
     object: &ObjectRef,
     bytes: u64,
-) -> io::Result<Result<Option<ObjectRecord>, Rejection>> {
-    let known: Option<ObjectRecord> = read(&tx.rows, Table::Object, &keys::object(object))?;
-    let before = match known.as_ref().map(|record| &record.state) {
+) -> ApplyResult<Option<ObjectRecord>> {
+    let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &keys::object(object))?;
+    let old_bytes = match record.as_ref().map(|record| &record.state) {
         Some(ObjectState::Limiter(limiter)) => Some(limiter.bytes),
-        Some(_) => return Ok(Err(Rejection::OtherClass)),
+        Some(_) => return Err(Rejection::OtherClass.into()),
         None => None,
     };
-    let after = before.unwrap_or(0).saturating_add(bytes);
-    Ok(tx.usage.check_growth(&tx.settings.quotas, object, before, after).map_or(Ok(known), Err))
+    let new_bytes = old_bytes.unwrap_or(0).saturating_add(bytes);
+    tx.usage.check_growth(&tx.settings.quotas, object, old_bytes, new_bytes)?;
+    Ok(record)
 }
 
-/// Updates the object's row for a cell that is new or has grown. Returns the rejection if the object may not grow.
+/// Updates the object's row for a cell that is new or has grown. A quota may reject the growth.
 fn grow_object(
     tx: &mut Transaction,
     object: &ObjectRef,
-    cell_before: Option<u64>,
-    cell_after: u64,
-) -> io::Result<Option<Rejection>> {
-    let bytes = cell_after - cell_before.unwrap_or(0);
-    let known = match check_quota(tx, object, bytes)? {
-        Ok(known) => known,
-        Err(rejection) => return Ok(Some(rejection)),
-    };
+    old_bytes: Option<u64>,
+    new_bytes: u64,
+) -> ApplyResult<()> {
+    let bytes = new_bytes - old_bytes.unwrap_or(0);
+    let known = check_quota(tx, object, bytes)?;
     let before = known.as_ref().map(|record| record.state.quota_bytes());
     let mut record = known.unwrap_or_else(|| ObjectRecord {
         name: None,
@@ -613,14 +552,16 @@ fn grow_object(
     let ObjectState::Limiter(usage) = &mut record.state else {
         unreachable!("only limiters have cells");
     };
-    usage.cells += u64::from(cell_before.is_none());
+    if old_bytes.is_none() {
+        usage.cells += 1;
+    }
     usage.bytes = usage.bytes.saturating_add(bytes);
     let after = usage.bytes;
     record.name = record.name.or_else(|| object.name.clone());
     tx.usage.resize(object.namespace, before, Some(after));
     tx.usage.warn_near_quota(&tx.settings.quotas, object, before, after);
     tx.rows.write(Table::Object, keys::object(object), &record);
-    Ok(None)
+    Ok(())
 }
 
 /// Updates the object's row for a cell that shrinks to `new_bytes` or is removed. Removing the last cell removes the
@@ -641,7 +582,9 @@ fn shrink_object(
         return Err(corrupt("a cell belongs to an audit shard"));
     };
     let object_before = usage.bytes;
-    usage.cells -= u64::from(new_bytes.is_none());
+    if new_bytes.is_none() {
+        usage.cells -= 1;
+    }
     usage.bytes = usage.bytes.saturating_sub(old_bytes).saturating_add(new_bytes.unwrap_or(0));
     let object_after = (usage.cells > 0).then_some(usage.bytes);
     match object_after {

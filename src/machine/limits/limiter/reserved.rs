@@ -51,7 +51,10 @@ impl OpenReservations {
     /// Records that the count increases from `level` by `amount`: for the reservation with the given number, or
     /// permanently if that is `None`.
     pub(super) fn add(&mut self, level: u128, amount: u128, reservation: Option<u64>) {
-        if let (None, Some(first)) = (&self.0, reservation) {
+        // Nothing is tracked until the first reservation is made.
+        if self.0.is_none()
+            && let Some(first) = reservation
+        {
             let open = ReservedLevels {
                 first,
                 next: first,
@@ -86,14 +89,29 @@ impl OpenReservations {
     ) -> u128 {
         let Some(open) = self.0.as_mut().filter(|open| open.first <= number) else { return level };
         open.lower_count_to(level);
+
+        // The refund is capped by the lowest level that the count has had since the reservation was made.
         let earlier = open.lows.partition_point(|(next, _)| *next <= number);
-        let since = &mut open.lows[earlier..];
-        let refund = since.iter().map(|(_, low)| *low).fold(surplus.min(level), u128::min);
-        since.iter_mut().for_each(|(_, low)| *low -= refund);
+        let later_lows = &mut open.lows[earlier..];
+        let lowest = later_lows.iter().map(|(_, low)| *low).fold(level, u128::min);
+        let refund = surplus.min(lowest);
+        // Those levels included the refunded units.
+        for (_, low) in later_lows {
+            *low -= refund;
+        }
+
+        let actual_cost = reserved - surplus;
         open.level = level - refund;
-        open.settled = open.settled.saturating_add(reserved - surplus).min(open.level);
+        open.settled = open.settled.saturating_add(actual_cost).min(open.level);
         open.reserved = open.reserved.saturating_sub(reserved);
-        self.0.take_if(|open| open.reserved == 0).map_or(level - refund, |open| open.settled)
+        if open.reserved > 0 {
+            return open.level;
+        }
+
+        // No reservation is open any more, so the count drops to its bound. This makes up for refunds that were too small.
+        let settled = open.settled;
+        self.0 = None;
+        settled
     }
 
     /// Releases all reservations from the count `level`, unless only the one with the number `own` is open.
@@ -118,13 +136,17 @@ impl OpenReservations {
     ) -> u64 {
         let left = self.settle((*count).into(), number, reserved.into(), surplus.into());
         let left = u64::try_from(left).expect("a settlement does not raise the count");
-        (std::mem::replace(count, left) - left).min(surplus)
+        let refunded = *count - left;
+        *count = left;
+        refunded.min(surplus)
     }
 }
 
 impl ReservedLevels {
+    /// Records that refills or refunds have lowered the count to `level`.
     fn lower_count_to(&mut self, level: u128) {
-        self.settled = self.settled.saturating_sub(self.level.saturating_sub(level));
+        let decrease = self.level.saturating_sub(level);
+        self.settled = self.settled.saturating_sub(decrease);
         self.level = level;
     }
 
@@ -132,16 +154,17 @@ impl ReservedLevels {
     /// `next_number`.
     fn record_low_water_mark(&mut self, next_number: u64) {
         let Self { lows, level, reserved, .. } = self;
+        // The new mark supersedes the earlier marks that are not lower.
         lows.retain(|(_, low)| low < level);
         if level < reserved && lows.last().is_none_or(|(last, _)| *last < next_number) {
             lows.push((next_number, *level));
         }
         if lows.len() > LOWS_MAX {
-            let closest =
-                (1..lows.len()).min_by_key(|at| lows[*at].1.saturating_sub(lows[at - 1].1));
-            let at = closest.expect("there are several");
-            lows[at].1 = lows[at].1.min(lows[at - 1].1);
-            lows.remove(at - 1);
+            // Merge the two closest marks. Keeping the lower level can only make refunds smaller.
+            let gap_before = |index: &usize| lows[*index].1.saturating_sub(lows[index - 1].1);
+            let index = (1..lows.len()).min_by_key(gap_before).expect("there are several marks");
+            lows[index].1 = lows[index].1.min(lows[index - 1].1);
+            lows.remove(index - 1);
         }
     }
 }
@@ -150,9 +173,9 @@ impl ReservedLevels {
 mod tests {
     use super::*;
 
-    /// The oracle has few reservations at a time.
+    /// The oracle does not cover merged marks, because it opens only a few reservations at a time.
     #[test]
-    fn many_reservations_never_refund_too_much_and_everything_in_the_end() {
+    fn merged_low_water_marks_delay_refunds_but_never_increase_them() {
         const MANY: u64 = 1000;
         // Each reservation of 100 is followed by a check of 1, and by a refill of 3.
         let exact = |is_open: &dyn Fn(u64) -> bool| {

@@ -11,13 +11,14 @@ use tallykeep_primitives::terms::{LimitChange, Terms};
 
 use super::{CountMode, Counter, Counters};
 use crate::command::{Check, CheckLimits};
+use crate::error::ApplyResult;
 use crate::limits::billing::Account;
 use crate::limits::policy::{self, PolicyRecord};
 use crate::limits::terms::TermsRecord;
 use crate::limits::{plan, terms};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, LimitDecision, Rejection};
-use crate::table::{View, corrupt};
+use crate::table::View;
 
 /// The limits that govern an identifier's requests.
 #[derive(Clone, Debug, Default)]
@@ -48,30 +49,40 @@ impl Rule<'static> {
     /// # Errors
     /// If the view cannot be read or is corrupt.
     pub fn new(view: &dyn View, policy: PolicyRecord, record: TermsRecord) -> io::Result<Self> {
-        let next = record.terms.next_change_ms().map(|at_ms| {
-            Self::new(view, policy.clone(), record.clone().advanced_to(at_ms)).map(Box::new)
-        });
-        let (next, TermsRecord { terms, updated_ms }) = (next.transpose()?, record);
+        let mut next = None;
+        if let Some(change_ms) = record.terms.next_change_ms() {
+            let next_record = record.clone().advanced_to(change_ms);
+            next = Some(Box::new(Self::new(view, policy.clone(), next_record)?));
+        }
+
+        let TermsRecord { terms, updated_ms } = record;
+        let plan = match &terms.plan {
+            Some(name) => Some(plan::load(view, policy.number, name)?),
+            None => None,
+        };
+        let plan_updated_ms = plan.as_ref().map_or(0, |plan| plan.updated_ms);
+        let changed_ms = policy.updated_ms.max(plan_updated_ms).max(updated_ms);
+
+        // The plan is applied first, so that an override takes precedence.
         let mut limits = Vec::from(policy.limits);
-        let plan = terms.plan.as_ref().map(|name| {
-            plan::find(view, policy.number, name)?.ok_or_else(|| corrupt("a plan is missing"))
-        });
-        let plan = plan.transpose()?;
-        let plan_ms = plan.as_ref().map_or(0, |plan| plan.updated_ms);
-        let changed_ms = policy.updated_ms.max(plan_ms).max(updated_ms);
         if plan.is_some() || !terms.overrides.is_empty() {
             for limit in &mut limits {
                 let key = limit.key();
-                let of_plan = plan.as_ref().and_then(|plan| plan.limits.get(&*key));
-                let changes = [of_plan, terms.overrides.get(&*key)];
-                LimitChange::apply_all(changes.into_iter().flatten(), limit);
+                let from_plan = plan.as_ref().and_then(|plan| plan.limits.get(&*key));
+                let from_override = terms.overrides.get(&*key);
+                LimitChange::apply_all(from_plan.into_iter().chain(from_override), limit);
             }
         }
+
+        // The identifier's billing period moves the periods of all calendar limits.
         if let Some(period) = &terms.billing_period {
             for limit in limits.iter_mut().filter(|limit| limit.period.is_some()) {
-                limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
+                if period.time_zone.is_some() {
+                    limit.time_zone.clone_from(&period.time_zone);
+                }
                 if period.anchor_time.is_some() {
-                    (limit.anchor_day, limit.anchor_time) = (None, period.anchor_time);
+                    limit.anchor_day = None;
+                    limit.anchor_time = period.anchor_time;
                 }
             }
         }
@@ -102,11 +113,7 @@ impl<'a> Rule<'a> {
     }
 
     /// Resolves the rule for a check, with only the limits that its cost consults (rules 5 and 6).
-    pub(crate) fn for_check(
-        view: &dyn View,
-        check: &'a Check,
-        now_ms: u64,
-    ) -> io::Result<Result<Self, Rejection>> {
+    pub(crate) fn for_check(view: &dyn View, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
             CheckLimits::Own(limits) => Some(Self::from_config(limits)),
@@ -114,18 +121,23 @@ impl<'a> Rule<'a> {
                 Rule::load(view, object.namespace, type_, identifier, now_ms)?
             }
         };
-        let Some(mut rule) = rule else { return Ok(Err(Rejection::NoPolicy)) };
-        if !cost.by_name.keys().all(|name| rule.has_limit(name)) {
-            return Ok(Err(Rejection::UnknownLimit));
+        let mut rule = rule.ok_or(Rejection::NoPolicy)?;
+        if cost.by_name.keys().any(|name| !rule.has_limit(name)) {
+            return Err(Rejection::UnknownLimit.into());
         }
+
         let is_free = rule.metered_limits().all(|limit| cost.for_limit(limit) == 0);
-        let is_unchecked =
-            |limit: &&Limit| !is_free && cost.applies_to(limit) && cost.for_limit(limit) == 0;
-        rule.unchecked = rule.metered_limits().filter(is_unchecked).cloned().collect();
-        rule.retain_limits(&|limit| {
-            !limit.metered || cost.for_limit(limit) > 0 || (is_free && cost.applies_to(limit))
-        });
-        Ok(Ok(rule))
+        if is_free {
+            // A request that bills nothing is a peek at the metered limits that its cost applies to.
+            rule.retain_limits(&|limit| !limit.metered || cost.applies_to(limit));
+        } else {
+            // An exhausted limit must not deny a request that uses only other metered limits.
+            let is_unchecked =
+                |limit: &&Limit| cost.applies_to(limit) && cost.for_limit(limit) == 0;
+            rule.unchecked = rule.metered_limits().filter(is_unchecked).cloned().collect();
+            rule.retain_limits(&|limit| !limit.metered || cost.for_limit(limit) > 0);
+        }
+        Ok(rule)
     }
 
     /// Removes the limits for which `keep` returns false.
@@ -133,7 +145,14 @@ impl<'a> Rule<'a> {
         if !self.limits.iter().all(keep) {
             self.limits.to_mut().retain(keep);
         }
-        self.next.iter_mut().for_each(|next| next.retain_limits(keep));
+        if let Some(next) = &mut self.next {
+            next.retain_limits(keep);
+        }
+    }
+
+    /// Returns the limit of this rule that shares its counter with `other`.
+    pub(crate) fn find_by_counter(&self, other: &Limit) -> Option<&Limit> {
+        self.limits.iter().find(|limit| limit.shares_counter(other))
     }
 
     pub(crate) fn has_limit(&self, name: &str) -> bool {
@@ -169,9 +188,9 @@ impl<'a> Rule<'a> {
 
     /// Returns true if the request has the form of the Durable Objects guide. A reservation never has: such a request may
     /// replace the current window, and a release could not restore that window.
-    pub(super) fn is_guide(&self, count: CountMode) -> bool {
+    pub(super) fn is_guide(&self, mode: CountMode) -> bool {
         let is_basic = matches!(&*self.limits, [limit] if limit.is_basic_fixed_window());
-        self.is_config && is_basic && count.reservation_number().is_none()
+        self.is_config && is_basic && mode.reservation_number().is_none()
     }
 
     /// Returns the limits that apply to the identifier when it is not blocked, each with its decision for the next
@@ -182,22 +201,29 @@ impl<'a> Rule<'a> {
         account: &Account,
         now_ms: u64,
     ) -> Vec<(&Limit, LimitDecision)> {
-        let peek =
-            |limit| self.evaluate((counters, account), limit, (0, CountMode::Checked), now_ms);
-        self.limits.iter().map(|limit| (limit, peek(limit).0)).collect()
+        let mut decisions = Vec::with_capacity(self.limits.len());
+        for limit in self.limits.iter() {
+            let (decision, _) =
+                self.evaluate(counters, account, limit, 0, CountMode::Checked, now_ms);
+            decisions.push((limit, decision));
+        }
+        decisions
     }
 
     /// Evaluates a cost against one limit. Returns the decision, and the new counter if it changes.
     fn evaluate(
         &self,
-        (counters, account): (&Counters, &Account),
+        counters: &Counters,
+        account: &Account,
         limit: &Limit,
-        request: (u64, CountMode),
+        cost: u64,
+        mode: CountMode,
         now_ms: u64,
     ) -> (LimitDecision, Option<Counter>) {
-        match limit.metered {
-            true => (account.evaluate(limit, request, now_ms), None),
-            false => counters.evaluate(self, limit, request, now_ms),
+        if limit.metered {
+            (account.evaluate(limit, cost, mode, now_ms), None)
+        } else {
+            counters.evaluate(self, limit, cost, mode, now_ms)
         }
     }
 
@@ -207,51 +233,69 @@ impl<'a> Rule<'a> {
         counters: &mut Counters,
         account: &Account,
         cost: &Cost,
-        count: CountMode,
+        mode: CountMode,
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
-        // A charge records usage that has already happened, so it ignores blocks.
-        let is_blocked = self.is_blocked() && count != CountMode::Charged;
-        let (mut limits, is_changed) = if is_blocked || self.limits.is_empty() {
-            (Vec::new(), false)
-        } else {
-            self.validate(cost, count)?;
-            self.acquire(counters, account, cost, count, now_ms)?
+        let mut limits = Vec::new();
+        let mut is_changed = false;
+        let mut limit_decision = match self.block_ends_ms() {
+            // A charge records usage that has already happened, so it ignores blocks.
+            Some(ends_ms) if mode != CountMode::Charged => deny_until(ends_ms, now_ms),
+            _ if self.limits.is_empty() => allow_without_limit(now_ms),
+            _ => {
+                self.validate(cost, mode)?;
+                (limits, is_changed) = self.acquire(counters, account, cost, mode, now_ms)?;
+                combine_decisions(&limits, now_ms)
+            }
         };
-        let enforced = || limits.iter().map(|(_, one)| one).filter(|one| !one.is_soft);
-        let mut limit_decision =
-            LimitDecision::strictest(enforced(), |one| one).copied().unwrap_or_else(|| {
-                let limit = if is_blocked { 0 } else { REQUESTS_MAX };
-                let retry_ms = self.block_ends_ms().filter(|_| is_blocked).unwrap_or(now_ms);
-                let reset_ms = if retry_ms == LimitDecision::NEVER_MS { now_ms } else { retry_ms };
-                let (allowed, remaining) = (!is_blocked, limit);
-                let (is_soft, balance) = (false, None);
-                LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance }
-            });
-        let prepaid = enforced().filter(|one| one.balance.is_some());
-        limit_decision.balance =
-            LimitDecision::strictest(prepaid, |one| one).and_then(|one| one.balance);
-        let would_deny = limit_decision.allowed && limits.iter().any(|(_, one)| !one.allowed);
+        if !limit_decision.allowed {
+            limit_decision.retry_ms = self.adjust_retry_ms(
+                limit_decision.retry_ms,
+                counters,
+                account,
+                cost,
+                mode,
+                now_ms,
+            );
+        }
+
+        // If the request is allowed, any limit that denies it is soft.
+        let would_deny =
+            limit_decision.allowed && limits.iter().any(|(_, decision)| !decision.allowed);
+        // A list with one enforced limit would only repeat the combined decision.
         if matches!(&*limits, [(_, only)] if !only.is_soft) {
             limits = Vec::new();
         }
-
-        // The terms may change before the client retries.
-        let (LimitDecision { allowed, retry_ms, .. }, mut next) = (&mut limit_decision, &self.next);
-        while let Some(rule) = next
-            && !*allowed
-            && round_retry_ms(*retry_ms, now_ms) >= rule.changed_ms
-        {
-            let from_ms = rule.changed_ms;
-            let later = rule.enforced_limits().map(|limit| {
-                rule.evaluate((counters, account), limit, (cost.for_limit(limit), count), from_ms)
-            });
-            let unblocked_ms = rule.block_ends_ms().unwrap_or(from_ms);
-            *retry_ms = later.map(|(one, _)| one.retry_ms).fold(unblocked_ms, u64::max);
-            next = &rule.next;
-        }
         let decision = Decision { limit_decision, limits, would_deny, now_ms };
         Ok(RuleDecision { decision, is_changed })
+    }
+
+    /// Returns when a request that this rule denies until `retry_ms` will be allowed, given that the terms may change
+    /// before the client retries.
+    fn adjust_retry_ms(
+        &self,
+        mut retry_ms: u64,
+        counters: &Counters,
+        account: &Account,
+        cost: &Cost,
+        mode: CountMode,
+        now_ms: u64,
+    ) -> u64 {
+        let mut next = &self.next;
+        while let Some(rule) = next
+            && round_retry_ms(retry_ms, now_ms) >= rule.changed_ms
+        {
+            // The retry would arrive under the next rule, so the request is evaluated again at the time of the change.
+            retry_ms = rule.block_ends_ms().unwrap_or(rule.changed_ms);
+            for limit in rule.enforced_limits() {
+                let cost = cost.for_limit(limit);
+                let (decision, _) =
+                    rule.evaluate(counters, account, limit, cost, mode, rule.changed_ms);
+                retry_ms = retry_ms.max(decision.retry_ms);
+            }
+            next = &rule.next;
+        }
+        retry_ms
     }
 
     /// Returns when a blocked client should retry, or `None` if there is no block.
@@ -266,28 +310,30 @@ impl<'a> Rule<'a> {
         counters: &mut Counters,
         account: &Account,
         cost: &Cost,
-        count: CountMode,
+        mode: CountMode,
         now_ms: u64,
     ) -> Result<(NamedDecisions, bool), Rejection> {
-        let evaluate = |limit, request| self.evaluate((counters, account), limit, request, now_ms);
-        let mut all: Vec<_> = self
-            .limits
-            .iter()
-            .map(|limit| evaluate(limit, (cost.for_limit(limit), count)))
-            .collect();
-        if all.iter().any(|(one, _)| !one.allowed && !one.is_soft) {
-            // Each limit reports what remains after the denial.
-            for (limit, (one, counter)) in self.limits.iter().zip(&mut all) {
-                let (after, changed) = evaluate(limit, (0, count));
-                *one = LimitDecision { allowed: one.allowed, retry_ms: one.retry_ms, ..after };
-                *counter = changed;
+        let evaluate = |limit, cost| self.evaluate(counters, account, limit, cost, mode, now_ms);
+        let mut results: Vec<_> =
+            self.limits.iter().map(|limit| evaluate(limit, cost.for_limit(limit))).collect();
+
+        let is_denied = results.iter().any(|(decision, _)| !decision.allowed && !decision.is_soft);
+        if is_denied {
+            // No limit counts a denied request, so each reports what remains without it.
+            for (limit, (decision, counter)) in self.limits.iter().zip(&mut results) {
+                let LimitDecision { allowed, retry_ms, .. } = *decision;
+                let (uncounted_decision, uncounted_counter) = evaluate(limit, 0);
+                *decision = LimitDecision { allowed, retry_ms, ..uncounted_decision };
+                *counter = uncounted_counter;
             }
         }
-        let (mut decisions, mut is_changed) = (Vec::with_capacity(all.len()), false);
-        for (limit, (one, counter)) in self.limits.iter().zip(all) {
-            decisions.push((limit.name.clone(), one));
+
+        let mut decisions = Vec::with_capacity(results.len());
+        let mut is_changed = false;
+        for (limit, (decision, counter)) in self.limits.iter().zip(results) {
+            decisions.push((limit.name.clone(), decision));
             if let Some(counter) = counter {
-                counters.set(limit, self.is_guide(count), counter, now_ms)?;
+                counters.set(limit, self.is_guide(mode), counter, now_ms)?;
                 is_changed = true;
             }
         }
@@ -295,15 +341,19 @@ impl<'a> Rule<'a> {
     }
 
     /// Validates that the limits can decide a request with this cost and mode.
-    fn validate(&self, cost: &Cost, count: CountMode) -> Result<(), Rejection> {
+    fn validate(&self, cost: &Cost, mode: CountMode) -> Result<(), Rejection> {
         // A plain check is never released, so it may only peek at a concurrency limit.
-        let needs_end = |one: &Limit| {
-            one.algorithm == Algorithm::Concurrency && !one.soft && cost.for_limit(one) > 0
+        let needs_reservation = |limit: &Limit| {
+            limit.algorithm == Algorithm::Concurrency && !limit.soft && cost.for_limit(limit) > 0
         };
-        match count {
-            CountMode::Checked if self.limits.iter().any(needs_end) => Err(Rejection::OnlyReserved),
-            // The other limits count it.
-            CountMode::Charged if self.limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
+        match mode {
+            CountMode::Checked if self.limits.iter().any(needs_reservation) => {
+                Err(Rejection::OnlyReserved)
+            }
+            // A charge is accepted as long as some other limit can count it.
+            CountMode::Charged if self.limits.iter().all(needs_reservation) => {
+                Err(Rejection::OnlyReserved)
+            }
             CountMode::Charged => Ok(()),
             _ if self.limits.iter().all(|limit| limit.can_admit(cost.for_limit(limit))) => Ok(()),
             _ => Err(Rejection::CostExceedsLimit),
@@ -313,6 +363,45 @@ impl<'a> Rule<'a> {
 
 /// The name and the decision of each limit.
 type NamedDecisions = Vec<(Option<String>, LimitDecision)>;
+
+/// Returns the decision on a whole request, which is that of its strictest enforced limit.
+fn combine_decisions(limits: &NamedDecisions, now_ms: u64) -> LimitDecision {
+    let enforced = limits.iter().map(|(_, decision)| decision).filter(|decision| !decision.is_soft);
+    let Some(strictest) = LimitDecision::strictest(enforced.clone(), |decision| decision) else {
+        return allow_without_limit(now_ms);
+    };
+    // The balance is reported even if the strictest limit has none.
+    let prepaid = enforced.filter(|decision| decision.balance.is_some());
+    let strictest_prepaid = LimitDecision::strictest(prepaid, |decision| decision);
+    let balance = strictest_prepaid.and_then(|decision| decision.balance);
+    LimitDecision { balance, ..*strictest }
+}
+
+/// Returns the decision on a request to which no enforced limit applies.
+fn allow_without_limit(now_ms: u64) -> LimitDecision {
+    LimitDecision {
+        allowed: true,
+        limit: REQUESTS_MAX,
+        remaining: REQUESTS_MAX,
+        reset_ms: now_ms,
+        retry_ms: now_ms,
+        ..LimitDecision::default()
+    }
+}
+
+/// Returns the decision on a request whose identifier is blocked until `retry_ms`.
+fn deny_until(retry_ms: u64, now_ms: u64) -> LimitDecision {
+    // Responses always contain a reset time, even if the block never ends.
+    let reset_ms = if retry_ms == LimitDecision::NEVER_MS { now_ms } else { retry_ms };
+    LimitDecision {
+        allowed: false,
+        limit: 0,
+        remaining: 0,
+        reset_ms,
+        retry_ms,
+        ..LimitDecision::default()
+    }
+}
 
 /// Returns the time at which a client retries: `now_ms` plus `Retry-After`, which is the wait until `retry_ms` rounded
 /// up to seconds.

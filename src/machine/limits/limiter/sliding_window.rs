@@ -43,10 +43,11 @@ impl SlidingWindow {
 
     /// Returns the number of requests that count against the limit at `now_ms`, rounded up.
     pub fn count_at(&self, now_ms: u64) -> u64 {
-        let Some(at) = self.clone().advance_to(now_ms) else { return 0 };
-        let weight = u128::from(at.previous) * u128::from(at.previous_overlap_ms(now_ms));
-        let previous = weight.div_ceil(at.window_ms.into());
-        at.count.saturating_add(u64::try_from(previous).expect("at most `previous`"))
+        let Some(advanced) = self.clone().advance_to(now_ms) else { return 0 };
+        let weight =
+            u128::from(advanced.previous) * u128::from(advanced.previous_overlap_ms(now_ms));
+        let previous = weight.div_ceil(advanced.window_ms.into());
+        advanced.count.saturating_add(u64::try_from(previous).expect("at most `previous`"))
     }
 
     /// Advances the state so that `now_ms` is in the current window. Returns `None` if all counted requests have left
@@ -77,13 +78,13 @@ impl SlidingWindow {
 
     /// Subtracts at most `amount` requests, from the current window first. Returns the number subtracted.
     pub(super) fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {
-        let Some(mut at) = self.clone().advance_to(now_ms) else { return 0 };
-        let current = at.count.min(amount);
-        let previous = at.previous.min(amount - current);
-        at.count -= current;
-        at.previous -= previous;
+        let Some(mut advanced) = self.clone().advance_to(now_ms) else { return 0 };
+        let current = advanced.count.min(amount);
+        let previous = advanced.previous.min(amount - current);
+        advanced.count -= current;
+        advanced.previous -= previous;
         if current + previous > 0 {
-            *self = at;
+            *self = advanced;
         }
         current + previous
     }
@@ -96,16 +97,12 @@ impl SlidingWindow {
         surplus: u64,
         now_ms: u64,
     ) -> u64 {
-        let Some(at) = self.clone().advance_to(now_ms) else { return 0 };
-        *self = at;
-        match self.pending.contains(reservation) {
-            true => self.pending.settle_count(&mut self.count, reservation, reserved, surplus),
-            false => self.previous_pending.settle_count(
-                &mut self.previous,
-                reservation,
-                reserved,
-                surplus,
-            ),
+        let Some(advanced) = self.clone().advance_to(now_ms) else { return 0 };
+        *self = advanced;
+        if self.pending.contains(reservation) {
+            self.pending.settle_count(&mut self.count, reservation, reserved, surplus)
+        } else {
+            self.previous_pending.settle_count(&mut self.previous, reservation, reserved, surplus)
         }
     }
 }
@@ -114,7 +111,7 @@ impl SlidingWindow {
 pub(super) fn acquire(
     state: Option<SlidingWindow>,
     limit: &Limit,
-    Request { cost, count, now_ms, .. }: Request,
+    Request { cost, mode, now_ms, .. }: Request,
 ) -> (LimitDecision, Option<SlidingWindow>) {
     let mut state =
         state.and_then(|state| state.advance_to(now_ms)).unwrap_or_else(|| SlidingWindow {
@@ -123,23 +120,26 @@ pub(super) fn acquire(
             window_ms: limit.window_ms.max(1),
             ..SlidingWindow::default()
         });
-    let (requests, window_ms) = (limit.requests, state.window_ms);
-    // In units of 1/window_ms request.
+    let requests = limit.requests;
+    let window_ms = state.window_ms;
+
+    // Amounts are in units of 1/`window_ms` request, so that weighting the previous window needs no rounding.
     let units = |requests: u64| u128::from(requests) * u128::from(window_ms);
-    let free = units(requests)
-        .saturating_sub(u128::from(state.previous) * u128::from(state.previous_overlap_ms(now_ms)));
-    let free = free.saturating_sub(units(state.count));
-    let allowed = count == CountMode::Charged || units(cost.max(1)) <= free;
+    let previous_units = u128::from(state.previous) * u128::from(state.previous_overlap_ms(now_ms));
+    let free = units(requests).saturating_sub(previous_units).saturating_sub(units(state.count));
+
+    let allowed = mode == CountMode::Charged || units(cost.max(1)) <= free;
     let retry_ms = if allowed { now_ms } else { earliest_retry_ms(&state, requests, cost.max(1)) };
     let is_counted = allowed && cost > 0;
     let counted = if is_counted { cost } else { 0 };
     if is_counted {
-        state.pending.add(state.count.into(), cost.into(), count.reservation_number());
+        state.pending.add(state.count.into(), cost.into(), mode.reservation_number());
         state.count = state.count.saturating_add(cost);
     }
     let remaining = u64::try_from(free / u128::from(window_ms)).expect("at most `requests`");
     let remaining = remaining.saturating_sub(counted);
-    let reset_ms = if (state.previous, state.count) == (0, 0) { now_ms } else { state.ends_ms() };
+    let is_empty = state.previous == 0 && state.count == 0;
+    let reset_ms = if is_empty { now_ms } else { state.ends_ms() };
     let limit_decision =
         LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     (limit_decision, is_counted.then_some(state))
@@ -154,9 +154,13 @@ fn earliest_retry_ms(state: &SlidingWindow, requests: u64, cost: u64) -> u64 {
         let left_ms = u64::try_from(left_ms).unwrap_or(window_ms).min(window_ms);
         start_ms.saturating_add(window_ms - left_ms)
     };
-    match (requests.checked_sub(cost), requests.checked_sub(state.count.saturating_add(cost))) {
-        (_, Some(free)) => after(state.start_ms, state.previous, free),
-        (Some(free), None) => after(state.start_ms.saturating_add(window_ms), state.count, free),
-        (None, None) => LimitDecision::NEVER_MS,
+    if let Some(free) = requests.checked_sub(state.count.saturating_add(cost)) {
+        // The cost fits in the current window once enough of the previous window has passed.
+        after(state.start_ms, state.previous, free)
+    } else if let Some(free) = requests.checked_sub(cost) {
+        // The cost fits only in the next window, when the current window has become the previous one.
+        after(state.start_ms.saturating_add(window_ms), state.count, free)
+    } else {
+        LimitDecision::NEVER_MS
     }
 }

@@ -13,7 +13,8 @@ use super::rule::round_retry_ms;
 use super::{CountMode, Counters, LoadedCell, Rule};
 use crate::Transaction;
 use crate::command::Check;
-use crate::limits::billing::Account;
+use crate::error::catch_rejection;
+use crate::limits::billing::NO_ACCOUNT;
 use crate::object::ObjectId;
 use crate::outcome::{Decision, LimitDecision};
 use crate::table::View;
@@ -39,13 +40,15 @@ struct Wait {
 pub(crate) fn find_unsatisfiable(
     view: &dyn View,
     checks: &[Check],
-    count: CountMode,
+    mode: CountMode,
     at_ms: u64,
 ) -> io::Result<Option<u32>> {
-    if checks.iter().map(cell_key).collect::<BTreeSet<_>>().len() == checks.len() {
+    // Only checks of the same identifier compete for capacity.
+    let cells: BTreeSet<_> = checks.iter().map(cell_key).collect();
+    if cells.len() == checks.len() {
         return Ok(None);
     }
-    let waits = simulate_checks(view, checks, Cells::new(), count, at_ms)?;
+    let waits = simulate_checks(view, checks, Cells::new(), mode, at_ms)?;
     Ok(waits.iter().find(|wait| !wait.is_closed).map(|wait| wait.position))
 }
 
@@ -54,7 +57,7 @@ pub(crate) fn find_unsatisfiable(
 pub(crate) fn extend_retry_time(
     tx: &Transaction,
     checks: &[Check],
-    count: CountMode,
+    mode: CountMode,
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     if checks.len() == 1 {
@@ -64,7 +67,9 @@ pub(crate) fn extend_retry_time(
     for check in checks {
         let mut counters = LoadedCell::read(tx, &check.object, &check.identifier)?.cell.counters;
         // A reservation can end at any moment.
-        counters.0.iter_mut().for_each(|tally| tally.counter.release_reservations(None));
+        for stored in &mut counters.0 {
+            stored.counter.release_reservations(None);
+        }
         cells.insert(cell_key(check), counters);
     }
     let limit_decisions = decisions.iter_mut().map(|decision| &mut decision.limit_decision);
@@ -78,18 +83,19 @@ pub(crate) fn extend_retry_time(
         }
         // A client waits either for the exact time or for whole seconds.
         let mut at_ms = longest.retry_ms.max(tx.now_ms());
-        let mut waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        let mut waits = simulate_checks(&tx.rows, checks, cells.clone(), mode, at_ms)?;
         if waits.is_empty() {
             at_ms = round_retry_ms(at_ms, tx.now_ms());
-            waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
+            waits = simulate_checks(&tx.rows, checks, cells.clone(), mode, at_ms)?;
         }
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help checks that can never fit. The retry gets an error instead.
-        if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, count, at_ms)?.is_some() {
+        if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, mode, at_ms)?.is_some() {
             break;
         }
-        let least_ms = if trials < EXACT_TRIALS_MAX { 0 } else { at_ms - tx.now_ms() };
-        longest.retry_ms = next_ms.max(at_ms.saturating_add(least_ms));
+        // After the exact trials, each trial at least doubles the wait.
+        let min_step_ms = if trials < EXACT_TRIALS_MAX { 0 } else { at_ms - tx.now_ms() };
+        longest.retry_ms = next_ms.max(at_ms.saturating_add(min_step_ms));
     }
     Ok(())
 }
@@ -104,15 +110,17 @@ fn simulate_checks<'a>(
     view: &dyn View,
     checks: &'a [Check],
     mut cells: Cells<'a>,
-    count: CountMode,
+    mode: CountMode,
     at_ms: u64,
 ) -> io::Result<Vec<Wait>> {
-    let (mut waits, account) = (Vec::new(), Account::default());
+    let mut waits = Vec::new();
     for (position, check) in (0..).zip(checks) {
-        let Ok(mut rule) = Rule::for_check(view, check, at_ms)? else { return Ok(Vec::new()) };
+        let Ok(mut rule) = catch_rejection(Rule::for_check(view, check, at_ms))? else {
+            return Ok(Vec::new());
+        };
         rule.retain_limits(&|limit| !limit.metered);
         let counters = cells.entry(cell_key(check)).or_default();
-        let Ok(decided) = rule.decide(counters, &account, &check.cost, count, at_ms) else {
+        let Ok(decided) = rule.decide(counters, &NO_ACCOUNT, &check.cost, mode, at_ms) else {
             return Ok(Vec::new());
         };
         let LimitDecision { allowed, limit, retry_ms, .. } = decided.decision.limit_decision;
@@ -122,7 +130,7 @@ fn simulate_checks<'a>(
         waits.push(Wait { position, retry_ms, is_closed: limit == 0 });
         // Later checks must also wait for this check's cost. If the charge fails, the next simulation detects that.
         if limit > 0 {
-            drop(rule.decide(counters, &account, &check.cost, CountMode::Charged, at_ms));
+            drop(rule.decide(counters, &NO_ACCOUNT, &check.cost, CountMode::Charged, at_ms));
         }
     }
     Ok(waits)

@@ -97,24 +97,33 @@ fn ms_to_refill(units: u128, requests: u64) -> u64 {
 pub(super) fn acquire(
     state: Option<TokenBucket>,
     limit: &Limit,
-    Request { cost, count, now_ms, rule }: Request,
+    Request { cost, mode, now_ms, rule }: Request,
 ) -> (LimitDecision, Option<TokenBucket>) {
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // Limits in the Raft log are not validated again, so these values may be 0.
-    let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
-    // A policy cannot update all its buckets, so each is settled at its old rate when it is next used.
+    let window_ms = limit.window_ms.max(1);
+    let requests = limit.requests.max(1);
+
+    // A change of a policy cannot update all its buckets. So a bucket is refilled when it is next used: at its old rate
+    // until the change, and at the new rate from then on.
     let changed_ms = rule.map_or(0, |rule| rule.changed_ms).min(now_ms).max(bucket.at_ms);
-    let settled =
-        bucket.used.saturating_sub(refill_units(bucket.at_ms, changed_ms, bucket.requests));
-    let before = settled.saturating_sub(refill_units(changed_ms, now_ms, requests));
-    bucket.is_kept |= rule.is_some_and(|rule| !rule.is_config) || limit.burst.is_some();
-    (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
+    let old_refill = refill_units(bucket.at_ms, changed_ms, bucket.requests);
+    let new_refill = refill_units(changed_ms, now_ms, requests);
+    let before = bucket.used.saturating_sub(old_refill).saturating_sub(new_refill);
+
+    let is_from_policy = rule.is_some_and(|rule| !rule.is_config);
+    bucket.is_kept |= is_from_policy || limit.burst.is_some();
+    bucket.at_ms = now_ms;
+    bucket.window_ms = window_ms;
+    bucket.requests = requests;
 
     let capacity = bucket.to_units(limit.capacity());
     let after = before.saturating_add(bucket.to_units(cost.max(1)));
-    let allowed = count == CountMode::Charged || after <= capacity;
+    let allowed = mode == CountMode::Charged || after <= capacity;
     let is_counted = allowed && cost > 0;
+
+    // An uncounted request leaves the stored bucket unchanged, so that bucket is full at `ends_ms` at the latest.
     let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, requests));
     let retry_ms = if allowed { now_ms } else { refilled_ms(after - capacity).min(ends_ms) };
     bucket.used = if is_counted { after } else { before };
@@ -124,7 +133,7 @@ pub(super) fn acquire(
     let limit_decision =
         LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     if is_counted {
-        bucket.pending.add(before, after - before, count.reservation_number());
+        bucket.pending.add(before, after - before, mode.reservation_number());
     }
     (limit_decision, is_counted.then_some(bucket))
 }

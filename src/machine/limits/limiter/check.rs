@@ -1,0 +1,205 @@
+//! Applies one check to the counters and the account of its identifier.
+//!
+//! Every function starts with an [`Evaluation`], which decides the check on copies of the stored rows. The functions differ
+//! in what they write back.
+
+use tallykeep_primitives::cost::Cost;
+
+use super::rule::RuleDecision;
+use super::{Claims, CountMode, LimitClaim, LoadedCell, ReservationRef, Rule, check_quota};
+use crate::Transaction;
+use crate::command::Check;
+use crate::error::ApplyResult;
+use crate::limits::billing::{LoadedAccount, NO_ACCOUNT};
+use crate::outcome::Decision;
+
+/// The result of a check that was allowed or denied.
+pub(crate) struct Checked {
+    pub(crate) decision: Decision,
+    /// What the check holds of each limit. It is empty unless the check is an allowed reservation.
+    pub(crate) claims: Claims,
+}
+
+/// Decides a request, and counts it if all its limits allow it. A charge is always counted. A check with cost 0 (a peek)
+/// changes nothing.
+pub(crate) fn check(tx: &mut Transaction, check: &Check, mode: CountMode) -> ApplyResult<Checked> {
+    let evaluation = Evaluation::new(tx, check, &check.cost, mode)?;
+    let decision = match mode {
+        CountMode::Checked | CountMode::Hit if check.cost.is_zero() => {
+            evaluation.probe_quotas(tx)?
+        }
+        _ if !evaluation.is_allowed() => evaluation.store_denial(tx)?,
+        CountMode::Reserved(reservation) => {
+            return evaluation.reserve(tx, &check.cost, reservation);
+        }
+        CountMode::Checked | CountMode::Hit | CountMode::Charged => {
+            evaluation.bill(tx, &check.cost)?
+        }
+    };
+    Ok(Checked { decision, claims: Claims::default() })
+}
+
+/// Returns the decision that the next request would get, ignoring storage quotas.
+pub(crate) fn peek(tx: &Transaction, check: &Check) -> ApplyResult<Decision> {
+    let evaluation = Evaluation::new(tx, check, &Cost::new(0), CountMode::Checked)?;
+    Ok(evaluation.decision)
+}
+
+/// Returns the decision that the next request would get, and stores the side effects of a denial of `check`.
+pub(crate) fn peek_after_denial(
+    tx: &mut Transaction,
+    check: &Check,
+    mode: CountMode,
+) -> ApplyResult<Decision> {
+    let evaluation = Evaluation::new(tx, check, &Cost::new(0), mode)?;
+    evaluation.store_denial(tx)
+}
+
+/// Charges the unmetered limits for a gateway's request that was denied. Nothing is billed.
+pub(crate) fn charge_denied(tx: &mut Transaction, check: &Check) -> ApplyResult<()> {
+    let evaluation = Evaluation::new(tx, check, &check.cost, CountMode::Charged)?;
+    evaluation.check_account_quota(tx)?;
+    if evaluation.is_changed {
+        evaluation.loaded.write(tx)?;
+    }
+    if let Some(mut billed) = evaluation.billed {
+        for limit in evaluation.rule.metered_limits() {
+            let mut meter = billed.meter(&tx.rows, &evaluation.rule, limit);
+            meter.record_denial(check.cost.for_limit(limit))?;
+        }
+        billed.write(tx)?;
+    }
+    Ok(())
+}
+
+/// A check that is decided, but whose effects are not stored yet.
+struct Evaluation<'a> {
+    rule: Rule<'a>,
+    decision: Decision,
+    /// The counters of the unmetered limits. They already include an allowed request.
+    loaded: LoadedCell<'a>,
+    /// Whether the counters differ from the stored ones.
+    is_changed: bool,
+    /// The account, if a limit is metered. It does not include the request yet.
+    billed: Option<LoadedAccount<'a>>,
+}
+
+impl<'a> Evaluation<'a> {
+    /// Decides `cost` under the limits that `check` consults.
+    fn new(tx: &Transaction, check: &'a Check, cost: &Cost, mode: CountMode) -> ApplyResult<Self> {
+        let now_ms = tx.now_ms();
+        let rule = Rule::for_check(&tx.rows, check, now_ms)?;
+        let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
+        let billed = LoadedAccount::for_check(tx, check, &rule)?;
+        let account = billed.as_ref().map_or(&NO_ACCOUNT, |billed| &billed.account);
+        let RuleDecision { decision, is_changed } =
+            rule.decide(&mut loaded.cell.counters, account, cost, mode, now_ms)?;
+        Ok(Self { rule, decision, loaded, is_changed, billed })
+    }
+
+    fn is_allowed(&self) -> bool {
+        self.decision.limit_decision.allowed
+    }
+
+    /// Rejects the check if its account cannot be stored. This must precede all writes, because a single check has no
+    /// savepoint.
+    fn check_account_quota(&self, tx: &Transaction) -> ApplyResult<()> {
+        match &self.billed {
+            Some(billed) => billed.check_quota(tx),
+            None => Ok(()),
+        }
+    }
+
+    /// Completes a peek. The client may charge the actual cost later, so the peek is rejected if the storage quotas leave
+    /// no space to count one request.
+    fn probe_quotas(self, tx: &mut Transaction) -> ApplyResult<Decision> {
+        if self.is_allowed() {
+            self.check_account_quota(tx)?;
+        }
+        let object = self.loaded.object;
+        let account = self.billed.as_ref().map_or(&NO_ACCOUNT, |billed| &billed.account);
+        let growth_bytes = self.loaded.predict_growth_bytes(&self.rule, account, tx.now_ms())?;
+        if growth_bytes > 0 {
+            check_quota(tx, object, growth_bytes)?;
+        }
+        Ok(self.decision)
+    }
+
+    /// Stores the side effects of a denied request, which is not counted.
+    fn store_denial(self, tx: &mut Transaction) -> ApplyResult<Decision> {
+        // A single unnamed fixed window, as in the Durable Objects guide, may have been extended.
+        if self.is_changed {
+            self.loaded.write(tx)?;
+        }
+        // If a lower allowance leaves nothing, all requests are denied, so a denial must log the alert.
+        if let Some(billed) = self.billed
+            && !billed.actions.is_empty()
+        {
+            billed.write(tx)?;
+        }
+        Ok(self.decision)
+    }
+
+    /// Stores the counts of an allowed request, and bills it to the metered limits.
+    fn bill(self, tx: &mut Transaction, cost: &Cost) -> ApplyResult<Decision> {
+        self.check_account_quota(tx)?;
+        if self.is_changed {
+            self.loaded.write(tx)?;
+        }
+        if let Some(mut billed) = self.billed {
+            for limit in self.rule.metered_limits() {
+                let mut meter = billed.meter(&tx.rows, &self.rule, limit);
+                meter.bill(cost.for_limit(limit), tx.now_ms(), None)?;
+            }
+            billed.write(tx)?;
+        }
+        Ok(self.decision)
+    }
+
+    /// Stores the counts of an allowed reservation, and holds its cost in the metered limits.
+    fn reserve(
+        self,
+        tx: &mut Transaction,
+        cost: &Cost,
+        reservation: ReservationRef,
+    ) -> ApplyResult<Checked> {
+        self.check_account_quota(tx)?;
+        let mut claims = self.build_unmetered_claims(cost, reservation);
+        if self.is_changed {
+            self.loaded.write(tx)?;
+        }
+        if let Some(mut billed) = self.billed {
+            // A limit with an estimate of 0 gets a claim too, because the commit may state a cost for it.
+            for limit in self.rule.metered_limits().chain(&self.rule.unchecked) {
+                let mut meter = billed.meter(&tx.rows, &self.rule, limit);
+                let claim = meter.reserve(cost.for_limit(limit))?;
+                claims.metered.push(claim);
+            }
+            billed.write(tx)?;
+        }
+        Ok(Checked { decision: self.decision, claims })
+    }
+
+    /// Returns what an allowed reservation has counted in each unmetered limit.
+    fn build_unmetered_claims(&self, cost: &Cost, reservation: ReservationRef) -> Claims {
+        let mut claims = Claims::default();
+        for (index, limit) in self.rule.limits.iter().enumerate() {
+            // The reservation was allowed, so a limit that would deny it is soft, and has not counted it.
+            let would_deny =
+                self.decision.limits.get(index).is_some_and(|(_, decision)| !decision.allowed);
+            if would_deny {
+                claims.uncounted.extend(limit.name.clone());
+            } else if !limit.metered {
+                let reserved = cost.for_limit(limit);
+                let mark = (reserved > 0).then_some(reservation);
+                claims.unmetered.push(LimitClaim {
+                    limit: limit.clone(),
+                    reserved,
+                    requests: reserved,
+                    mark,
+                });
+            }
+        }
+        claims
+    }
+}
