@@ -1,8 +1,9 @@
-"""Fixtures."""
+"""Fixtures that provide clients, fake nodes and a shared cluster."""
 
 from __future__ import annotations
 
 import os
+import random
 import signal
 import ssl
 from collections.abc import Callable, Iterator
@@ -11,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from support.cluster import ROOT
 from support.either import open_client
-from support.fake import Asked, FakeNode, Reply, fake_nodes
-from support.installed import InstalledCluster, installed_cluster
+from support.fake import FakeNode, ReceivedRequest, Reply, fake_nodes
 from tallykeep import _nodes
+from tallykeep_testing import ROOT, SEED
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
 
-# Or LiteLLM asks the network for prices when it is imported.
+# Without this setting, LiteLLM downloads its price list when it is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
 Nodes = Callable[..., list[FakeNode]]
@@ -25,9 +26,16 @@ Connect = Callable[..., Any]
 Stop = Callable[[int, signal.Signals], None]
 
 
+@pytest.fixture(autouse=True)
+def seed_random() -> None:
+    """Seeds the global generator. pytest shows the printed seed if the test fails."""
+    print(f"TEST_SEED={SEED}")
+    random.seed(SEED)
+
+
 @pytest.fixture(params=["sync", "async"])
 def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
-    """Makes clients of both kinds. A test that asks for it runs once with each."""
+    """Returns a client factory. The test runs once with the sync and once with the async client."""
     with ExitStack() as stack:
 
         def make(*args: Any, **kwargs: Any) -> Any:
@@ -40,26 +48,26 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 
 @pytest.fixture
 def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
-    """Makes fake nodes. Tests count their requests, so one that is slow because the machine is busy
-    is not overtaken.
-    """
+    """Returns a factory for fake nodes.
+
+    Hedging is delayed, because tests count requests, and a busy machine could cause extra ones."""
     monkeypatch.setattr(_nodes, "HEDGE_S", 30)
     with ExitStack() as stack:
 
         def make(
-            *answers: Callable[[Reply, Asked], None], tls: ssl.SSLContext | None = None
+            *handlers: Callable[[Reply, ReceivedRequest], None], tls: ssl.SSLContext | None = None
         ) -> list[FakeNode]:
-            return stack.enter_context(fake_nodes(*answers, tls=tls))
+            return stack.enter_context(fake_nodes(*handlers, tls=tls))
 
         yield make
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledCluster]:
-    """Three machines, with two bindings of each class."""
+    """Installs a three-node cluster with two limiter bindings and two log bindings."""
     bindings = "".join(
-        f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{sort}"\nscript_name = "b"\n'
-        for name, sort in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
+        f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{kind}"\nscript_name = "b"\n'
+        for name, kind in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
     )
     wrangler = tmp_path_factory.mktemp("worker") / "wrangler.toml"
     wrangler.write_text((ROOT / "cluster/wrangler.toml").read_text() + bindings)
@@ -72,9 +80,9 @@ def stop(cluster: InstalledCluster) -> Iterator[Stop]:
     """Kills or freezes a node of the shared cluster, and restarts it after the test."""
     stopped = []
 
-    def stop_node(id: int, number: signal.Signals) -> None:
+    def stop_node(id: int, signal_number: signal.Signals) -> None:
         stopped.append(id)
-        cluster.signal(id, number)
+        cluster.signal(id, signal_number)
 
     yield stop_node
     for id in stopped:

@@ -1,4 +1,4 @@
-"""What calls send, and what answers mean, without I/O."""
+"""Tests request encoding, response parsing and argument validation, without I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from uuid import UUID
 import pytest
 
 from conftest import Connect
-from support.ports import dead_endpoint
 from tallykeep import (
     Check,
     Client,
@@ -30,55 +29,56 @@ from tallykeep import (
 )
 from tallykeep._checks import ValidCheck, validate_checks
 from tallykeep._http import Response
+from tallykeep_testing.ports import dead_endpoint
 
 
-def answer(value: object, status: int = 200) -> Response:
-    """An answer of JSON, or of bytes as they are."""
+def make_response(value: object, status: int = 200) -> Response:
+    """Builds a response whose body is ``value``, encoded as JSON unless it is already bytes."""
     body = value if isinstance(value, bytes) else json.dumps(value).encode()
     return Response("http://a", status, {}, body)
 
 
-def valid(*arguments: Any, **options: Any) -> ValidCheck:
-    """A check with these arguments."""
+def make_check(*arguments: Any, **options: Any) -> ValidCheck:
+    """Builds and validates a check."""
     return validate_checks([Check(*arguments, **options)])[0]
 
 
-def checked(*arguments: Any) -> Any:
-    """The body of a check with these arguments."""
-    return json.loads(valid(*arguments).json)
+def encode_check(*arguments: Any) -> Any:
+    """Returns the request body that the client would send for a check."""
+    return json.loads(make_check(*arguments).json)
 
 
-def ignore(*_: object) -> None:
-    """A cache of policies that keeps nothing."""
+def ignore_policies(*_: object) -> None:
+    """Stands in for the policy cache, and discards all policies."""
 
 
-def decision(answer: Response) -> Decision:
-    """What the answer to a whole request decides."""
-    return _api.check_atomically(ignore, _api.check_all([]), None).read(answer)
+def parse_decision(response: Response) -> Decision:
+    """Parses the response to an atomic batch of checks."""
+    return _api.check_atomically(ignore_policies, _api.check_all([]), None).read(response)
 
 
-def test_a_check_names_its_limiter_and_its_limit() -> None:
-    assert checked("user-123", "login", 100, 60_000) == {
+def test_check_request_contains_identifier_type_and_limit() -> None:
+    assert encode_check("user-123", "login", 100, 60_000) == {
         "identifier": "user-123",
         "type": "login",
         "config": {"requests": 100, "windowMs": 60000},
     }
-    alone = {"identifier": "i", "config": {"requests": 0, "windowMs": 1}}
-    assert checked("i", None, 0, 1) == alone
+    without_type = {"identifier": "i", "config": {"requests": 0, "windowMs": 1}}
+    assert encode_check("i", None, 0, 1) == without_type
 
 
-def test_a_check_without_a_limit_names_a_type() -> None:
-    assert checked("i", "login", None, None) == {"identifier": "i", "type": "login"}
+def test_check_without_a_limit_requires_a_type() -> None:
+    assert encode_check("i", "login", None, None) == {"identifier": "i", "type": "login"}
     with pytest.raises(ValueError, match="type must be given"):
-        checked("i", None, None, None)
+        encode_check("i", None, None, None)
     for requests, window_ms in ((1, None), (None, 1)):
         with pytest.raises(ValueError, match="together"):
-            checked("i", "login", requests, window_ms)
+            encode_check("i", "login", requests, window_ms)
 
 
 def test_a_check_may_have_several_limits_and_a_cost() -> None:
     limits = [Limit(5, 1), Limit(9, 1, algorithm="token-bucket", burst=2, name="tokens")]
-    assert checked("i", None, None, None, limits, {"tokens": 1800}) == {
+    assert encode_check("i", None, None, None, limits, {"tokens": 1800}) == {
         "identifier": "i",
         "config": [
             {"requests": 5, "windowMs": 1},
@@ -93,13 +93,13 @@ def test_a_check_may_have_several_limits_and_a_cost() -> None:
         "cost": {"tokens": 1800},
     }
     by_policy = {"identifier": "i", "type": "login", "cost": 0}
-    assert checked("i", "login", None, None, None, 0) == by_policy
+    assert encode_check("i", "login", None, None, None, 0) == by_policy
 
 
-def test_a_limit_may_be_of_a_period_or_of_requests_at_the_same_time() -> None:
+def test_calendar_and_concurrency_limits_are_encoded() -> None:
     berlin = Limit(9, period="month", time_zone="Europe/Berlin", name="month")
     limits = [berlin, Limit(3, period="day"), Limit(2, algorithm="concurrency")]
-    assert checked("i", None, None, None, limits)["config"] == [
+    assert encode_check("i", None, None, None, limits)["config"] == [
         {"requests": 9, "period": "month", "timeZone": "Europe/Berlin", "name": "month"},
         {"requests": 3, "period": "day"},
         {"requests": 2, "algorithm": "concurrency"},
@@ -108,40 +108,40 @@ def test_a_limit_may_be_of_a_period_or_of_requests_at_the_same_time() -> None:
 
 def test_limits_may_differ_only_in_their_anchor_day() -> None:
     limits = [Limit(1, period="week"), Limit(1, period="week", anchor_day=7)]
-    assert checked("i", None, None, None, limits)["config"] == [
+    assert encode_check("i", None, None, None, limits)["config"] == [
         {"requests": 1, "period": "week"},
         {"requests": 1, "period": "week", "anchorDay": 7},
     ]
 
 
-def test_a_charge_sends_and_gives_what_a_check_does() -> None:
-    check = valid("i", "login", 5, 1, None, 1800)
+def test_charge_uses_the_request_and_result_format_of_a_check() -> None:
+    check = make_check("i", "login", 5, 1, None, 1800)
     charge = _api.charge_batch([_api.charge(check, None)], None)
     body = b'{"charges":[%s]}' % check.json
     assert (charge.path, charge.body) == ("/charge/batch", body)
     charged = {"status": 200, "limit": 5, "allowed": True, "remaining": 0, "resetTime": 7}
-    assert charge.read(answer({"results": [charged]})) == [Decision(True, 0, 7, limit=5)]
+    assert charge.read(make_response({"results": [charged]})) == [Decision(True, 0, 7, limit=5)]
     with pytest.raises(ValueError, match="cost must be a number from 0"):
-        _api.charge(valid("i", "login", cost=-1), None)
+        _api.charge(make_check("i", "login", cost=-1), None)
 
 
-def test_a_refund_names_its_limiter_and_its_amount() -> None:
+def test_refund_request_contains_limiter_and_amount() -> None:
     refund = _api.refund("i", "login", {"tokens": 300}, 7, None)
     assert (refund.path, json.loads(refund.body)) == (
         "/refund",
         {"identifier": "i", "type": "login", "amount": {"tokens": 300}, "time": 7},
     )
-    assert refund.read(answer({"refunded": 2})) == {"refunded": 2}
+    assert refund.read(make_response({"refunded": 2})) == {"refunded": 2}
     with pytest.raises(ProtocolError, match="has no refunded"):
-        refund.read(answer({}))
-    alone = _api.refund(0, None, 1, None, None).body
-    assert json.loads(alone) == {"identifier": "0", "amount": 1}
+        refund.read(make_response({}))
+    without_type = _api.refund(0, None, 1, None, None).body
+    assert json.loads(without_type) == {"identifier": "0", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
             _api.refund("i", None, amount, None, None)  # type: ignore[arg-type]
 
 
-def test_a_callers_key_is_sent_in_quotes() -> None:
+def test_idempotency_key_is_validated_and_sent_in_quotes() -> None:
     request = _api.reset("i", None, None, "order-17,a;b")
     assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
@@ -166,16 +166,16 @@ def test_a_callers_key_is_sent_in_quotes() -> None:
         (ip_address("1.2.3.4"), "1.2.3.4"),
     ],
 )
-def test_an_identifier_that_is_no_string_is_counted(identifier: object, expected: str) -> None:
-    assert checked(identifier, "login")["identifier"] == expected
+def test_non_string_identifier_is_converted_to_a_string(identifier: object, expected: str) -> None:
+    assert encode_check(identifier, "login")["identifier"] == expected
 
 
-def test_no_size_keeps_an_identifier_from_being_counted() -> None:
+def test_oversized_identifier_is_shortened() -> None:
     deep: list[object] = []
     for _ in range(10_000):
         deep = [deep]
     for identifier in (deep, 10**5_000, ["a"] * 100_000):
-        assert 0 < len(checked(identifier, "login")["identifier"]) <= 512
+        assert 0 < len(encode_check(identifier, "login")["identifier"]) <= 512
 
 
 class Pending:
@@ -186,7 +186,7 @@ PENDING = Pending()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "what"),
+    ("arguments", "error", "message"),
     [
         ((len, "t", 1, 1), TypeError, "identifier must be a value, not builtin_function"),
         (([PENDING], "t", 1, 1), TypeError, "identifier must be a value, not Pending"),
@@ -240,42 +240,48 @@ PENDING = Pending()
         (("i", "t", 1, 1, None, PENDING), TypeError, "cost must be a value, not Pending"),
     ],
 )
-def test_a_wrong_argument_is_named(
-    arguments: tuple[Any, ...], error: type[Exception], what: str
+def test_invalid_check_argument_is_named_in_the_error(
+    arguments: tuple[Any, ...], error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=what):
-        checked(*arguments)
+    with pytest.raises(error, match=message):
+        encode_check(*arguments)
 
 
-def test_decisions_are_read() -> None:
-    allowed = answer({"allowed": True, "remaining": 95, "resetTime": 7})
-    assert decision(allowed) == Decision(True, 95, 7, None)
-    denied = answer({"allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 45}, 429)
-    assert decision(denied) == Decision(False, 0, 7, 45)
-    waits_s = [Decision(False, 0, 7, one).retry_after_s for one in (None, 1, 1_000, 1_001)]
+def test_allowed_and_denied_responses_are_parsed_into_decisions() -> None:
+    allowed = make_response({"allowed": True, "remaining": 95, "resetTime": 7})
+    assert parse_decision(allowed) == Decision(True, 95, 7, None)
+    denied = make_response(
+        {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 45}, 429
+    )
+    assert parse_decision(denied) == Decision(False, 0, 7, 45)
+    waits_s = [Decision(False, 0, 7, wait_ms).retry_after_s for wait_ms in (None, 1, 1_000, 1_001)]
     assert waits_s == [None, 1, 1, 2]
 
 
-def test_the_decision_of_each_limit_is_read() -> None:
+def test_decision_contains_the_result_of_each_limit() -> None:
     denied = {"allowed": False, "remaining": 2, "resetTime": 9, "retryAfterMs": 1}
     limits = [
         {"name": None, "limit": 5, "allowed": True, "remaining": 4, "resetTime": 7},
         {"name": "tokens", "limit": 5, **denied},
     ]
-    each = (LimitDecision(None, 5, True, 4, 7), LimitDecision("tokens", 5, False, 2, 9, 1))
-    assert decision(answer({**denied, "limits": limits}, 429)) == Decision(False, 2, 9, 1, each)
+    expected = (LimitDecision(None, 5, True, 4, 7), LimitDecision("tokens", 5, False, 2, 9, 1))
+    assert parse_decision(make_response({**denied, "limits": limits}, 429)) == Decision(
+        False, 2, 9, 1, expected
+    )
 
 
-def test_a_decision_says_what_a_soft_limit_would_deny() -> None:
+def test_decision_reports_would_deny_for_an_exceeded_soft_limit() -> None:
     over = {"allowed": True, "remaining": 0, "resetTime": 7, "wouldDeny": True}
     limits = [{"name": None, "limit": 5, "soft": True, **over}]
-    each = (LimitDecision(None, 5, True, 0, 7, soft=True, would_deny=True),)
-    assert decision(answer({**over, "limits": limits})) == Decision(True, 0, 7, None, each, True)
+    expected = (LimitDecision(None, 5, True, 0, 7, soft=True, would_deny=True),)
+    assert parse_decision(make_response({**over, "limits": limits})) == Decision(
+        True, 0, 7, None, expected, True
+    )
 
 
-def test_checks_that_are_counted_together_are_decided_together() -> None:
-    atomic = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)])
-    request = _api.check_atomically(ignore, atomic, None)
+def test_check_all_sends_an_atomic_batch_and_parses_each_result() -> None:
+    atomic = _api.check_all([make_check("i", "login", 5, 1), make_check("", "ip", cost=2)])
+    request = _api.check_atomically(ignore_policies, atomic, None)
     assert (request.path, json.loads(request.body)) == (
         "/check/batch",
         {
@@ -288,32 +294,32 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
     )
     denied = {"allowed": False, "remaining": 1, "resetTime": 7, "retryAfterMs": 3}
     other = {"status": 200, "allowed": True, "remaining": 4, "resetTime": 9}
-    each = (Decision(False, 1, 7, 3), Decision(True, 4, 9))
+    expected = (Decision(False, 1, 7, 3), Decision(True, 4, 9))
     results = [{"status": 429, **denied}, other]
-    decided = decision(answer({**denied, "results": results}, 429))
-    assert decided == Decision(False, 1, 7, 3, results=each)
-    wrongs: list[object] = [7, [7], [{}]]
-    for wrong in wrongs:
+    decided = parse_decision(make_response({**denied, "results": results}, 429))
+    assert decided == Decision(False, 1, 7, 3, results=expected)
+    malformed_values: list[object] = [7, [7], [{}]]
+    for malformed in malformed_values:
         with pytest.raises(ProtocolError):
-            decision(answer({**denied, "results": wrong}, 429))
+            parse_decision(make_response({**denied, "results": malformed}, 429))
 
 
-def test_a_reservation_is_of_one_check_or_of_several() -> None:
-    one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
-    several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge")
-    request = _api.reserve_batch(ignore, [one, several], None)
-    holding = {"ttlMs": 30_000, "onExpiry": "charge"}
+def test_reservation_can_contain_one_or_several_checks() -> None:
+    single = _api.reserve(make_check("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
+    several = _api.reserve([make_check("i", "llm"), make_check("o", "org")], 30_000, "charge")
+    request = _api.reserve_batch(ignore_policies, [single, several], None)
+    hold_options = {"ttlMs": 30_000, "onExpiry": "charge"}
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
     assert request.path == "/reserve/batch"
     assert json.loads(request.body)["reservations"] == [
-        {"identifier": "i", "type": "llm", "cost": {"tokens": 4000}, **holding},
-        {"checks": checks, **holding},
+        {"identifier": "i", "type": "llm", "cost": {"tokens": 4000}, **hold_options},
+        {"checks": checks, **hold_options},
     ]
     allowed = {"status": 200, "allowed": True, "remaining": 1, "resetTime": 7}
     held = {**allowed, "reservation": "r-1", "state": "open", "expiresTime": 9}
     denied = {"status": 429, "allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 1}
-    response = answer({"results": [held, denied, allowed]})
-    *decided, invalid = _api.reserve_batch(ignore, [one] * 3, None).read(response)
+    response = make_response({"results": [held, denied, allowed]})
+    *decided, invalid = _api.reserve_batch(ignore_policies, [single] * 3, None).read(response)
     assert decided == [(Decision(True, 1, 7), "r-1"), (Decision(False, 0, 7, 1), None)]
     assert isinstance(invalid, ProtocolError)
 
@@ -331,45 +337,53 @@ def test_a_reservation_is_settled_by_its_id() -> None:
     ]
     settled = {"status": 200, "state": "committed"}
     results = [settled, settled, {"status": 409, "code": "reservation_settled"}, {"status": 200}]
-    kinds = [type(one) for one in batch.read(answer({"results": results}))]
+    kinds = [type(result) for result in batch.read(make_response({"results": results}))]
     assert kinds == [str, str, RequestError, ProtocolError]
     extend = _api.extend("r/1", 5)
     assert (extend.path, extend.body) == ("/reservations/r%2F1/extend", b'{"ttlMs":5}')
     with pytest.raises(ProtocolError, match="has no state"):
-        extend.read(answer({}))
+        extend.read(make_response({}))
 
 
-# As a program without types calls it.
+# This alias lets tests pass arguments that the type checker would reject.
 untyped: Any = _api
 
 
 @pytest.mark.parametrize(
-    ("call", "error", "what"),
+    ("call", "error", "message"),
     [
         (lambda: validate_checks([]), ValueError, "checks must have 1 to 16 checks"),
         (lambda: validate_checks([Check("i", "t")] * 17), ValueError, "checks must have 1"),
         (lambda: validate_checks([untyped]), TypeError, "checks must be a list of Check"),
-        (lambda: _api.reserve(valid("i", "t"), 0, "release"), ValueError, "ttl_ms must be"),
+        (lambda: _api.reserve(make_check("i", "t"), 0, "release"), ValueError, "ttl_ms must be"),
         (
-            lambda: untyped.reserve(valid("i", "t"), 1, "keep"),
+            lambda: untyped.reserve(make_check("i", "t"), 1, "keep"),
             ValueError,
             "on_expiry must be one of release, charge",
         ),
         (
-            lambda: make_client([GOOD]).reservation(None),
+            lambda: make_client([ENDPOINT]).reservation(None),
             TypeError,
             "id must be a string, not NoneType",
         ),
-        (lambda: Client([GOOD]).reservation(""), ValueError, "id must have 1 to 512 bytes"),
-        (lambda: Client([GOOD]).reservation("r").commit(-1), ValueError, "cost must be a number"),
-        (lambda: Client([GOOD]).reservation("r").record(-1), ValueError, "cost must be a number"),
+        (lambda: Client([ENDPOINT]).reservation(""), ValueError, "id must have 1 to 512 bytes"),
+        (
+            lambda: Client([ENDPOINT]).reservation("r").commit(-1),
+            ValueError,
+            "cost must be a number",
+        ),
+        (
+            lambda: Client([ENDPOINT]).reservation("r").record(-1),
+            ValueError,
+            "cost must be a number",
+        ),
         (lambda: _api.extend("r", 86_400_001), ValueError, "ttl_ms must be an integer from 1 to"),
     ],
 )
-def test_a_wrong_argument_of_a_reservation_is_named(
-    call: Callable[[], object], error: type[Exception], what: str
+def test_invalid_reservation_argument_is_named_in_the_error(
+    call: Callable[[], object], error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=what):
+    with pytest.raises(error, match=message):
         call()
 
 
@@ -392,35 +406,39 @@ def test_a_wrong_argument_of_a_reservation_is_named(
         (499, b""),
     ],
 )
-def test_what_is_no_decision_is_none(status: int, body: bytes) -> None:
+def test_malformed_check_response_raises_protocol_error(status: int, body: bytes) -> None:
     with pytest.raises(ProtocolError, match="the server at http://a is not") as caught:
-        decision(answer(body, status))
+        parse_decision(make_response(body, status))
     assert (caught.value.status, caught.value.retryable) == (status, False)
 
 
-def test_a_429_that_is_a_problem_is_no_denied_check() -> None:
+def test_429_with_an_error_body_raises_instead_of_denying() -> None:
     body = b'{"detail":"wait a second","code":"slow_down"}'
     with pytest.raises(ServerError, match="wait a second") as caught:
-        decision(answer(body, 429))
+        parse_decision(make_response(body, 429))
     assert (caught.value.status, caught.value.code) == (429, "slow_down")
 
 
-def test_a_4xx_is_told_in_the_clusters_words() -> None:
+def test_4xx_raises_request_error_with_the_server_message() -> None:
     body = b'{"detail":"identifier must be a string","code":"invalid_field"}'
-    for read in (decision, _api.query({}, None, None).read, _api.export({}, "json", True).read):
+    for read in (
+        parse_decision,
+        _api.query({}, None, None).read,
+        _api.export({}, "json", True).read,
+    ):
         with pytest.raises(RequestError) as caught:
-            read(answer(body, 400))
+            read(make_response(body, 400))
         error = caught.value
         assert str(error) == "tallykeep returned 400: identifier must be a string"
         assert (error.status, error.code, error.retryable) == (400, "invalid_field", False)
 
 
 def test_each_check_of_a_batch_has_its_own_result() -> None:
-    def read(answer: Response) -> list[Any]:
-        return _api.check_batch(ignore, [valid("i", "t")] * 4, None).read(answer)
+    def read(response: Response) -> list[Any]:
+        return _api.check_batch(ignore_policies, [make_check("i", "t")] * 4, None).read(response)
 
     allowed, denied, unknown, full = read(
-        answer(
+        make_response(
             {
                 "results": [
                     {"status": 200, "allowed": True, "remaining": 1, "resetTime": 7},
@@ -440,21 +458,23 @@ def test_each_check_of_a_batch_has_its_own_result() -> None:
     assert (allowed, denied) == (Decision(True, 1, 7), Decision(False, 0, 7, 1))
     assert (type(unknown), unknown.status) == (RequestError, 400)
     assert (type(full), full.status) == (ServerError, 507)
-    wrongs: list[object] = [7, {}, {"results": []}, {"results": [{}]}]
-    for wrong in wrongs:
+    malformed_values: list[object] = [7, {}, {"results": []}, {"results": [{}]}]
+    for malformed in malformed_values:
         with pytest.raises(ProtocolError):
-            read(answer(wrong))
-    assert isinstance(read(answer({"results": [{"status": 200}] * 4}))[0], ProtocolError)
+            read(make_response(malformed))
+    assert isinstance(read(make_response({"results": [{"status": 200}] * 4}))[0], ProtocolError)
 
 
-def test_responses_of_log_and_reset_are_read() -> None:
+def test_log_and_reset_responses_are_parsed_and_validated() -> None:
     log = _api.log_batch([b"{}", b"{}"], None)
-    logged, other = log.read(answer({"results": [{"status": 200, "id": "x"}, {"status": 200}]}))
+    logged, other = log.read(
+        make_response({"results": [{"status": 200, "id": "x"}, {"status": 200}]})
+    )
     assert (logged, type(other)) == ("x", ProtocolError)
     reset = _api.reset("i", None, None, None)
-    reset.read(answer({"success": True}))
+    reset.read(make_response({"success": True}))
     with pytest.raises(ProtocolError, match="has no success"):
-        reset.read(answer({}))
+        reset.read(make_response({}))
 
 
 def test_entries_are_read_with_exact_integers_and_all_fields() -> None:
@@ -464,7 +484,7 @@ def test_entries_are_read_with_exact_integers_and_all_fields() -> None:
         '"details":{"n":9007199254740993,"long":%s,"half":0.5},"clientTime":[1],"clientId":"c",'
         '"further":true}],"count":1,"cursor":"c2"}'
     )
-    page = _api.query({}, None, None).read(answer((text % long).encode()))
+    page = _api.query({}, None, None).read(make_response((text % long).encode()))
     (entry,) = page.entries
     assert (entry.id, entry.timestamp_ms, entry.type, entry.action) == ("i", 5, "t", "a")
     assert (entry.user_id, entry.ip) == ("u", "1")
@@ -478,12 +498,12 @@ def test_entries_are_read_with_exact_integers_and_all_fields() -> None:
     "value",
     [{}, {"entries": 7}, {"entries": [7]}, {"entries": [{}]}, {"entries": [], "cursor": 7}],
 )
-def test_what_is_no_page_is_none(value: object) -> None:
+def test_malformed_query_response_raises_protocol_error(value: object) -> None:
     with pytest.raises(ProtocolError):
-        _api.query({}, None, None).read(answer(value))
+        _api.query({}, None, None).read(make_response(value))
 
 
-def test_an_export_has_every_value_of_a_filter() -> None:
+def test_export_url_contains_every_value_of_a_filter() -> None:
     export = _api.export({"type": ["a", "b"], "details": {"n": 1}}, "csv", True)
     assert export.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"
     export = _api.export({"written_by": ["a", "b"], "contains": "c\n"}, "csv", True)
@@ -492,7 +512,7 @@ def test_an_export_has_every_value_of_a_filter() -> None:
         _api.export({"type": []}, "csv", True)
 
 
-def test_filters_are_sent_by_their_names() -> None:
+def test_query_filters_are_sent_under_their_api_names() -> None:
     times = {"start_time_ms": 1, "end_time_ms": 2}
     query = untyped.query(
         {**times, "type": "t", "action": "a", "user_id": "u", "ip": "1.2.3.4", "order": "asc"},
@@ -519,27 +539,31 @@ def test_filters_are_sent_by_their_names() -> None:
         untyped.query({"userId": "u"}, None, None)
 
 
-def test_filters_of_any_text_are_sent() -> None:
+def test_lone_surrogates_in_filters_are_escaped() -> None:
     query = _api.query({"user_id": "a\ud83d"}, None, None)
     assert query.body == b'{"userId":"a\\ud83d"}'
     export = _api.export({"user_id": "a\ud83d"}, "csv", True)
     assert export.path == "/export?format=csv&userId=a%5Cud83d"
 
 
-GOOD = "http://127.0.0.1:7001"
-# As a program without types calls it.
+ENDPOINT = "http://127.0.0.1:7001"
+# This alias lets tests pass arguments that the type checker would reject.
 make_client: Any = Client
 
 
 @pytest.mark.parametrize(
-    ("make", "error", "what"),
+    ("make", "error", "message"),
     [
         (lambda: make_client([]), ValueError, "endpoints must have at least one"),
-        (lambda: make_client(GOOD), ValueError, "a list of URLs, or a connection string"),
+        (lambda: make_client(ENDPOINT), ValueError, "a list of URLs, or a connection string"),
         (lambda: make_client("tallykeep://a:1?ca=AA"), ValueError, "connection string"),
         (lambda: make_client(7), TypeError, "endpoints must be a list"),
         (lambda: make_client([None]), TypeError, "endpoints must have strings, not NoneType"),
-        (lambda: make_client([GOOD, GOOD + "/"]), ValueError, "endpoints must not have the same"),
+        (
+            lambda: make_client([ENDPOINT, ENDPOINT + "/"]),
+            ValueError,
+            "endpoints must not have the same",
+        ),
         (lambda: make_client(["10.0.0.1:7001"]), ValueError, "endpoints must have URLs like"),
         (lambda: make_client(["ftp://a"]), ValueError, "endpoints must have URLs like"),
         (lambda: make_client(["http://"]), ValueError, "endpoints must have URLs like"),
@@ -548,26 +572,38 @@ make_client: Any = Client
         (lambda: make_client(["http://u:p@a"]), ValueError, "a user, query or fragment"),
         (lambda: make_client(["http://a/?q"]), ValueError, "a user, query or fragment"),
         (lambda: make_client(["http://a/#f"]), ValueError, "a user, query or fragment"),
-        (lambda: make_client([GOOD], token=""), ValueError, "token must be"),
-        (lambda: make_client([GOOD], token="a\r\nb"), ValueError, "token must be"),
-        (lambda: make_client([GOOD], token=7), TypeError, "token must be a string, not int"),
+        (lambda: make_client([ENDPOINT], token=""), ValueError, "token must be"),
+        (lambda: make_client([ENDPOINT], token="a\r\nb"), ValueError, "token must be"),
+        (lambda: make_client([ENDPOINT], token=7), TypeError, "token must be a string, not int"),
         (
-            lambda: make_client([GOOD], timeout_s=0),
+            lambda: make_client([ENDPOINT], timeout_s=0),
             ValueError,
             "timeout_s must be a number of seconds",
         ),
-        (lambda: make_client([GOOD], timeout_s=601), ValueError, "timeout_s"),
-        (lambda: make_client([GOOD], timeout_s=math.nan), ValueError, "timeout_s"),
-        (lambda: make_client([GOOD], timeout_s="5"), TypeError, "timeout_s must be .*, not str"),
-        (lambda: make_client([GOOD], fallback="open"), ValueError, "fallback must be one of local"),
-        (lambda: make_client([GOOD], fallback_limit=Limit(1)), ValueError, "must have window_ms"),
-        (lambda: make_client([GOOD], log_binding=""), ValueError, "log_binding must have 1 to"),
+        (lambda: make_client([ENDPOINT], timeout_s=601), ValueError, "timeout_s"),
+        (lambda: make_client([ENDPOINT], timeout_s=math.nan), ValueError, "timeout_s"),
+        (
+            lambda: make_client([ENDPOINT], timeout_s="5"),
+            TypeError,
+            "timeout_s must be .*, not str",
+        ),
+        (
+            lambda: make_client([ENDPOINT], fallback="open"),
+            ValueError,
+            "fallback must be one of local",
+        ),
+        (
+            lambda: make_client([ENDPOINT], fallback_limit=Limit(1)),
+            ValueError,
+            "must have window_ms",
+        ),
+        (lambda: make_client([ENDPOINT], log_binding=""), ValueError, "log_binding must have 1 to"),
     ],
 )
-def test_arguments_of_a_client_are_checked(
-    make: Callable[[], Client], error: type[Exception], what: str
+def test_client_constructor_rejects_invalid_arguments(
+    make: Callable[[], Client], error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=what):
+    with pytest.raises(error, match=message):
         make()
 
 
@@ -588,7 +624,7 @@ def test_billing_calls_reject_an_empty_identifier(connect: Connect, identifier: 
             getattr(client, name)(identifier, "api", **arguments)
 
 
-def test_a_network_may_be_wider() -> None:
+def test_network_of_applies_a_custom_ipv6_prefix_length() -> None:
     networks = [network_of("2001:db8:1:2ff::1", length) for length in (64, 56, 48, 1)]
     assert networks == [
         "2001:db8:1:2ff::/64",
@@ -602,6 +638,6 @@ def test_a_network_may_be_wider() -> None:
             network_of("1.2.3.4", length)
 
 
-def test_the_client_needs_no_package_of_its_extras() -> None:
+def test_client_imports_without_its_optional_dependencies() -> None:
     program = "import sys; sys.modules.update(limits=None, litellm=None); import tallykeep"
     subprocess.run([sys.executable, "-c", program], check=True)

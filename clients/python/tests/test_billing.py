@@ -1,4 +1,4 @@
-"""Statements equal what was served, even if the cluster fails."""
+"""Tests billing: statements must match the usage that was served, even if the cluster fails."""
 
 from __future__ import annotations
 
@@ -21,10 +21,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply, allow, grant, list_items
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
-from support.wait import wait_for
+from support.fake import ALLOWED, ReceivedRequest, Reply, allow, grant, list_items
 from tallykeep import (
     AsyncClient,
     Check,
@@ -36,7 +33,10 @@ from tallykeep import (
     _nodes,
     _reports,
 )
-from test_cluster import HOUR_MS, some
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
+from test_cluster import HOUR_MS, unique_name
 from test_fallback import FAULTS
 
 DAY_MS = 24 * HOUR_MS
@@ -48,7 +48,7 @@ def now_ms() -> int:
     return time.time_ns() // 10**6
 
 
-def metered(name: str, requests: int) -> dict[str, Any]:
+def metered_limit(name: str, requests: int) -> dict[str, Any]:
     return {"name": name, "requests": requests, "period": "month", "metered": True}
 
 
@@ -73,19 +73,21 @@ def url(cluster: InstalledCluster) -> str:
     return cluster.create_token("check", "billing", options=["--connection-string"])
 
 
-def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster, url: str) -> None:
-    client, plan, name = connect(url, timeout_s=30), some(), "a b+&\n"
+def test_grants_charges_and_refunds_are_reflected_in_balances_and_usage(
+    connect: Connect, cluster: InstalledCluster, url: str
+) -> None:
+    client, plan, name = connect(url, timeout_s=30), unique_name(), "a b+&\n"
     start_ms = now_ms() // 1000 * 1000 - 3 * DAY_MS
-    tokens = metered("tokens", 10) | {"period": "year", "anchorTime": start_ms}
+    tokens = metered_limit("tokens", 10) | {"period": "year", "anchorTime": start_ms}
     put_policy(cluster, plan, {"limits": [tokens, RATE]})
     paid = {"limit": "tokens", "id": "paid", "amount": 100, "expires_time_ms": now_ms() + DAY_MS}
     for _ in range(2):
         assert client.grant(name, plan, **paid)["expiresTime"] == paid["expires_time_ms"]
     decision = client.check(name, plan, cost={"tokens": 30})
-    assert [one.balance for one in (decision, *decision.limits)] == [80, 80, None]
+    assert [part.balance for part in (decision, *decision.limits)] == [80, 80, None]
     client.reset(name, plan, limit="rate")
-    assert [one.remaining for one in client.check(name, plan, cost=0).limits] == [80, 40]
-    assert [one["balance"] for one in client.list_grants(name, plan)["grants"]] == [80]
+    assert [limit.remaining for limit in client.check(name, plan, cost=0).limits] == [80, 40]
+    assert [grant["balance"] for grant in client.list_grants(name, plan)["grants"]] == [80]
     lowered = client.revoke_grant(name, plan, id="paid", amount=70)
     assert (lowered["amount"], lowered["removed"], lowered["balance"]) == (70, 30, 50)
     assert client.revoke_grant(name, plan, id="paid")["state"] == "revoked"
@@ -95,9 +97,9 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
     client.check("other", plan)
     first = client.query_usage(type=plan, limit=1)
     rest = client.query_usage(type=plan, cursor=first["cursor"])
-    assert sorted(one["total"] for one in first["periods"] + rest["periods"]) == [1, 35]
-    own = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
-    assert own.reset_time_ms == period["endTime"]
+    assert sorted(period["total"] for period in first["periods"] + rest["periods"]) == [1, 35]
+    inline_decision = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
+    assert inline_decision.reset_time_ms == period["endTime"]
     refund = client.refund(name, plan, amount={"tokens": 27}, time_ms=start_ms)
     assert refund["metered"] == {"tokens": {"overage": 5, "credits": 20, "allowance": 2}}
     assert client.list_grants(name, plan) == {"grants": [], "returned": {"tokens": 20}}
@@ -107,13 +109,15 @@ def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster
 def test_a_billing_token_follows_the_usage_log(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
-    client, type = connect(url, timeout_s=30, log_binding="tallykeep.usage"), some()
-    put_policy(cluster, type, {"limits": [metered("tokens", 10)]})
+    client, type = connect(url, timeout_s=30, log_binding="tallykeep.usage"), unique_name()
+    put_policy(cluster, type, {"limits": [metered_limit("tokens", 10)]})
     cursor = None
     for name in ("first", "second"):
         client.grant(name, type, limit="tokens", id="paid", amount=1)
         page = client.read_feed(type=type, cursor=cursor, wait_ms=30_000)
-        assert [(one.entry.action, one.entry.user_id) for one in page.entries] == [("grant", name)]
+        assert [(entry.entry.action, entry.entry.user_id) for entry in page.entries] == [
+            ("grant", name)
+        ]
         cursor = page.cursor
 
 
@@ -128,22 +132,26 @@ def test_a_long_poll_outlasts_the_timeout_and_is_not_hedged(
     assert time.monotonic() - start_s >= 0.4
     assert other.requests == []
     # The next call avoids the node that did not respond.
-    other.answer = lambda reply, _: reply.json(200, {"entries": [], "cursor": "c", "more": False})
+    other.handler = lambda reply, _: reply.json(200, {"entries": [], "cursor": "c", "more": False})
     assert client.read_feed(wait_ms=30_000).cursor == "c"
 
 
 def test_a_billing_token_changes_terms_and_reads_the_usage_log(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
-    client, type, name = connect(url, timeout_s=30, log_binding="tallykeep.usage"), some(), "a b+&"
-    put_policy(cluster, type, {"limits": [metered("tokens", 10) | {"alertRemaining": [0]}]})
+    client, type, name = (
+        connect(url, timeout_s=30, log_binding="tallykeep.usage"),
+        unique_name(),
+        "a b+&",
+    )
+    put_policy(cluster, type, {"limits": [metered_limit("tokens", 10) | {"alertRemaining": [0]}]})
     put_policy(cluster, f"{type}/plans/pro", {"limits": {"tokens": {"requests": 50}}})
     terms = client.change_terms(name, type, plan="pro", pending_plan={})
     assert (terms["plan"], terms["limits"][0]["requests"]) == ("pro", 50)
     assert terms == client.get_terms(name, type)
     assert client.check(name, type, cost=50).reset_time_ms == terms["pendingPlan"]["time"]
     page = client.query(type=type, order="asc")
-    assert [one.action for one in page.entries] == ["terms", "low_balance"]
+    assert [entry.action for entry in page.entries] == ["terms", "low_balance"]
 
     period = {"anchorTime": now_ms() // 1000 * 1000 - DAY_MS, "timeZone": "Asia/Tokyo"}
     change = {"billing_period": period, "remove": ["pendingPlan"]}
@@ -160,7 +168,7 @@ def test_a_billing_token_changes_terms_and_reads_the_usage_log(
 def test_a_delayed_attempt_does_not_undo_a_later_change_of_terms(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put_policy(cluster, type := some(), {"limits": [RATE]})
+    put_policy(cluster, type := unique_name(), {"limits": [RATE]})
     put_policy(cluster, f"{type}/plans/pro", {"limits": {"rate": {"requests": 50}}})
     sent, send = [], _nodes.Nodes.send
 
@@ -179,13 +187,13 @@ def test_a_delayed_attempt_does_not_undo_a_later_change_of_terms(
     asyncio.run(run())
 
 
-def test_the_fallback_applies_the_plans_of_a_cluster_and_bills_soft_limits(
+def test_fallback_applies_cached_plans_and_bills_soft_limits(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_: object) -> None:
         raise OutageError("down")
 
-    put_policy(cluster, type := some(), {"limits": [metered("tokens", 2)]})
+    put_policy(cluster, type := unique_name(), {"limits": [metered_limit("tokens", 2)]})
     put_policy(cluster, f"{type}/plans/pro", {"limits": {"tokens": {"requests": 4}}})
     put_policy(cluster, f"{type}/plans/payg", {"limits": {"tokens": {"soft": True}}})
     with Client(url, timeout_s=30) as client:
@@ -196,21 +204,23 @@ def test_the_fallback_applies_the_plans_of_a_cluster_and_bills_soft_limits(
             patch.setattr(_nodes.Nodes, "send", fail)
             patch.setattr(_nodes.Nodes, "try_send_blocking", lambda *_: None)
             names = ("none", "pro", "payg")
-            served = {one: sum(client.check(one, type).allowed for _ in range(9)) for one in names}
+            served = {
+                name: sum(client.check(name, type).allowed for _ in range(9)) for name in names
+            }
         assert served == {"none": 2, "pro": 4, "payg": 9}
     with Client(url, timeout_s=30) as client:
         periods = client.query_usage(type=type)["periods"]
-    billed = {one["identifier"]: (one["total"], one["overage"]) for one in periods}
+    billed = {period["identifier"]: (period["total"], period["overage"]) for period in periods}
     assert billed == {"none": (2, 0), "pro": (4, 0), "payg": (9, 7)}
 
 
-def serve(reply: Reply, asked: Asked) -> None:
+def serve(reply: Reply, request: ReceivedRequest) -> None:
     """Admits everything. Only the type `pro` is metered."""
     policies = [
-        {"type": "pro", "limits": [metered("a", 100), metered("b", 10), RATE]},
+        {"type": "pro", "limits": [metered_limit("a", 100), metered_limit("b", 10), RATE]},
         {"type": "free", "limits": [RATE]},
     ]
-    (items,) = json.loads(asked.body).values()
+    (items,) = json.loads(request.body).values()
     reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in items], "policies": policies})
 
 
@@ -218,20 +228,20 @@ list_charges = partial(list_items, kind="charges")
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_resend(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the pause between attempts, and stops the fallback's clock."""
     monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
     monkeypatch.setattr(_fallback, "read_clock", lambda: (7_500, 0))
 
 
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("fast_resend")
 def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(serve)
     client = connect([node.endpoint])
     client.check("x", "pro")
-    node.answer = FAULTS["overloaded"]
+    node.handler = FAULTS["overloaded"]
     costs = [{"b": 11}, {"b": 10}, {"b": 0}, 1, {"a": 1}, {"a": 2}, {"a": 4, "b": 0}]
-    assert [client.check("x", "pro", cost=one).allowed for one in costs] == [0, 1, 0, 0, 1, 1, 1]
+    assert [client.check("x", "pro", cost=cost).allowed for cost in costs] == [0, 1, 0, 0, 1, 1, 1]
     with pytest.raises(OutageError):
         client.reset("x", "pro")
     assert not client.check("x", "pro", cost={"b": 1}).allowed
@@ -242,7 +252,7 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
     _, reservation = client.reserve("z", "pro", cost={"a": 3, "b": 3})
     for _ in range(2):
         reservation.commit(6)
-    node.answer = serve
+    node.handler = serve
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "z")
     sums = [{"b": 10}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6, "b": 6}]
     assert list_charges(node) == [
@@ -251,12 +261,12 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
     ]
 
 
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("fast_resend")
 def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(serve)
     client = connect([node.endpoint])
     client.check("x", "pro")
-    node.answer = FAULTS["overloaded"]
+    node.handler = FAULTS["overloaded"]
     _, reservation = client.reserve("x", "pro", cost={"a": 3})
     with pytest.raises(RequestError) as raised:
         reservation.commit({"a": 1, "b": 1})
@@ -273,57 +283,61 @@ def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Node
     with pytest.raises(ZeroDivisionError), failed:
         _ = 1 / 0
     reservation.commit({"a": 7})
-    node.answer = serve
+    node.handler = serve
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "team")
-    billed = [(one["identifier"], one["cost"]) for one in list_charges(node)]
+    billed = [(charge["identifier"], charge["cost"]) for charge in list_charges(node)]
     assert billed == [("x", {"a": 2}), ("y", {"a": 4}), ("team", {"a": 7, "b": 1})]
 
 
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("fast_resend")
 @pytest.mark.parametrize("fault", ["broken", "proxy", "unknown_outcome", "no_leader"])
-@pytest.mark.parametrize("then", ["overloaded", "disk"])
-def test_what_may_have_been_billed_is_not_reported(nodes: Nodes, fault: str, then: str) -> None:
+@pytest.mark.parametrize("next_fault", ["overloaded", "disk"])
+def test_fallback_does_not_report_usage_that_may_already_be_billed(
+    nodes: Nodes, fault: str, next_fault: str
+) -> None:
     (node,) = nodes(serve)
     calls = [Client.check, partial(Client.reserve, on_expiry="charge"), Client.reserve]
 
-    def fail(reply: Reply, asked: Asked) -> None:
-        node.answer = FAULTS[then]
-        answer: Any = FAULTS.get(fault, lambda to, _: to.problem(503, fault))
-        answer(reply, asked)
+    def fail(reply: Reply, request: ReceivedRequest) -> None:
+        node.handler = FAULTS[next_fault]
+        handler: Any = FAULTS.get(fault, lambda reply, _: reply.problem(503, fault))
+        handler(reply, request)
 
     call: Any
     for cost, call in enumerate(calls, 1):
         with Client([node.endpoint], fallback="allow") as client:
-            node.answer = fail
+            node.handler = fail
             result = call(client, "x", "pro", cost=cost)
-            node.answer = serve
+            node.handler = serve
             if isinstance(result, tuple):
                 result[1].commit()
-    assert [one["cost"] for one in list_charges(node)] == (
+    assert [charge["cost"] for charge in list_charges(node)] == (
         [1, 2, 3] if fault == "no_leader" else [3]
     )
 
 
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("fast_resend")
 def test_a_batch_keeps_its_key_once_it_may_have_been_applied(nodes: Nodes) -> None:
-    answers = [FAULTS[one] for one in ("disk", "broken", "overloaded", "overloaded")] + [serve]
+    handlers = [FAULTS[fault] for fault in ("disk", "broken", "overloaded", "overloaded")] + [serve]
     (node,) = nodes(FAULTS["disk"])
     with Client([node.endpoint], fallback="allow") as client:
         client.check("x", "pro")
-        node.answer = lambda to, asked: (answers.pop(0) if "charge" in asked.path else allow)(
-            to, asked
-        )
-        wait_for("the batch is accepted", lambda: not answers)
-    assert [*Counter(one.key for one in node.requests if "charge" in one.path).values()] == [1, 4]
+        node.handler = lambda reply, request: (
+            handlers.pop(0) if "charge" in request.path else allow
+        )(reply, request)
+        wait_for("the batch is accepted", lambda: not handlers)
+    assert [
+        *Counter(request.key for request in node.requests if "charge" in request.path).values()
+    ] == [1, 4]
 
 
-@pytest.mark.usefixtures("quick")
-def test_sums_wait_until_the_memory_is_full_or_the_client_closes(
+@pytest.mark.usefixtures("fast_resend")
+def test_unreported_usage_is_logged_when_the_buffer_fills_or_the_client_closes(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def list_logged() -> list[tuple[str, int]]:
         charges = [json.loads(line) for line in caplog.messages if line.startswith("{")]
-        return [(one["identifier"], one["cost"]) for one in charges]
+        return [(charge["identifier"], charge["cost"]) for charge in charges]
 
     monkeypatch.setattr(_reports, "SUMS_MAX", 1)
     monkeypatch.setattr(_reports, "RESEND_S", 0)
@@ -336,14 +350,14 @@ def test_sums_wait_until_the_memory_is_full_or_the_client_closes(
     assert list_logged() == [("y", 1), ("x", 2)]
 
 
-def test_waiting_reports_do_not_keep_a_process_alive() -> None:
+def test_pending_usage_reports_do_not_block_process_exit() -> None:
     code = (
         f"import tallykeep; tallykeep.Client([{dead_endpoint()!r}], fallback='allow').check(1, 't')"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("fast_resend")
 def test_the_first_settlement_of_a_reservation_is_resent(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(FAULTS["overloaded"])
     client = connect([node.endpoint])
@@ -356,29 +370,29 @@ def test_the_first_settlement_of_a_reservation_is_resent(connect: Connect, nodes
     with client.reservation("c"):
         pass
 
-    def settle(reply: Reply, asked: Asked) -> None:
-        items = json.loads(asked.body)["settlements"]
-        settled.update((one["reservation"], one["action"]) for one in items)
-        grant(reply, asked)
+    def settle(reply: Reply, request: ReceivedRequest) -> None:
+        items = json.loads(request.body)["settlements"]
+        settled.update((item["reservation"], item["action"]) for item in items)
+        grant(reply, request)
 
-    node.answer = settle
+    node.handler = settle
     wait_for("all are resent", lambda: len(settled) >= 3)
     assert settled == {("a", "commit"), ("b", "release"), ("c", "commit")}
 
 
-# A cost, and the months in which it may appear: 0, 1, or None for neither.
-Booking = tuple[int, set[int | None]]
+# A cost, and the months in which it may be billed: the first (0), the second (1) or neither (None).
+ExpectedCharge = tuple[int, set[int | None]]
 
 
-def list_totals(bookings: list[Booking]) -> set[tuple[int, int]]:
+def list_totals(charges: list[ExpectedCharge]) -> set[tuple[int, int]]:
     """Returns the possible totals of both months."""
     totals = {(0, 0)}
-    for cost, months in sorted(bookings, key=lambda one: len(one[1])):
+    for cost, months in sorted(charges, key=lambda charge: len(charge[1])):
         totals = {(a + cost * (m == 0), b + cost * (m == 1)) for a, b in totals for m in months}
     return totals
 
 
-async def repeat(call: Callable[[], Awaitable[Any]]) -> Any:
+async def retry_during_outage(call: Callable[[], Awaitable[Any]]) -> Any:
     while True:
         try:
             return await call()
@@ -397,15 +411,15 @@ class Customer:
     is_strict: bool
     """Whether all its requests are admitted by the cluster, and remain covered until billed."""
     is_running: bool = True
-    admitted: list[Booking] = field(default_factory=list)
-    refunded: list[Booking] = field(default_factory=list)
+    admitted: list[ExpectedCharge] = field(default_factory=list)
+    refunded: list[ExpectedCharge] = field(default_factory=list)
     granted: int = 0
-    seen: Counter[object] = field(default_factory=Counter)
+    event_counts: Counter[object] = field(default_factory=Counter)
 
     def find_months(self, since_ms: int, skew_ms: int) -> set[int | None]:
-        return {int(one >= self.end_ms) for one in (since_ms - skew_ms, now_ms() + skew_ms)}
+        return {int(time_ms >= self.end_ms) for time_ms in (since_ms - skew_ms, now_ms() + skew_ms)}
 
-    async def use(self, reserves: bool, unanswered: set[object]) -> None:
+    async def send_requests(self, reserves: bool, unanswered: set[object]) -> None:
         async with asyncio.TaskGroup() as settlements:
             while self.is_running:
                 await asyncio.sleep(0.15)
@@ -423,28 +437,28 @@ class Customer:
                 months = self.find_months(since_ms, 2)
                 if decision.counted:
                     months = {int(decision.limits[0].reset_time_ms > self.end_ms)}
-                    self.seen["decided"] += 1
-                    self.seen["exhausted"] += not decision.limits[0].allowed
+                    self.event_counts["decided"] += 1
+                    self.event_counts["exhausted"] += not decision.limits[0].allowed
                 if held is not None:
                     cost = random.choice([0, cost // 2, cost if self.is_strict else 2 * cost])
                     settle = partial(held.commit, {"tokens": cost}) if cost else held.release
-                    settlements.create_task(repeat(settle))
+                    settlements.create_task(retry_during_outage(settle))
                 is_unanswered = not reserves and (self.name, cost) in unanswered
                 if is_unanswered:
                     unanswered.remove((self.name, cost))
                 if is_unanswered and not decision.counted:
                     self.admitted.append((cost, {None, 1, *self.find_months(since_ms, 2_000)}))
-                    self.seen["unanswered"] += 1
+                    self.event_counts["unanswered"] += 1
                 elif decision.allowed and cost:
                     self.admitted.append((cost, months))
-                    self.seen["local"] += not decision.counted
-                    self.seen["next month"] += months == {1}
+                    self.event_counts["local"] += not decision.counted
+                    self.event_counts["next month"] += months == {1}
 
-    async def support(self) -> None:
+    async def administer_account(self) -> None:
         """Grants, replays, revokes, resets, refunds, and charges late usage."""
 
         async def call(method: Any, **arguments: object) -> Any:
-            return await repeat(partial(method, self.name, self.plan, **arguments))
+            return await retry_during_outage(partial(method, self.name, self.plan, **arguments))
 
         client, steps = self.client, itertools.count()
         while self.is_running:
@@ -457,52 +471,60 @@ class Customer:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
             since_ms = now_ms()
-            refund = await call(client.refund, amount={"tokens": 700}, idempotency_key=some())
+            refund = await call(
+                client.refund, amount={"tokens": 700}, idempotency_key=unique_name()
+            )
             self.refunded.append((refund["refunded"], self.find_months(since_ms, 2_000)))
             if not self.is_strict:
                 time_ms = self.end_ms - (1 + step % 3) * DAY_MS
-                await call(client.charge, cost=11, time_ms=time_ms, idempotency_key=some())
+                await call(client.charge, cost=11, time_ms=time_ms, idempotency_key=unique_name())
                 self.admitted.append((11, {0}))
             await asyncio.sleep(1)
 
     def verify(self, client: Client) -> bool:
         periods = client.query_usage(self.name, self.plan)["periods"]
-        first, second = periods = sorted(periods, key=lambda one: one["startTime"])
+        first, second = periods = sorted(periods, key=lambda period: period["startTime"])
         assert first["status"] == "closed"
         assert first["endTime"] == self.end_ms == second["startTime"]
         assert (first["admitted"], second["admitted"]) in list_totals(self.admitted), periods
         assert (first["refunded"], second["refunded"]) in list_totals(self.refunded), periods
         balance, credits = 0, Counter[str]()
         for period in periods:
-            total, own = period["total"], Counter(period.get("credits"))
+            total, period_credits = period["total"], Counter(period.get("credits"))
             assert total == period["admitted"] - period["refunded"] == sum(period["days"].values())
-            assert own["opening"] == balance, periods
-            balance += own["granted"] + own["returned"]
-            balance -= own["used"] + own["expired"] + own["revoked"]
-            assert own["closing"] == balance >= 0, periods
+            assert period_credits["opening"] == balance, periods
+            balance += period_credits["granted"] + period_credits["returned"]
+            balance -= (
+                period_credits["used"] + period_credits["expired"] + period_credits["revoked"]
+            )
+            assert period_credits["closing"] == balance >= 0, periods
             assert not period["incomplete"]
-            credits.update(own)
-        left = client.list_grants(self.name, self.plan)
-        returned = left["returned"].get("tokens", 0)
-        assert balance == returned + sum(one["balance"] for one in left["grants"]), periods
+            credits.update(period_credits)
+        grants = client.list_grants(self.name, self.plan)
+        returned = grants["returned"].get("tokens", 0)
+        assert balance == returned + sum(grant["balance"] for grant in grants["grants"]), periods
         assert credits["granted"] == self.granted, periods
         if self.is_strict:
             assert first["overage"] == second["overage"] == 0, periods
-            beyond = sum(max(0, one["total"] - one["allowance"]) for one in periods)
-            assert beyond <= credits["used"] - credits["returned"] <= self.granted, periods
+            above_allowance = sum(
+                max(0, period["total"] - period["allowance"]) for period in periods
+            )
+            assert above_allowance <= credits["used"] - credits["returned"] <= self.granted, periods
         return True
 
 
 def inject_faults(cluster: InstalledCluster, customers: list[Customer]) -> None:
-    lenient = [one for one in customers if not one.is_strict]
+    lenient = [customer for customer in customers if not customer.is_strict]
     allowances = itertools.count(ALLOWANCE + 1_000, 1_000)
 
     def wait_for_more(event: str, count: int, among: list[Customer] = customers) -> None:
-        goals = [(one, one.seen[event] + count) for one in among]
-        wait_for(event, lambda: all(one.seen[event] >= goal for one, goal in goals))
+        goals = [(customer, customer.event_counts[event] + count) for customer in among]
+        wait_for(
+            event, lambda: all(customer.event_counts[event] >= goal for customer, goal in goals)
+        )
 
     def change_plan() -> None:
-        limits = [metered("tokens", next(allowances)), RATE]
+        limits = [metered_limit("tokens", next(allowances)), RATE]
         put_policy(cluster, customers[0].plan, {"limits": limits})
         wait_for_more("decided", 6)
 
@@ -523,23 +545,24 @@ def inject_faults(cluster: InstalledCluster, customers: list[Customer]) -> None:
         finally:
             for id in cluster.ids:
                 cluster.signal(id, SIGKILL)
-        before = [one.seen["unanswered"] for one in customers]
+        before = [customer.event_counts["unanswered"] for customer in customers]
         wait_for_more("local", 20, lenient)
-        # Only the check that was in flight has an excuse.
+        # Only the one check in flight when the nodes were killed may have an unknown outcome.
         assert all(
-            one.seen["unanswered"] <= n + 1 for one, n in zip(customers, before, strict=True)
+            customer.event_counts["unanswered"] <= n + 1
+            for customer, n in zip(customers, before, strict=True)
         )
     finally:
         cluster.start(*cluster.ids)
     pause_leader()
     wait_for_more("next month", 5)
-    wait_for_more("exhausted", 1, [one for one in customers if one.is_strict])
+    wait_for_more("exhausted", 1, [customer for customer in customers if customer.is_strict])
 
 
-def test_statements_equal_what_was_served_under_chaos(
+def test_statements_match_served_usage_despite_node_failures(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The identifier and cost of each check of which an attempt was sent, and got no response.
+    # Contains the identifier and cost of each check that was sent but received no response.
     unanswered: set[object] = set()
     send = _nodes.Nodes.send
 
@@ -548,46 +571,52 @@ def test_statements_equal_what_was_served_under_chaos(
             return await send(nodes, request, deadline_s)
         finally:
             if request.in_doubt and request.path == "/check/batch":
-                checks = [one for one in json.loads(request.body)["checks"] if one["cost"]]
-                unanswered.update((one["identifier"], one["cost"]["tokens"]) for one in checks)
+                checks = [check for check in json.loads(request.body)["checks"] if check["cost"]]
+                unanswered.update(
+                    (check["identifier"], check["cost"]["tokens"]) for check in checks
+                )
 
     monkeypatch.setattr(_nodes.Nodes, "send", observe)
-    plan, customers = some(), []
-    put_policy(cluster, plan, {"limits": [metered("tokens", ALLOWANCE), RATE]})
+    plan, customers = unique_name(), []
+    put_policy(cluster, plan, {"limits": [metered_limit("tokens", ALLOWANCE), RATE]})
     changes = {"tokens": {"requests": 1_000 * ALLOWANCE}, "rate": {"requests": 10_000}}
     put_policy(cluster, f"{plan}/plans/large", {"limits": changes})
     fallbacks: list[Any] = ["deny", "local", "allow"]
-    clients = {one: AsyncClient(url, fallback=one) for one in fallbacks}
+    clients = {fallback: AsyncClient(url, fallback=fallback) for fallback in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
         # A month ends every three seconds, so that some end during each kind of fault.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
-        one = Customer(clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny")
-        # The local count must last for the whole outage.
+        customer = Customer(
+            clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny"
+        )
+        # A large plan keeps the local fallback from reaching its limit during the outage.
         large = "large" if fallback == "local" else None
         with Client(url, timeout_s=30) as billing:
-            billing.change_terms(one.name, plan, plan=large, billing_period={"anchorTime": end_ms})
-        customers.append(one)
+            billing.change_terms(
+                customer.name, plan, plan=large, billing_period={"anchorTime": end_ms}
+            )
+        customers.append(customer)
 
     async def run() -> None:
         async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
-            for one in customers:
-                tasks.create_task(one.support())
+            for customer in customers:
+                tasks.create_task(customer.administer_account())
                 for reserves in (False, True):
-                    tasks.create_task(one.use(reserves, unanswered))
+                    tasks.create_task(customer.send_requests(reserves, unanswered))
             await asyncio.to_thread(inject_faults, cluster, customers)
-            for one in customers:
-                one.is_running = False
+            for customer in customers:
+                customer.is_running = False
 
     with asyncio.Runner() as runner, Client(url, timeout_s=30) as reader:
         try:
-            for one in customers:
+            for customer in customers:
                 # Even if the machine is too slow to start in time, the first month has a statement.
-                reader.charge(one.name, plan, time_ms=one.end_ms - DAY_MS)
-                one.admitted.append((1, {0}))
+                reader.charge(customer.name, plan, time_ms=customer.end_ms - DAY_MS)
+                customer.admitted.append((1, {0}))
             runner.run(run())
-            for one in customers:
-                print(one.name, len(one.admitted), dict(one.seen))
-                wait_for(f"the statements of {one.name}", partial(one.verify, reader), 30)
+            for customer in customers:
+                print(customer.name, len(customer.admitted), dict(customer.event_counts))
+                wait_for(f"the statements of {customer.name}", partial(customer.verify, reader), 30)
             wait_for(
                 "no log is reported as altered", lambda: "altered" not in cluster.run("status")
             )

@@ -1,4 +1,4 @@
-"""Whatever others choose, an entry can be written."""
+"""Tests that an audit entry can be serialized whatever untrusted values it contains."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ import pytest
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 
 
-def written(details: Any, extra_fields: dict[str, Any] | None = None, user_id: Any = None) -> Any:
-    """An entry, as the server reads it."""
+def round_trip(
+    details: Any, extra_fields: dict[str, Any] | None = None, user_id: Any = None
+) -> Any:
+    """Serializes an entry, checks its size, and returns the parsed JSON."""
     data = serialize_entry("t", "a", user_id, None, details, extra_fields)
     assert len(data) <= ENTRY_BYTES_MAX
     return json.loads(data)
 
 
-def test_an_entry_is_sent_as_it_is_given() -> None:
+def test_entry_fields_are_serialized_unchanged() -> None:
     extra_fields = {"requestId": "r", "timestamp": 1}
     data = serialize_entry("t", "a", "u", "1.2.3.4", {"é": [2**70, None]}, extra_fields)
     assert data.decode() == (
@@ -26,9 +28,9 @@ def test_an_entry_is_sent_as_it_is_given() -> None:
         '"details":{"é":[1180591620717411303424,null]},"requestId":"r","timestamp":1}'
     )
     assert serialize_entry("t", "a", None, None, None, None) == b'{"type":"t","action":"a"}'
-    # Too long, or no text at all: the server keeps it, and says what it changed.
-    assert written(None, user_id="m" * 600)["userId"] == "m" * 600
-    assert written(None, user_id=7)["userId"] == 7
+    # An oversized or non-string user id is sent unchanged, because the server normalizes it.
+    assert round_trip(None, user_id="m" * 600)["userId"] == "m" * 600
+    assert round_trip(None, user_id=7)["userId"] == 7
 
 
 @pytest.mark.parametrize(
@@ -43,11 +45,14 @@ def test_an_entry_is_sent_as_it_is_given() -> None:
         ({(1, 2): {3}}, {"(1, 2)": [3]}),
     ],
 )
-def test_what_json_does_not_have_is_text(value: Any, expected: Any) -> None:
-    assert written({"value": value, "other": "ü"})["details"] == {"value": expected, "other": "ü"}
+def test_values_that_json_cannot_represent_are_converted(value: Any, expected: Any) -> None:
+    assert round_trip({"value": value, "other": "ü"})["details"] == {
+        "value": expected,
+        "other": "ü",
+    }
 
 
-def test_a_value_that_cannot_be_written_does_not_take_the_others_with_it() -> None:
+def test_unserializable_value_does_not_affect_other_details() -> None:
     class Broken:
         def __repr__(self) -> str:
             raise RuntimeError
@@ -57,20 +62,20 @@ def test_a_value_that_cannot_be_written_does_not_take_the_others_with_it() -> No
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
-    details = written({"cycle": cycle, "deep": deep, "broken": Broken(), "other": 1})["details"]
+    details = round_trip({"cycle": cycle, "deep": deep, "broken": Broken(), "other": 1})["details"]
     assert details["cycle"] == {"n": 1, "self": ["[the object that this is in]"] * 2}
     assert "[nested too deep]" in json.dumps(details["deep"])
     assert (details["broken"], details["other"]) == ("[a Broken]", 1)
 
 
-def test_details_with_a_name_that_is_too_large_are_cut_as_a_whole() -> None:
-    whole = written({"n" * 2_000_000: 1})
-    assert whole["details"]["value"].startswith('{"nnn')
-    assert [record["path"] for record in whole["altered"]] == ["/details"]
+def test_details_with_an_oversized_key_are_truncated_as_one_value() -> None:
+    entry = round_trip({"n" * 2_000_000: 1})
+    assert entry["details"]["value"].startswith('{"nnn')
+    assert [record["path"] for record in entry["altered"]] == ["/details"]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "what"),
+    ("arguments", "error", "message"),
     [
         ((None, "a"), TypeError, "type must be a string, not NoneType"),
         (("t", 7), TypeError, "action must be a string, not int"),
@@ -82,8 +87,8 @@ def test_details_with_a_name_that_is_too_large_are_cut_as_a_whole() -> None:
         ),
     ],
 )
-def test_a_mistake_of_the_program_is_named(
-    arguments: tuple[Any, ...], error: type[Exception], what: str
+def test_invalid_entry_argument_is_named_in_the_error(
+    arguments: tuple[Any, ...], error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=what):
+    with pytest.raises(error, match=message):
         serialize_entry(*(*arguments, None, None, None, None)[:6])

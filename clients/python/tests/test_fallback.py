@@ -1,4 +1,4 @@
-"""What happens if no decision arrives. ``test_vectors`` has the arithmetic of the count."""
+"""Tests the fallback, which decides checks during an outage. See also ``test_vectors``."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply, allow, checks
-from support.ports import dead_endpoint
-from support.wait import wait_for
+from support.fake import ALLOWED, ReceivedRequest, Reply, allow, checks
 from tallykeep import (
     AsyncClient,
     Check,
@@ -28,63 +26,72 @@ from tallykeep import (
     _session,
 )
 from tallykeep._counts import Claim, Counts, Rule
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
 
 HOUR_MS = 3_600_000
 LIMIT: dict[str, Any] = {"requests": 3, "window_ms": HOUR_MS}
-Fault = Callable[[Reply, Asked], None]
+Fault = Callable[[Reply, ReceivedRequest], None]
 
 
-def full(reply: Reply, asked: Asked) -> None:
-    """Has no room for any check of a batch."""
+def reject_as_full(reply: Reply, request: ReceivedRequest) -> None:
+    """Rejects every check of a batch with ``object_full``."""
     problem = {"status": 507, "code": "object_full", "detail": "full"}
-    reply.json(200, {"results": [problem for _ in checks(asked)]})
+    reply.json(200, {"results": [problem for _ in checks(request)]})
 
 
 FAULTS: dict[str, Fault] = {
     "silent": lambda reply, _: reply.hang(),
     "broken": lambda reply, _: reply.drop(),
     "overloaded": lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "9"}),
-    "proxy": lambda reply, _: reply.whole(500, b"<h1>oh</h1>"),
-    "proxy's limit": lambda reply, _: reply.whole(429, b"<h1>slow down</h1>"),
-    "proxy's timeout": lambda reply, _: reply.whole(408, b""),
+    "proxy": lambda reply, _: reply.send(500, b"<h1>oh</h1>"),
+    "proxy's limit": lambda reply, _: reply.send(429, b"<h1>slow down</h1>"),
+    "proxy's timeout": lambda reply, _: reply.send(408, b""),
     "token": lambda reply, _: reply.problem(429, "token_rate_limited", {"Retry-After": "9"}),
     "disk": lambda reply, _: reply.problem(507, "insufficient_storage"),
-    "quota": full,
+    "quota": reject_as_full,
 }
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The time of the fallback in milliseconds, for the test to set."""
+    """Replaces the fallback's clock. The test sets the time in milliseconds in element 0."""
     now_ms = [0]
     monkeypatch.setattr(_fallback, "read_clock", lambda: (now_ms[0], 0))
     return now_ms
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_cause_makes_no_difference(connect: Connect, nodes: Nodes, fault: str) -> None:
+def test_fallback_enforces_the_limit_in_every_kind_of_outage(
+    connect: Connect, nodes: Nodes, fault: str
+) -> None:
     (node,) = nodes(FAULTS[fault])
     client = connect([node.endpoint], timeout_s=0.1)
     decisions = [client.check("a", **LIMIT) for _ in range(5)]
-    assert [one.allowed for one in decisions] == [True] * 3 + [False] * 2
-    assert not any(one.counted for one in decisions)
+    assert [decision.allowed for decision in decisions] == [True] * 3 + [False] * 2
+    assert not any(decision.counted for decision in decisions)
 
 
-@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 12), ("deny", 0)])
-def test_all_calls_share_the_fallback(connect: Connect, fallback: str, passed: int) -> None:
-    client, one = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
+@pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 12), ("deny", 0)])
+def test_checks_and_reservations_share_the_fallback_count(
+    connect: Connect, fallback: str, allowed_count: int
+) -> None:
+    client, check = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
     decisions = []
     for _ in range(3):
-        decisions += [client.check("a", **LIMIT, idempotency_key="k"), client.check_all([one])]
-        for decision, reservation in (client.reserve("a", **LIMIT), client.reserve_all([one])):
+        decisions += [client.check("a", **LIMIT, idempotency_key="k"), client.check_all([check])]
+        for decision, reservation in (client.reserve("a", **LIMIT), client.reserve_all([check])):
             assert (reservation is not None) == decision.allowed
             decisions.append(decision)
-    assert sum(one.allowed for one in decisions) == passed
-    assert [(one.counted, len(one.results)) for one in decisions] == [(False, 0), (False, 1)] * 6
+    assert sum(decision.allowed for decision in decisions) == allowed_count
+    assert [(decision.counted, len(decision.results)) for decision in decisions] == [
+        (False, 0),
+        (False, 1),
+    ] * 6
 
 
 @pytest.mark.parametrize("fallback", ["local", "allow", "deny"])
-def test_a_mistake_is_an_error_also_after_an_outage(
+def test_fallback_does_not_hide_invalid_requests_or_authentication_errors(
     connect: Connect, nodes: Nodes, fallback: str
 ) -> None:
     (node,) = nodes(FAULTS["overloaded"])
@@ -92,41 +99,44 @@ def test_a_mistake_is_an_error_also_after_an_outage(
     assert not client.check("a", **LIMIT).counted
     with pytest.raises(RequestError, match="needs a reservation"):
         client.check("a", limits=[Limit(1, algorithm="concurrency")])
-    looked = client.check("a", limits=[Limit(1, algorithm="concurrency")], cost=0)
-    assert looked.allowed == (fallback != "deny")
-    node.answer = lambda reply, _: reply.problem(401, "unauthenticated")
+    peek = client.check("a", limits=[Limit(1, algorithm="concurrency")], cost=0)
+    assert peek.allowed == (fallback != "deny")
+    node.handler = lambda reply, _: reply.problem(401, "unauthenticated")
 
-    def code() -> str | None:
+    def get_error_code() -> str | None:
         try:
             client.check("a", **LIMIT)
         except RequestError as error:
             return error.code
         return None
 
-    assert wait_for("the mistake is raised", code) == "unauthenticated"
+    assert wait_for("the error is raised", get_error_code) == "unauthenticated"
 
 
-def test_in_a_known_outage_only_one_probe_is_sent_and_its_decision_ends_it(
+def test_client_sends_one_probe_during_an_outage_and_recovers_when_it_succeeds(
     connect: Connect,
     nodes: Nodes,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(_session, "OUTAGE_S", 600)
-    free = threading.Event()
+    unblock = threading.Event()
 
-    def slow(reply: Reply, asked: Asked) -> None:
-        free.wait(60)
-        allow(reply, asked)
+    def slow(reply: Reply, request: ReceivedRequest) -> None:
+        unblock.wait(60)
+        allow(reply, request)
 
     (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "600"}))
     client = connect([node.endpoint], timeout_s=60)
     assert not client.check("a", **LIMIT).counted
-    node.answer = slow
+    node.handler = slow
     assert not any(client.check("a", **LIMIT).counted for _ in range(50))
     wait_for("the probe arrives", lambda: len(node.requests) > 1)
-    assert [[one.get("cost") for one in checks(asked)] for asked in node.requests] == [[None], [0]]
-    free.set()
+    assert [[check.get("cost") for check in checks(request)] for request in node.requests] == [
+        [None],
+        [0],
+    ]
+    unblock.set()
     wait_for("the outage ends", lambda: client.check("a", **LIMIT).counted)
     line = caplog.records[0].getMessage()
     assert line.startswith("checks without a decision: 1: tallykeep at http")
@@ -139,27 +149,29 @@ def test_a_task_that_checks_in_a_loop_sees_the_end_of_an_outage(nodes: Nodes) ->
     async def run() -> None:
         async with AsyncClient([node.endpoint]) as client:
             assert not (await client.check("a", **LIMIT)).counted
-            node.answer, end_s = allow, time.monotonic() + 60
+            node.handler, end_s = allow, time.monotonic() + 60
             while not (await client.check("a", **LIMIT)).counted:
                 assert time.monotonic() < end_s
 
     asyncio.run(run())
 
 
-def test_a_full_quota_leaves_known_identifiers_to_the_cluster(
+def test_full_quota_uses_the_fallback_only_for_new_identifiers(
     connect: Connect, nodes: Nodes
 ) -> None:
-    (node,) = nodes(lambda reply, asked: (full if b"new" in asked.body else allow)(reply, asked))
+    (node,) = nodes(
+        lambda reply, request: (reject_as_full if b"new" in request.body else allow)(reply, request)
+    )
     client = connect([node.endpoint])
     assert [client.check(name, **LIMIT).counted for name in ("new", "old")] == [False, True]
 
 
-def test_the_count_outlives_event_loops() -> None:
+def test_fallback_count_persists_across_event_loops() -> None:
     client = AsyncClient([dead_endpoint()])
     assert sum(asyncio.run(client.check("a", **LIMIT)).allowed for _ in range(5)) == 3
 
 
-def test_calls_beyond_the_queue_and_calls_of_a_stalled_program_get_one_limit(
+def test_fallback_limits_calls_that_overflow_the_queue_or_time_out(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_batches, "WAITING_MAX", 2)
@@ -170,14 +182,16 @@ def test_calls_beyond_the_queue_and_calls_of_a_stalled_program_get_one_limit(
             calls = [asyncio.create_task(client.check("a", **LIMIT)) for _ in range(2_500)]
             await asyncio.sleep(0)
             time.sleep(stall_s)  # noqa: ASYNC251
-            return Counter((one.counted, one.allowed) for one in await asyncio.gather(*calls))
+            return Counter(
+                (decision.counted, decision.allowed) for decision in await asyncio.gather(*calls)
+            )
 
     assert asyncio.run(run(60, 0)) == {(True, True): 2_000, (False, True): 3, (False, False): 497}
     assert asyncio.run(run(0.1, 0.2)) == {(False, True): 3, (False, False): 2_497}
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_call_that_expires_unsent_begins_no_outage(
+def test_timeout_before_sending_is_not_treated_as_an_outage(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, key: str | None
 ) -> None:
     monkeypatch.setattr(_session, "IN_FLIGHT_MAX", 1)
@@ -197,7 +211,7 @@ def test_a_call_that_expires_unsent_begins_no_outage(
     asyncio.run(run())
 
 
-def test_a_foreign_endpoint_does_not_turn_overload_into_an_error(
+def test_misconfigured_endpoint_does_not_prevent_fallback_during_overload(
     connect: Connect, nodes: Nodes
 ) -> None:
     busy, plain = nodes(FAULTS["overloaded"], allow)
@@ -206,10 +220,10 @@ def test_a_foreign_endpoint_does_not_turn_overload_into_an_error(
         assert not connect(order).check("a", **LIMIT).counted
 
 
-def test_a_cost_with_a_name_that_no_limit_has_is_denied(connect: Connect, nodes: Nodes) -> None:
-    def decide(reply: Reply, asked: Asked) -> None:
+def test_cost_for_an_unknown_limit_name_is_denied(connect: Connect, nodes: Nodes) -> None:
+    def decide(reply: Reply, request: ReceivedRequest) -> None:
         unknown = {"status": 400, "code": "unknown_limit"}
-        if asked.path != "/check/batch":
+        if request.path != "/check/batch":
             return reply.json(400, unknown)
         tokens = {"requests": 9, "windowMs": HOUR_MS, "name": "tokens"}
         policies = [
@@ -224,26 +238,32 @@ def test_a_cost_with_a_name_that_no_limit_has_is_denied(connect: Connect, nodes:
     for cost in costs:
         with pytest.raises((ValueError, RequestError)):
             client.charge("a", "llm", cost=cost)
-    for answer in (decide, FAULTS["disk"]):
-        node.answer = answer
+    for handler in (decide, FAULTS["disk"]):
+        node.handler = handler
         for cost in costs:
             for limit in ({}, LIMIT):
                 checked = client.check("a", "llm", **limit, cost=cost)
                 reserved, _ = client.reserve("a", "llm", **limit, cost=cost)
-                assert {(one.allowed, one.counted) for one in (checked, reserved)} == {
-                    (False, False)
-                }
+                assert {
+                    (decision.allowed, decision.counted) for decision in (checked, reserved)
+                } == {(False, False)}
     # The server has other codes for invalid names, so they must not be sent.
-    assert all(b'"cost":{"x":1}' in one.body or b'"cost":0' in one.body for one in node.requests)
+    assert all(
+        b'"cost":{"x":1}' in request.body or b'"cost":0' in request.body
+        for request in node.requests
+    )
     for type in ("llm", "trial"):
-        assert [client.check("a", type, cost={one: 2}).allowed for one in ("tokens", "x")] == [1, 0]
+        assert [client.check("a", type, cost={name: 2}).allowed for name in ("tokens", "x")] == [
+            1,
+            0,
+        ]
 
 
-def test_policies_plans_and_terms_are_remembered(
+def test_fallback_applies_cached_policies_plans_and_terms(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
-    def limits(requests: int, **more: object) -> list[dict[str, Any]]:
-        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None, **more}]
+    def limits(requests: int, **fields: object) -> list[dict[str, Any]]:
+        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None, **fields}]
 
     plans = {"pro": limits(3), "trial": limits(1, soft=True)}
     terms: dict[str, dict[str, Any]] = {
@@ -255,8 +275,8 @@ def test_policies_plans_and_terms_are_remembered(
         "former": {"limits": limits(0)},
     }
 
-    def decide(reply: Reply, asked: Asked) -> None:
-        name = checks(asked)[0]["identifier"]
+    def decide(reply: Reply, request: ReceivedRequest) -> None:
+        name = checks(request)[0]["identifier"]
         policies = [{"type": "login", "limits": limits(2)}]
         if plan := terms.get(name, {}).get("plan"):
             policies.append({"type": "login", "plan": plan, "limits": plans[plan]})
@@ -264,7 +284,7 @@ def test_policies_plans_and_terms_are_remembered(
             policies.append({"type": "login", "identifier": name, **terms[name]})
         reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
 
-    def passed(client: Any, name: str, type: str = "login") -> int:
+    def count_allowed(client: Any, name: str, type: str = "login") -> int:
         return sum(client.check(name, type).allowed for _ in range(9))
 
     (node,) = nodes(decide)
@@ -276,33 +296,43 @@ def test_policies_plans_and_terms_are_remembered(
     # The response for one identifier tells the client the new limits of the whole plan.
     plans["pro"] = limits(6)
     client.check("vip", "login")
-    node.answer = FAULTS["overloaded"]
-    assert [passed(client, name) for name in names] == [2, 6, 4, 9, 2, 0, 2]
+    node.handler = FAULTS["overloaded"]
+    assert [count_allowed(client, name) for name in names] == [2, 6, 4, 9, 2, 0, 2]
     clock[0] = 1_000
-    assert passed(client, "blocked") == 2
-    assert passed(client, "a", "unknown") == 0
-    assert passed(connect([node.endpoint], fallback_limit=Limit(5, HOUR_MS)), "a", "unknown") == 5
+    assert count_allowed(client, "blocked") == 2
+    assert count_allowed(client, "a", "unknown") == 0
+    assert (
+        count_allowed(connect([node.endpoint], fallback_limit=Limit(5, HOUR_MS)), "a", "unknown")
+        == 5
+    )
 
 
-def test_a_soft_limit_is_not_enforced(connect: Connect) -> None:
+def test_fallback_does_not_enforce_soft_limits(connect: Connect) -> None:
     client = connect([dead_endpoint()])
     soft = [Limit(1, 1_000, soft=True), Limit(1, algorithm="concurrency", soft=True)]
     decisions = [client.check("a", limits=[*soft, Limit(5, HOUR_MS)], cost=2) for _ in range(3)]
-    assert [(one.allowed, one.remaining) for one in decisions] == [(True, 3), (True, 1), (False, 1)]
+    assert [(decision.allowed, decision.remaining) for decision in decisions] == [
+        (True, 3),
+        (True, 1),
+        (False, 1),
+    ]
     assert client.check("a", limits=soft, cost=2).remaining == 2**53 - 1
 
 
-def test_checks_together_are_all_counted_or_none(connect: Connect) -> None:
+def test_fallback_counts_all_atomic_checks_or_none(connect: Connect) -> None:
     client = connect([dead_endpoint()])
     user, organisation = Check("a", "user", 1, HOUR_MS), Check("a", "organisation", 9, HOUR_MS)
     assert not client.check_all([user, user]).allowed
     decisions = [client.check_all([user, organisation]) for _ in range(2)]
-    assert [one.allowed for one in decisions] == [True, False]
-    assert [[each.remaining for each in one.results] for one in decisions] == [[0, 8], [0, 8]]
+    assert [decision.allowed for decision in decisions] == [True, False]
+    assert [[result.remaining for result in decision.results] for decision in decisions] == [
+        [0, 8],
+        [0, 8],
+    ]
 
 
 @pytest.mark.parametrize("algorithm", ["fixed-window", "token-bucket"])
-def test_settling_and_resetting_correct_the_count(
+def test_settlement_and_reset_adjust_the_fallback_count(
     connect: Connect, clock: list[int], algorithm: Any
 ) -> None:
     client = connect([dead_endpoint()], timeout_s=60)
@@ -330,7 +360,9 @@ def test_settling_and_resetting_correct_the_count(
     assert remaining() == 10
 
 
-def test_a_later_window_gets_nothing_back(connect: Connect, clock: list[int]) -> None:
+def test_releasing_a_reservation_does_not_credit_a_later_window(
+    connect: Connect, clock: list[int]
+) -> None:
     client = connect([dead_endpoint()])
     _, reservation = client.reserve("a", **LIMIT, cost=3)
     clock[0] = HOUR_MS
@@ -339,101 +371,108 @@ def test_a_later_window_gets_nothing_back(connect: Connect, clock: list[int]) ->
     assert not client.check("a", **LIMIT).allowed
 
 
-def test_a_bucket_does_not_get_back_what_has_refilled(connect: Connect, clock: list[int]) -> None:
+def test_release_does_not_return_tokens_that_the_bucket_has_already_refilled(
+    connect: Connect, clock: list[int]
+) -> None:
     client, limits = connect([dead_endpoint()]), [Limit(10, 10_000, "token-bucket")]
     reservations = []
     for now_ms in (0, 10_000, 20_000):
         clock[0] = now_ms
         reservations.append(client.reserve("a", limits=limits, cost=10)[1])
-    clock[0], passed = 29_000, 0
+    clock[0], allowed_count = 29_000, 0
     for reservation in reservations:
-        passed += sum(client.check("a", limits=limits).allowed for _ in range(11))
+        allowed_count += sum(client.check("a", limits=limits).allowed for _ in range(11))
         reservation.release()
-    assert passed + client.check("a", limits=limits, cost=0).remaining == 10
+    assert allowed_count + client.check("a", limits=limits, cost=0).remaining == 10
 
 
-def test_any_number_of_reservations_can_be_settled(clock: list[int]) -> None:
+def test_fallback_can_release_the_oldest_of_many_reservations(clock: list[int]) -> None:
     async def run() -> None:
         async with AsyncClient([dead_endpoint()]) as client:
             limits = [Limit(10_001, algorithm="concurrency")]
-            made = [(await client.reserve("a", limits=limits))[1] for _ in range(10_001)]
-            assert made[0] is not None
-            # LiteLLM copies what a budget keeps of a request.
-            await copy.deepcopy(made[0]).release()
-            await made[0].release()
+            reservations = [(await client.reserve("a", limits=limits))[1] for _ in range(10_001)]
+            assert reservations[0] is not None
+            # LiteLLM deep-copies a request's metadata, which includes the reservation.
+            await copy.deepcopy(reservations[0]).release()
+            await reservations[0].release()
             assert [(await client.reserve("a", limits=limits))[0].allowed for _ in "ab"] == [1, 0]
 
     asyncio.run(run())
 
 
-def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(
+def test_identifier_flood_uses_bounded_memory_and_evicts_no_live_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, value in (("OWN_MAX", 100), ("SHARED_PER_LIMIT", 16), ("SHARED_MAX", 40)):
         monkeypatch.setattr(_counts, name, value)
     counts = Counts()
 
-    def passed(identifier: str, type: str, window_ms: int, now_ms: int, tries: int = 5) -> int:
-        take = Claim(Rule(type, {"requests": 3, "windowMs": window_ms}, 0), identifier, 1)
-        return sum(counts.try_count([take], now_ms, 0)[0][0].allowed for _ in range(tries))
+    def count_allowed(
+        identifier: str, type: str, window_ms: int, now_ms: int, tries: int = 5
+    ) -> int:
+        claim = Claim(Rule(type, {"requests": 3, "windowMs": window_ms}, 0), identifier, 1)
+        return sum(counts.try_count([claim], now_ms, 0)[0][0].allowed for _ in range(tries))
 
-    assert passed("early", "login", HOUR_MS, 0) == 3
-    assert sum(passed(str(index), "short", 5_000, 0, 1) for index in range(2_000)) == 99 + 16 * 3
-    assert passed("late", "login", HOUR_MS, 0) == 3
-    # Each limit has its own shared counts, until there are too many of those too.
-    assert sum(passed("a", str(index), 5_000, 0, 1) for index in range(100)) == 40 - 17
+    assert count_allowed("early", "login", HOUR_MS, 0) == 3
+    assert (
+        sum(count_allowed(str(index), "short", 5_000, 0, 1) for index in range(2_000))
+        == 99 + 16 * 3
+    )
+    assert count_allowed("late", "login", HOUR_MS, 0) == 3
+    # Identifiers that do not fit share counters per limit, up to SHARED_MAX counters in total.
+    assert sum(count_allowed("a", str(index), 5_000, 0, 1) for index in range(100)) == 40 - 17
     assert sum(len(table) for table in counts._tables.values()) == 100 + 40
-    # There is room again, and nobody begins from zero.
-    assert [passed(name, "login", HOUR_MS, 5_000) for name in ("early", "late")] == [0, 0]
-    assert sum(passed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
+    # The short windows have expired and freed memory, but the hourly counts are retained.
+    assert [count_allowed(name, "login", HOUR_MS, 5_000) for name in ("early", "late")] == [0, 0]
+    assert sum(count_allowed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
 
 
-def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_outage(
+def test_reservation_that_expires_before_its_retry_falls_back_without_an_outage(
     connect: Connect, nodes: Nodes
 ) -> None:
     expired = {"results": [{"status": 409, "code": "reservation_expired"}]}
-    answers = [FAULTS["broken"], lambda reply, _: reply.json(200, expired), allow]
-    (node,) = nodes(lambda reply, asked: answers.pop(0)(reply, asked))
+    handlers = [FAULTS["broken"], lambda reply, _: reply.json(200, expired), allow]
+    (node,) = nodes(lambda reply, request: handlers.pop(0)(reply, request))
     client = connect([node.endpoint], timeout_s=60)
     decision, _ = client.reserve("a", **LIMIT)
     assert (decision.allowed, decision.counted) == (True, False)
     assert client.check("a", **LIMIT).counted
 
     # A caller that repeats its own key may have used the reservation.
-    answers.append(lambda reply, _: reply.json(200, expired))
+    handlers.append(lambda reply, _: reply.json(200, expired))
     with pytest.raises(RequestError) as raised:
         client.reserve("a", **LIMIT, idempotency_key="k")
     assert raised.value.code == "reservation_expired"
 
 
-def test_the_first_stage_of_the_last_response_that_has_not_expired_applies(
+def test_fallback_moves_to_the_next_cached_terms_when_terms_expire(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def policy(requests: int, **more: object) -> dict[str, Any]:
         return {"type": "api", "limits": [{"requests": requests, "windowMs": 1_000}], **more}
 
-    def decide(reply: Reply, _: Asked) -> None:
+    def decide(reply: Reply, _: ReceivedRequest) -> None:
         policies = [
             policy(2),
             policy(5, plan="pro"),
-            *({**one, "identifier": "a"} for one in lists.pop(0)),
+            *({**terms, "identifier": "a"} for terms in terms_by_response.pop(0)),
         ]
         reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
 
     pro: dict[str, Any] = {"type": "api", "plan": "pro", "expiresTime": 20_000}
-    lists = [[policy(7)], [policy(0, plan="pro", expiresTime=10_000), pro]]
+    terms_by_response = [[policy(7)], [policy(0, plan="pro", expiresTime=10_000), pro]]
     (node,) = nodes(decide)
     client = connect([node.endpoint], timeout_s=60)
     for _ in range(2):
         client.check("a", "api")
-    node.answer = full
-    for now_ms, passed in ((0, 0), (10_000, 5), (20_000, 2)):
+    node.handler = reject_as_full
+    for now_ms, allowed_count in ((0, 0), (10_000, 5), (20_000, 2)):
         clock[0] = now_ms
-        assert sum(client.check("a", "api").allowed for _ in range(9)) == passed
+        assert sum(client.check("a", "api").allowed for _ in range(9)) == allowed_count
 
 
 @pytest.mark.parametrize("fallback", ["local", "deny"])
-def test_a_denial_states_a_short_wait_unless_waiting_cannot_help(
+def test_fallback_denial_has_a_one_second_retry_time_unless_it_is_permanent(
     connect: Connect, nodes: Nodes, clock: list[int], fallback: str
 ) -> None:
     tokens = {"name": "tokens", "requests": 0, "period": "month", "metered": True}
@@ -447,7 +486,7 @@ def test_a_denial_states_a_short_wait_unless_waiting_cannot_help(
     (node,) = nodes(lambda reply, _: reply.json(200, {"results": results, "policies": policies}))
     client = connect([node.endpoint], fallback=fallback, fallback_limit=Limit(1, period="month"))
     client.check("a", "api")
-    node.answer = FAULTS["overloaded"]
+    node.handler = FAULTS["overloaded"]
     client.check("a", **LIMIT, cost=3)
 
     temporary = [
@@ -463,7 +502,7 @@ def test_a_denial_states_a_short_wait_unless_waiting_cannot_help(
     for decision in temporary:
         assert (decision.allowed, decision.retry_after_ms) == (False, 1_000)
         parts = [decision, *decision.results]
-        for part in parts + [limit for one in parts for limit in one.limits]:
+        for part in parts + [limit for item in parts for limit in item.limits]:
             assert max(part.reset_time_ms, part.retry_after_ms or 0) <= 1_000
     permanent = [
         client.check("banned", "api"),
@@ -472,10 +511,14 @@ def test_a_denial_states_a_short_wait_unless_waiting_cannot_help(
         client.check("paused", "api", cost={"typo": 1}),
         client.check_all([Check("paused", "api"), Check("banned", "api")]),
     ]
-    assert [(one.allowed, one.retry_after_ms) for one in permanent] == [(False, None)] * 5
+    assert [(decision.allowed, decision.retry_after_ms) for decision in permanent] == [
+        (False, None)
+    ] * 5
 
 
-def test_a_denial_states_a_local_wait_below_a_second(connect: Connect, clock: list[int]) -> None:
+def test_fallback_denial_reports_the_exact_retry_time_below_one_second(
+    connect: Connect, clock: list[int]
+) -> None:
     client = connect([dead_endpoint()])
     client.check("a", requests=1, window_ms=300)
     clock[0] = 50

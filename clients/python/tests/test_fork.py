@@ -1,4 +1,4 @@
-"""A child that is forked has nothing of its parent's: no connection, no lock, no entry."""
+"""Tests that a forked child shares no connections, locks or queued entries with its parent."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ import pytest
 
 from conftest import Nodes
 from support.fake import allow, announcing, checks
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
-from test_audit_log import answer
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from test_audit_log import accept_entries
 from test_transport import drop
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform does not fork")
 
-# A program of its own, for pytest has threads and hooks that are none of the matter.
-HEAD = """
+# Each test runs as a separate program, so that pytest's threads and hooks cannot affect the fork.
+PRELUDE = """
 import faulthandler, os, signal, sys, threading
 faulthandler.register(signal.SIGALRM, chain=True)
 from tallykeep import AsyncClient, AuditLog, Client, _nodes
 
-# Tests count requests, and on a busy machine one would be repeated.
+# Delay hedging: tests count requests, and a busy machine could cause extra ones.
 _nodes.HEDGE_S = 30
 
-def forked(work):
-    "Runs it in a child, and gives the child's id. A child that hangs says where, and ends."
+def fork_child(work):
+    "Runs `work` in a child, and returns its pid. A hung child prints its stack and exits."
     id = os.fork()
     if id:
         return id
@@ -44,29 +44,31 @@ def forked(work):
         sys.stderr.flush()
         os._exit(code)
 
-def ended(ids):
+def wait_for_children(ids):
     for id in ids:
         status = os.waitpid(id, 0)[1]
-        assert status == 0, f"a child ended with {status}"
+        assert status == 0, f"a child exited with status {status}"
 """
 
 
-def run(tmp_path: Path, program: str, *endpoints: str) -> None:
-    """Runs a program that must not fail. It finds the endpoints in ``sys.argv``."""
+def run_script(tmp_path: Path, program: str, *endpoints: str) -> None:
+    """Runs a program with the endpoints as arguments, and asserts that it succeeds."""
     file = tmp_path / "program.py"
-    file.write_text(HEAD + textwrap.dedent(program))
-    # Python warns of a fork while there are threads.
-    ran = subprocess.run(
+    file.write_text(PRELUDE + textwrap.dedent(program))
+    # Silence Python's warning about forking a multi-threaded process.
+    result = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", str(file), *endpoints],
         capture_output=True,
         text=True,
         timeout=120,
     )
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_each_child_gets_its_own_decisions(cluster: InstalledCluster, tmp_path: Path) -> None:
-    # Each has a limit that no other has, so that another's answer shows.
+def test_forked_children_receive_only_their_own_responses(
+    cluster: InstalledCluster, tmp_path: Path
+) -> None:
+    # Each process uses a different limit, so that a response to the wrong process is detected.
     program = """
     client = Client(sys.argv[1], timeout_s=60)
     def count(name, limit):
@@ -75,41 +77,45 @@ def test_each_child_gets_its_own_decisions(cluster: InstalledCluster, tmp_path: 
             assert decision.remaining == limit - 1 - index, (name, index, decision)
     for index in range(3):
         client.check("warm", "fork", requests=100, window_ms=3_600_000)
-    children = [forked(lambda: count(f"child{n}", 1_000 * n)) for n in range(1, 5)]
+    children = [fork_child(lambda: count(f"child{n}", 1_000 * n)) for n in range(1, 5)]
     count("parent", 9_000)
-    ended(children)
+    wait_for_children(children)
     """
-    run(tmp_path, program, cluster.url)
+    run_script(tmp_path, program, cluster.url)
 
 
-def test_a_parents_connections_outlive_its_children(nodes: Nodes, tmp_path: Path) -> None:
+def test_parent_connection_stays_open_after_forked_children_exit(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     program = """
     client = Client(sys.argv[1:])
     def check():
         assert client.check("a", requests=1, window_ms=1).allowed
     check()
-    # One closes its client, and one ends as a program does, with everything collected.
-    ended([forked(lambda: (check(), client.close()) and 0)])
+    # The first child closes its client. The second exits normally, which runs finalizers.
+    wait_for_children([fork_child(lambda: (check(), client.close()) and 0)])
     id = os.fork()
     if not id:
         check()
         sys.exit()
-    ended([id])
+    wait_for_children([id])
     check()
     """
     (node,) = nodes(allow)
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     assert (len(node.requests), node.connection_count) == (4, 3)
 
 
-def test_a_fork_while_other_threads_call(nodes: Nodes, tmp_path: Path) -> None:
-    # At any moment one of them holds some lock, or has a request under way.
+def test_client_works_after_a_fork_while_other_threads_are_calling(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    # The threads ensure that a lock is held or a request is in flight at each fork.
     program = """
     client = Client(sys.argv[1:], timeout_s=60)
     audit = AuditLog(client)
-    is_over = False
+    should_stop = False
     def load():
-        while not is_over:
+        while not should_stop:
             assert client.check("a", requests=1, window_ms=1).allowed
             assert audit.log("t", "parent").result(60) == "parent"
     threads = [threading.Thread(target=load) for _ in range(4)]
@@ -122,26 +128,28 @@ def test_a_fork_while_other_threads_call(nodes: Nodes, tmp_path: Path) -> None:
     for _ in range(20):
         id = os.fork()
         if not id:
-            # Ends as a program does, with everything collected, also what was under way.
+            # Exit normally, so that finalizers also run for the inherited requests.
             child()
             sys.exit()
-        ended([forked(child), id])
-    is_over = True
+        wait_for_children([fork_child(child), id])
+    should_stop = True
     for thread in threads: thread.join()
     """
 
-    (node,) = nodes(lambda reply, asked: (answer if "log" in asked.path else allow)(reply, asked))
-    run(tmp_path, program, node.endpoint)
+    (node,) = nodes(
+        lambda reply, request: (accept_entries if "log" in request.path else allow)(reply, request)
+    )
+    run_script(tmp_path, program, node.endpoint)
 
 
-def test_threads_that_fork_at_once(nodes: Nodes, tmp_path: Path) -> None:
+def test_concurrent_forks_neither_lose_nor_duplicate_checks(nodes: Nodes, tmp_path: Path) -> None:
     program = """
     client = Client(sys.argv[1:], timeout_s=60)
     def check():
         assert client.check("a", requests=1, window_ms=1).allowed
     def fork():
         for _ in range(20):
-            ended([forked(check)])
+            wait_for_children([fork_child(check)])
             check()
     check()
     threads = [threading.Thread(target=fork) for _ in range(4)]
@@ -149,12 +157,12 @@ def test_threads_that_fork_at_once(nodes: Nodes, tmp_path: Path) -> None:
     for thread in threads: thread.join()
     """
     (node,) = nodes(allow)
-    run(tmp_path, program, node.endpoint)
-    counted = {asked.key: len(checks(asked)) for asked in node.requests}
+    run_script(tmp_path, program, node.endpoint)
+    counted = {request.key: len(checks(request)) for request in node.requests}
     assert sum(counted.values()) == 1 + 4 * 20 * 2
 
 
-def test_entries_that_wait_at_the_fork_are_sent_once_and_by_the_parent(
+def test_entries_queued_before_a_fork_are_sent_only_by_the_parent(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     program = """
@@ -164,35 +172,35 @@ def test_entries_that_wait_at_the_fork_are_sent_once_and_by_the_parent(
         audit.flush()
         logged = [audit.log("t", "child") for _ in range(20)]
         audit.flush()
-        assert [one.result(0) for one in logged] == ["child"] * 20
-    ended([forked(child) for _ in range(2)])
+        assert [future.result(0) for future in logged] == ["child"] * 20
+    wait_for_children([fork_child(child) for _ in range(2)])
     audit.log("t", "after")
     audit.flush()
     """
-    (node,) = nodes(answer)
-    run(tmp_path, program, node.endpoint)
-    bodies = b"".join(asked.body for asked in node.requests)
+    (node,) = nodes(accept_entries)
+    run_script(tmp_path, program, node.endpoint)
+    bodies = b"".join(request.body for request in node.requests)
     assert [bodies.count(b'"%s"' % action) for action in (b"before", b"after", b"child")] == [
         *(1, 1, 40)
     ]
 
 
-def test_a_child_has_its_own_fallback_count_and_its_lock(tmp_path: Path) -> None:
+def test_forked_child_has_its_own_fallback_count_and_lock(tmp_path: Path) -> None:
     program = """
     import logging
     logging.disable()
     client = Client(sys.argv[1:])
     def count():
-        passed = [client.check("a", requests=3, window_ms=3_600_000).allowed for _ in range(5)]
-        assert passed == [True] * 3 + [False] * 2, passed
+        allowed = [client.check("a", requests=3, window_ms=3_600_000).allowed for _ in range(5)]
+        assert allowed == [True] * 3 + [False] * 2, allowed
     count()
     with client._session.fallback._lock:
-        ended([forked(count)])
+        wait_for_children([fork_child(count)])
     """
-    run(tmp_path, program, dead_endpoint())
+    run_script(tmp_path, program, dead_endpoint())
 
 
-def test_children_have_their_own_keys(nodes: Nodes, tmp_path: Path) -> None:
+def test_forked_children_generate_distinct_idempotency_keys(nodes: Nodes, tmp_path: Path) -> None:
     program = """
     import random
     client = Client(sys.argv[1:])
@@ -200,46 +208,48 @@ def test_children_have_their_own_keys(nodes: Nodes, tmp_path: Path) -> None:
         random.seed(1)
         assert client.check("a", requests=1, window_ms=1).counted
     check()
-    ended([forked(check) for _ in range(3)])
+    wait_for_children([fork_child(check) for _ in range(3)])
     check()
     """
     (node,) = nodes(allow)
-    run(tmp_path, program, node.endpoint)
-    assert len({asked.key for asked in node.requests}) == 5
+    run_script(tmp_path, program, node.endpoint)
+    assert len({request.key for request in node.requests}) == 5
 
 
-def test_a_client_for_asyncio_begins_anew_in_a_child(nodes: Nodes, tmp_path: Path) -> None:
+def test_async_client_reconnects_in_a_forked_child(nodes: Nodes, tmp_path: Path) -> None:
     program = """
     import asyncio
     client = AsyncClient(sys.argv[1:])
     async def check():
         assert (await client.check("a", requests=1, window_ms=1)).allowed
     asyncio.run(check())
-    ended([forked(lambda: asyncio.run(check())) for _ in range(3)])
+    wait_for_children([fork_child(lambda: asyncio.run(check())) for _ in range(3)])
     """
     (node,) = nodes(allow)
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     assert (len(node.requests), node.connection_count) == (4, 4)
 
 
-def test_children_and_new_event_loops_know_the_members(nodes: Nodes, tmp_path: Path) -> None:
+def test_discovered_members_are_kept_across_forks_and_event_loops(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     program = """
     import asyncio
     client = AsyncClient(sys.argv[1:])
     def check():
         assert asyncio.run(client.check("a", requests=1, window_ms=1)).counted
     check()
-    ended([forked(check)])
+    wait_for_children([fork_child(check)])
     check()
     """
     (member,) = nodes(allow)
     responses = iter([announcing(member)])
-    (node,) = nodes(lambda reply, asked: next(responses, drop)(reply, asked))
-    run(tmp_path, program, node.endpoint)
+    (node,) = nodes(lambda reply, request: next(responses, drop)(reply, request))
+    run_script(tmp_path, program, node.endpoint)
     assert len(member.requests) == 2
 
 
-def test_a_child_cannot_call_on_its_parents_loop(nodes: Nodes, tmp_path: Path) -> None:
+def test_forked_child_cannot_use_the_event_loop_of_its_parent(nodes: Nodes, tmp_path: Path) -> None:
     program = """
     import asyncio, pytest
     client, loop = AsyncClient(sys.argv[1:]), asyncio.new_event_loop()
@@ -250,9 +260,9 @@ def test_a_child_cannot_call_on_its_parents_loop(nodes: Nodes, tmp_path: Path) -
             check()
         loop.run_until_complete(client.close())
     check()
-    ended([forked(child)])
+    wait_for_children([fork_child(child)])
     check()
     """
     (node,) = nodes(allow)
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     assert (len(node.requests), node.connection_count) == (2, 1)

@@ -1,4 +1,4 @@
-"""Django under gunicorn's gevent worker, in which the client's threads are greenlets."""
+"""Tests Django under gunicorn's gevent worker, in which the client's threads are greenlets."""
 
 import os
 import signal
@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from support.installed import InstalledCluster
 from tallykeep import Client
-from test_cluster import some
+from tallykeep_testing.installed import InstalledCluster
+from test_cluster import unique_name
 
 CONFIGS = {
     "default": "",
@@ -26,10 +26,10 @@ CONFIGS = {
 
 
 @pytest.mark.parametrize("config", CONFIGS)
-def test_django_under_gunicorn(
+def test_django_under_gunicorn_counts_and_logs_each_request_once(
     cluster: InstalledCluster, config: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    type = some()
+    type = unique_name()
     (tmp_path / "gunicorn.conf.py").write_text(CONFIGS[config])
     command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "--no-control-socket"]
     command += ["--timeout=120", "--pythonpath", str(Path(__file__).parent), "support.shop"]
@@ -88,8 +88,8 @@ else:
 """
 
 
-def test_a_child_does_not_continue_its_parents_batch(cluster: InstalledCluster) -> None:
-    type = some()
+def test_forked_child_does_not_resend_the_batch_of_its_parent(cluster: InstalledCluster) -> None:
+    type = unique_name()
     result = subprocess.run(
         [sys.executable, "-c", FORK_WHILE_SENDING, type],
         env=os.environ | {"TALLYKEEP_URL": cluster.url},
@@ -126,9 +126,9 @@ print(Client(timeout_s=60).check(sys.argv[1], limits=limits, cost=0).remaining)
 """
 
 
-def test_a_killed_greenlet_commits_what_it_recorded(cluster: InstalledCluster) -> None:
+def test_killed_greenlet_commits_its_recorded_cost(cluster: InstalledCluster) -> None:
     result = subprocess.run(
-        [sys.executable, "-c", KILL_WHILE_STREAMING, some()],
+        [sys.executable, "-c", KILL_WHILE_STREAMING, unique_name()],
         env=os.environ | {"TALLYKEEP_URL": cluster.url},
         capture_output=True,
         text=True,

@@ -1,4 +1,4 @@
-"""The package ``limits``, and what is built on it, with counts in a cluster."""
+"""Tests the storage backend for the ``limits`` package, and the frameworks that use it."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ from slowapi import Limiter as SlowapiLimiter
 from slowapi.errors import RateLimitExceeded
 
 from support.either import Blocking
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
-from support.wait import wait_for
 from tallykeep import Client, NoResponseError, network_of
 from tallykeep.limits import AsyncStorage, Storage
-from test_cluster import some
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
+from test_cluster import unique_name
 
-PATIENT = {"timeout_s": 30}
+LONG_TIMEOUT = {"timeout_s": 30}
 
 
 @contextmanager
 def fixed_window(kind: str, cluster: InstalledCluster) -> Iterator[Any]:
-    """The library's fixed window, of the kind ``"sync"`` or ``"async"``. Its calls block."""
+    """Yields a blocking fixed-window limiter on the ``"sync"`` or ``"async"`` storage."""
     if kind == "sync":
-        storage = storage_from_string(cluster.url, **PATIENT)
+        storage = storage_from_string(cluster.url, **LONG_TIMEOUT)
         assert isinstance(storage, Storage)
         with storage.client:
             yield strategies.FixedWindowRateLimiter(storage)
     else:
-        storage = storage_from_string("async+" + cluster.url, **PATIENT)
+        storage = storage_from_string("async+" + cluster.url, **LONG_TIMEOUT)
         assert isinstance(storage, AsyncStorage)
         limiter = Blocking(aio.strategies.FixedWindowRateLimiter(storage))
         try:
@@ -54,8 +54,8 @@ def fixed_window(kind: str, cluster: InstalledCluster) -> Iterator[Any]:
             limiter.end(storage.client.close())
 
 
-def closed(limiter: FlaskLimiter | SlowapiLimiter) -> Client:
-    """The client of an application, which closes it at the end of a block."""
+def get_client(limiter: FlaskLimiter | SlowapiLimiter) -> Client:
+    """Returns the limiter's tallykeep client, so that the test can close it."""
     storage = limiter.limiter.storage
     assert isinstance(storage, Storage)
     return storage.client
@@ -67,11 +67,11 @@ def limiter(request: pytest.FixtureRequest, cluster: InstalledCluster) -> Iterat
         yield limiter
 
 
-def test_a_fixed_window_is_that_of_the_library(limiter: Any) -> None:
-    limit, user = parse("10 per 2 hours"), some()
+def test_limits_fixed_window_supports_hit_test_stats_and_clear(limiter: Any) -> None:
+    limit, user = parse("10 per 2 hours"), unique_name()
     assert limiter.get_window_stats(limit, user).remaining == 10
     assert abs(limiter.get_window_stats(limit, user).reset_time - time.time()) < 60
-    assert not limiter.hit(limit, some(), cost=11)
+    assert not limiter.hit(limit, unique_name(), cost=11)
     assert limiter.hit(limit, user, cost=5)
     assert [limiter.test(limit, user, cost=cost) for cost in (5, 6)] == [True, False]
     assert [limiter.hit(limit, user) for _ in range(6)] == [True] * 5 + [False]
@@ -84,28 +84,28 @@ def test_a_fixed_window_is_that_of_the_library(limiter: Any) -> None:
     assert limiter.get_window_stats(limit, user).remaining == 10
 
 
-def test_whatever_the_library_accepts_gets_a_decision(limiter: Any) -> None:
-    limit, user = parse("3 per 10 years"), some()
+def test_limits_storage_handles_extreme_costs_and_limits(limiter: Any) -> None:
+    limit, user = parse("3 per 10 years"), unique_name()
     assert limiter.hit(limit, user, cost=1.5)
     assert not any(limiter.hit(limit, user, cost=cost) for cost in (-1, 2**53 - 1, 10**30))
     stats = limiter.get_window_stats(limit, user)
     assert (stats.remaining, round((stats.reset_time - time.time()) / 86_400)) == (1, 400)
     assert not limiter.hit(parse("0/hour"), user)
     fraction: Any = 0.5
-    for odd in (parse(f"{10**30}/hour"), RateLimitItemPerSecond(5, fraction)):
-        assert limiter.hit(odd, user)
-        assert limiter.test(odd, user)
+    for unusual_limit in (parse(f"{10**30}/hour"), RateLimitItemPerSecond(5, fraction)):
+        assert limiter.hit(unusual_limit, user)
+        assert limiter.test(unusual_limit, user)
 
 
-def test_a_window_ends(limiter: Any) -> None:
-    limit, user = RateLimitItemPerSecond(1), some()
+def test_limits_storage_allows_hits_again_after_the_window_ends(limiter: Any) -> None:
+    limit, user = RateLimitItemPerSecond(1), unique_name()
     assert limiter.hit(limit, user)
     wait_for("the window ends", lambda: limiter.test(limit, user))
     assert limiter.get_window_stats(limit, user).remaining == 1
     assert limiter.hit(limit, user)
 
 
-def test_other_strategies_are_rejected() -> None:
+def test_limits_storage_rejects_moving_and_sliding_window_strategies() -> None:
     storage = storage_from_string("tallykeep://127.0.0.1:7001")
     for strategy in (
         strategies.MovingWindowRateLimiter,
@@ -115,40 +115,42 @@ def test_other_strategies_are_rejected() -> None:
             strategy(storage)
 
 
-def test_a_storage_tells_an_outage(cluster: InstalledCluster) -> None:
+def test_limits_storage_health_check_fails_during_an_outage(cluster: InstalledCluster) -> None:
     async def check(uri: str) -> bool:
         storage = AsyncStorage("async+" + uri)
         async with storage.client:
             return await storage.check()
 
     dead = dead_endpoint().replace("http", "tallykeep")
-    for one, decides in ((cluster.url, True), (dead, False)):
-        storage = Storage(one)
+    for storage_uri, is_healthy in ((cluster.url, True), (dead, False)):
+        storage = Storage(storage_uri)
         with storage.client:
-            assert storage.check() == asyncio.run(check(one)) == decides
+            assert storage.check() == asyncio.run(check(storage_uri)) == is_healthy
     with pytest.raises(NoResponseError):
         Storage(dead).clear("a")
     with pytest.raises(StorageError):
         Storage(dead, wrap_exceptions=True).clear("a")
 
 
-@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 10), ("deny", 0)])
-def test_in_an_outage_the_fallback_counts(fallback: str, passed: int) -> None:
+@pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 10), ("deny", 0)])
+def test_limits_storage_uses_the_fallback_during_an_outage(
+    fallback: str, allowed_count: int
+) -> None:
     storage = Storage(dead_endpoint().replace("http", "tallykeep"), fallback=fallback)
     with storage.client:
         limiter = strategies.FixedWindowRateLimiter(storage)
-        assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == passed
+        assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == allowed_count
         # The libraries turn this time into `Retry-After`.
         assert limiter.get_window_stats(parse("3/hour"), "a").reset_time <= time.time() + 1
 
 
-def test_flask_limiter(cluster: InstalledCluster) -> None:
+def test_flask_limiter_returns_429_above_the_limit(cluster: InstalledCluster) -> None:
     app = Flask("shop")
     limiter = FlaskLimiter(
         get_remote_address,
         app=app,
         storage_uri=cluster.url,
-        key_prefix=some(),
+        key_prefix=unique_name(),
         headers_enabled=True,
     )
 
@@ -157,20 +159,20 @@ def test_flask_limiter(cluster: InstalledCluster) -> None:
     def page() -> str:
         return "served"
 
-    with closed(limiter):
-        answers = [app.test_client().get("/") for _ in range(3)]
-    assert [one.status_code for one in answers] == [200, 200, 429]
-    assert [one.headers["X-RateLimit-Remaining"] for one in answers] == ["1", "0", "0"]
-    assert 3_500 < int(answers[2].headers["Retry-After"]) < 3_700
+    with get_client(limiter):
+        responses = [app.test_client().get("/") for _ in range(3)]
+    assert [response.status_code for response in responses] == [200, 200, 429]
+    assert [response.headers["X-RateLimit-Remaining"] for response in responses] == ["1", "0", "0"]
+    assert 3_500 < int(responses[2].headers["Retry-After"]) < 3_700
 
 
-def test_slowapi(cluster: InstalledCluster) -> None:
+def test_slowapi_returns_429_above_the_limit(cluster: InstalledCluster) -> None:
     app = FastAPI()
     limiter = SlowapiLimiter(
         key_func=lambda request: network_of(request.client.host),
         key_style="endpoint",
         storage_uri=cluster.url,
-        key_prefix=some(),
+        key_prefix=unique_name(),
     )
     app.state.limiter = limiter
     app.add_exception_handler(RateLimitExceeded, lambda *_: Response(status_code=429))
@@ -180,12 +182,12 @@ def test_slowapi(cluster: InstalledCluster) -> None:
     async def page(request: Request, item: int) -> str:
         return "served"
 
-    with closed(limiter), TestClient(app) as client:
+    with get_client(limiter), TestClient(app) as client:
         assert [client.get(path).status_code for path in ("/1", "/01", "/1?a")] == [200, 200, 429]
 
 
-def test_a_django_view(cluster: InstalledCluster) -> None:
-    limit, name = parse("2/hour"), some()
+def test_django_view_returns_429_above_the_limit(cluster: InstalledCluster) -> None:
+    limit, name = parse("2/hour"), unique_name()
     with fixed_window("sync", cluster) as limiter:
 
         def page(request: HttpRequest) -> HttpResponse:

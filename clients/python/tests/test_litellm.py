@@ -1,4 +1,4 @@
-"""Budgets for calls of LiteLLM, which answers them itself."""
+"""Tests token budgets for LiteLLM, using its mock responses instead of a model."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import pytest
 from litellm.caching.caching import Cache
 
 from conftest import Stop
-from support.cluster import ROOT
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
-from support.wait import wait_for
 from tallykeep import AsyncClient, Client, Limit
 from tallykeep.litellm import TokenBudget, estimate_max_tokens, identify_payer
-from test_cluster import HOUR_MS, some
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
+from test_cluster import HOUR_MS, unique_name
 
 MESSAGES = [{"role": "user", "content": "What is the capital of France?"}]
 CALL = {"model": "gpt-4o-mini", "messages": MESSAGES, "max_tokens": 100, "mock_response": "Paris"}
@@ -29,43 +29,45 @@ WITH_USAGE = {"include_usage": True}
 RESERVED = estimate_max_tokens(CALL) or 0
 
 
-def hourly(tokens: int) -> list[Limit]:
+def hourly_limits(tokens: int) -> list[Limit]:
     return [Limit(tokens, HOUR_MS, name="tokens")]
 
 
 class User:
-    """Somebody who asks a model, and has a budget of each type."""
+    """A user who calls a model, with one token budget per limiter type."""
 
-    def __init__(self, client: Client, asynchronous: AsyncClient, budgets: dict[str, int]) -> None:
-        self._name = some()
+    def __init__(self, client: Client, async_client: AsyncClient, budgets: dict[str, int]) -> None:
+        self._name = unique_name()
         self._client = client
-        self._limits = {type: hourly(tokens) for type, tokens in budgets.items()}
+        self._limits = {type: hourly_limits(tokens) for type, tokens in budgets.items()}
         litellm.callbacks = [
-            TokenBudget(asynchronous, type, limits=limits) for type, limits in self._limits.items()
+            TokenBudget(async_client, type, limits=limits) for type, limits in self._limits.items()
         ]
 
-    async def ask(self, **arguments: Any) -> Any:
+    async def call_model(self, **arguments: Any) -> Any:
         """Calls the model."""
         return await litellm.acompletion(**{**CALL, "user": self._name, **arguments})
 
-    def left(self) -> list[int]:
-        """The tokens that are left of each budget."""
+    def list_remaining(self) -> list[int]:
+        """Returns the remaining tokens of each budget."""
         return [
             self._client.check(self._name, type, limits=limits, cost=0).remaining
             for type, limits in self._limits.items()
         ]
 
-    async def comes_to(self, *left: int) -> None:
-        """Waits for what LiteLLM does in the background."""
-        await asyncio.to_thread(wait_for, f"{left} are left", lambda: self.left() == [*left])
+    async def wait_for_remaining(self, *expected: int) -> None:
+        """Waits until LiteLLM's background callbacks have left these amounts in the budgets."""
+        await asyncio.to_thread(
+            wait_for, f"{expected} are left", lambda: self.list_remaining() == [*expected]
+        )
 
 
 @asynccontextmanager
-async def user(cluster: InstalledCluster, **budgets: int) -> AsyncIterator[User]:
-    patient: Any = {"timeout_s": 30}
-    with Client(cluster.url, **patient) as client:
-        async with AsyncClient(cluster.url, **patient) as asynchronous:
-            yield User(client, asynchronous, budgets)
+async def open_user(cluster: InstalledCluster, **budgets: int) -> AsyncIterator[User]:
+    options: Any = {"timeout_s": 30}
+    with Client(cluster.url, **options) as client:
+        async with AsyncClient(cluster.url, **options) as async_client:
+            yield User(client, async_client, budgets)
 
 
 def test_parallel_calls_never_overspend_while_the_leader_dies(
@@ -75,48 +77,52 @@ def test_parallel_calls_never_overspend_while_the_leader_dies(
     usage = {"prompt_tokens": 14, "completion_tokens": 86, "total_tokens": 100}
     used: list[int] = []
 
-    async def ask_until_refused(user: User) -> None:
+    async def call_until_denied(user: User) -> None:
         while True:
             try:
-                answer = await user.ask(mock_response={"usage": usage})
+                response = await user.call_model(mock_response={"usage": usage})
             except litellm.BudgetExceededError:
                 return
-            used.append(answer.usage.total_tokens)
+            used.append(response.usage.total_tokens)
 
     async def main() -> None:
         leader = cluster.leader()
-        async with user(cluster, llm=tokens) as one:
-            asking = asyncio.gather(*[ask_until_refused(one) for _ in range(100)])
-            await asyncio.to_thread(wait_for, "an answer", lambda: used or asking.done())
+        async with open_user(cluster, llm=tokens) as user:
+            calls = asyncio.gather(*[call_until_denied(user) for _ in range(100)])
+            await asyncio.to_thread(wait_for, "the first response", lambda: used or calls.done())
             await asyncio.to_thread(stop, leader, signal.SIGKILL)
-            answered = len(used)
-            await asking
-            assert len(used) > answered, "the leader died too late to show anything"
+            completed_before_kill = len(used)
+            await calls
+            assert len(used) > completed_before_kill, (
+                "no call completed after the leader was killed"
+            )
             assert sum(used) <= tokens
-            # What was reserved and not used is there again.
-            await one.comes_to(tokens - sum(used))
+            # Tokens that were reserved but not used return to the budget.
+            await user.wait_for_remaining(tokens - sum(used))
 
     asyncio.run(main())
 
 
 def test_a_stream_is_settled_at_its_end(cluster: InstalledCluster) -> None:
     async def main() -> None:
-        async with user(cluster, llm=1_000) as one:
-            stream = await one.ask(**{"no-log": True}, stream=True, stream_options=WITH_USAGE)
-            assert one.left() == [1_000 - RESERVED]
+        async with open_user(cluster, llm=1_000) as user:
+            stream = await user.call_model(
+                **{"no-log": True}, stream=True, stream_options=WITH_USAGE
+            )
+            assert user.list_remaining() == [1_000 - RESERVED]
             *_, last = [chunk async for chunk in stream]
             assert 0 < last.usage.total_tokens < 100
-            await one.comes_to(1_000 - last.usage.total_tokens)
+            await user.wait_for_remaining(1_000 - last.usage.total_tokens)
 
     asyncio.run(main())
 
 
-def test_a_stream_that_nobody_reads_stays_counted(cluster: InstalledCluster) -> None:
+def test_unread_stream_keeps_its_tokens_reserved(cluster: InstalledCluster) -> None:
     async def main() -> None:
-        async with user(cluster, llm=1_000) as one:
+        async with open_user(cluster, llm=1_000) as user:
             for _ in range(3):
-                await one.ask(stream=True)
-            assert one.left() == [1_000 - 3 * RESERVED]
+                await user.call_model(stream=True)
+            assert user.list_remaining() == [1_000 - 3 * RESERVED]
 
     asyncio.run(main())
 
@@ -125,56 +131,64 @@ def test_a_response_from_litellms_cache_costs_nothing(
     cluster: InstalledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        async with user(cluster, llm=1_000) as one:
-            used = (await one.ask(caching=True)).usage.total_tokens
-            await one.comes_to(1_000 - used)
-            await one.ask(caching=True)
-            await one.comes_to(1_000 - used)
+        async with open_user(cluster, llm=1_000) as user:
+            used = (await user.call_model(caching=True)).usage.total_tokens
+            await user.wait_for_remaining(1_000 - used)
+            await user.call_model(caching=True)
+            await user.wait_for_remaining(1_000 - used)
 
     monkeypatch.setattr(litellm, "cache", Cache())
     asyncio.run(main())
 
 
-def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: InstalledCluster) -> None:
+def test_failed_model_call_is_free_but_a_timeout_costs_the_reserved_tokens(
+    cluster: InstalledCluster,
+) -> None:
     async def main() -> None:
-        async with user(cluster, llm=1_000) as one:
+        async with open_user(cluster, llm=1_000) as user:
             with pytest.raises(litellm.InternalServerError):
-                await one.ask(mock_response="litellm.InternalServerError")
-            assert one.left() == [1_000]
+                await user.call_model(mock_response="litellm.InternalServerError")
+            assert user.list_remaining() == [1_000]
             with pytest.raises(litellm.Timeout):
-                await one.ask(mock_timeout=True, timeout=0.001)
-            assert one.left() == [1_000 - RESERVED]
+                await user.call_model(mock_timeout=True, timeout=0.001)
+            assert user.list_remaining() == [1_000 - RESERVED]
 
     asyncio.run(main())
 
 
-def test_what_one_budget_denies_costs_the_other_nothing(cluster: InstalledCluster) -> None:
+def test_call_denied_by_one_budget_is_not_charged_to_the_other(cluster: InstalledCluster) -> None:
     async def main() -> None:
-        async with user(cluster, month=1_000, day=200) as one:
-            used = (await one.ask()).usage.total_tokens
-            await one.comes_to(1_000 - used, 200 - used)
+        async with open_user(cluster, month=1_000, day=200) as user:
+            used = (await user.call_model()).usage.total_tokens
+            await user.wait_for_remaining(1_000 - used, 200 - used)
             with pytest.raises(litellm.BudgetExceededError, match=r"try again in \d+ s"):
-                await one.ask(max_tokens=180)
+                await user.call_model(max_tokens=180)
             with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
-                await one.ask(max_tokens=200)
-            await one.comes_to(1_000 - used, 200 - used)
+                await user.call_model(max_tokens=200)
+            await user.wait_for_remaining(1_000 - used, 200 - used)
 
     asyncio.run(main())
 
 
-def test_calls_with_one_id_are_counted_apart(cluster: InstalledCluster) -> None:
+def test_model_calls_with_the_same_call_id_are_counted_separately(
+    cluster: InstalledCluster,
+) -> None:
     async def main() -> None:
-        async with user(cluster, llm=1_000) as one:
-            answers = await asyncio.gather(*[one.ask(litellm_call_id="same") for _ in range(4)])
-            assert one.left() == [1_000 - sum(answer.usage.total_tokens for answer in answers)]
+        async with open_user(cluster, llm=1_000) as user:
+            responses = await asyncio.gather(
+                *[user.call_model(litellm_call_id="same") for _ in range(4)]
+            )
+            assert user.list_remaining() == [
+                1_000 - sum(response.usage.total_tokens for response in responses)
+            ]
 
     asyncio.run(main())
 
 
-def test_in_an_outage_the_process_keeps_the_budget() -> None:
+def test_token_budget_is_enforced_locally_during_an_outage() -> None:
     async def main() -> None:
         async with AsyncClient([dead_endpoint()]) as client:
-            litellm.callbacks = [TokenBudget(client, "llm", limits=hourly(1_000))]
+            litellm.callbacks = [TokenBudget(client, "llm", limits=hourly_limits(1_000))]
             used = 0
             with suppress(litellm.BudgetExceededError):
                 while used <= 1_000:
@@ -184,15 +198,15 @@ def test_in_an_outage_the_process_keeps_the_budget() -> None:
     asyncio.run(main())
 
 
-def test_the_plan_of_the_guide_counts_calls_and_bills_tokens(cluster: InstalledCluster) -> None:
-    type, name = some(), some()
+def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledCluster) -> None:
+    type, name = unique_name(), unique_name()
     setup = (ROOT / "examples/model_api/setup.sh").read_text()
     for command in re.findall(r"^tallykeep (.*) >", setup, re.MULTILINE):
         # A minute could end during the test.
         cluster.run(*shlex.split(command.replace("models", type).replace("/1m", "/1h")))
     url = cluster.create_token("check", "billing", options=["--connection-string"])
 
-    async def ask(**arguments: Any) -> Any:
+    async def call_model(**arguments: Any) -> Any:
         return await litellm.acompletion(**{**CALL, "user": name, **arguments})
 
     async def count(client: AsyncClient) -> tuple[int, int]:
@@ -206,38 +220,38 @@ def test_the_plan_of_the_guide_counts_calls_and_bills_tokens(cluster: InstalledC
             litellm.callbacks = [TokenBudget(client, type)]
             # Without a plan, the customer has no allowance in any period.
             with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
-                await ask()
+                await call_model()
             await client.change_terms(name, type, plan="free")
             assert RESERVED > 60
-            used = (await ask()).usage.total_tokens
+            used = (await call_model()).usage.total_tokens
             assert await count(client) == (1, used)
 
             with pytest.raises(litellm.InternalServerError):
-                await ask(mock_response="litellm.InternalServerError")
+                await call_model(mock_response="litellm.InternalServerError")
             assert await count(client) == (2, used)
             with pytest.raises(litellm.Timeout):
-                await ask(mock_timeout=True, timeout=0.001)
+                await call_model(mock_timeout=True, timeout=0.001)
             assert await count(client) == (3, used + RESERVED)
 
-            # An abandoned stream holds its tokens, which is all that denies the next call.
-            await anext(await ask(stream=True, max_tokens=500))
+            # An abandoned stream keeps its tokens reserved, so the next call is denied temporarily.
+            await anext(await call_model(stream=True, max_tokens=500))
             with pytest.raises(litellm.BudgetExceededError, match="try again in 1 s"):
-                await ask(max_tokens=500)
+                await call_model(max_tokens=500)
             assert await count(client) == (4, used + RESERVED)
 
             await client.charge(name, type, cost={"minute": 60})
             with pytest.raises(litellm.BudgetExceededError, match=r"try again in 3\d\d\d s"):
-                await ask()
+                await call_model()
             cluster.run("terms", "block", type, name)
             with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
-                await ask()
+                await call_model()
 
     asyncio.run(main())
 
 
 def test_only_the_named_limits_count_tokens(cluster: InstalledCluster) -> None:
-    name = some()
-    limits = [Limit(1_000, HOUR_MS, name=one) for one in ("short", "long", "calls")]
+    name = unique_name()
+    limits = [Limit(1_000, HOUR_MS, name=limit_name) for limit_name in ("short", "long", "calls")]
 
     async def main() -> None:
         async with AsyncClient(cluster.url, timeout_s=30) as client:
@@ -252,7 +266,7 @@ def test_only_the_named_limits_count_tokens(cluster: InstalledCluster) -> None:
     asyncio.run(main())
 
 
-def test_who_pays() -> None:
+def test_payer_is_the_api_key_if_present_and_otherwise_the_user() -> None:
     assert identify_payer({"user": "u"}) == "u"
     # A user of the proxy cannot choose another payer.
     assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
@@ -269,7 +283,7 @@ TEXT = {"call_type": "atext_completion", "messages": None}
 
 
 @pytest.mark.parametrize(
-    ("more", "tokens"),
+    ("arguments", "tokens"),
     [
         ({}, 100),
         ({"n": 3}, 300),
@@ -289,11 +303,13 @@ TEXT = {"call_type": "atext_completion", "messages": None}
         ({"call_type": "pass_through_endpoint"}, 100),
     ],
 )
-def test_the_maximum_tokens_of_a_call(more: dict[str, Any], tokens: int) -> None:
-    assert estimate_max_tokens({**CALL, **more}) in range(tokens, tokens + 40)
+def test_token_estimate_covers_the_prompt_and_the_maximum_output(
+    arguments: dict[str, Any], tokens: int
+) -> None:
+    assert estimate_max_tokens({**CALL, **arguments}) in range(tokens, tokens + 40)
 
 
-def test_calls_that_cost_no_tokens_and_calls_without_a_bound() -> None:
+def test_token_estimate_skips_tokenless_calls_and_rejects_unbounded_calls() -> None:
     assert estimate_max_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
     assert estimate_max_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
     assert estimate_max_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None

@@ -1,4 +1,4 @@
-"""Ten thousand calls at once in one process, on three real nodes: each gets its own answer."""
+"""Tests that each of 10,000 concurrent calls to three real nodes receives its own response."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from support.installed import InstalledCluster
 from tallykeep import AsyncClient, Client, Decision
+from tallykeep_testing.installed import InstalledCluster
 
 COUNT = 10_000
 LIMIT = 100
@@ -17,13 +17,18 @@ ROUNDS = 2
 
 
 def assert_exact(decisions: list[Decision]) -> None:
-    """All were answered, and each that was admitted has a place of its own."""
+    """Asserts that exactly ``LIMIT`` checks were allowed, each with a distinct remaining count."""
     assert len(decisions) == COUNT
-    assert Counter(one.allowed for one in decisions) == {True: LIMIT, False: COUNT - LIMIT}
-    assert sorted(one.remaining for one in decisions if one.allowed) == list(range(LIMIT))
+    assert Counter(decision.allowed for decision in decisions) == {
+        True: LIMIT,
+        False: COUNT - LIMIT,
+    }
+    assert sorted(decision.remaining for decision in decisions if decision.allowed) == list(
+        range(LIMIT)
+    )
 
 
-def test_checks_of_tasks(cluster: InstalledCluster) -> None:
+def test_concurrent_checks_from_tasks_are_counted_exactly(cluster: InstalledCluster) -> None:
     async def run() -> None:
         async with AsyncClient(cluster.url, timeout_s=60) as client:
             for _ in range(ROUNDS):
@@ -37,7 +42,7 @@ def test_checks_of_tasks(cluster: InstalledCluster) -> None:
     asyncio.run(run())
 
 
-def test_checks_of_threads(cluster: InstalledCluster) -> None:
+def test_concurrent_checks_from_threads_are_counted_exactly(cluster: InstalledCluster) -> None:
     with Client(cluster.url, timeout_s=60) as client, ThreadPoolExecutor(1_000) as threads:
         for _ in range(ROUNDS):
             name = uuid.uuid4().hex
@@ -48,7 +53,7 @@ def test_checks_of_threads(cluster: InstalledCluster) -> None:
             assert_exact(list(threads.map(check, range(COUNT))))
 
 
-def test_entries_of_tasks(cluster: InstalledCluster) -> None:
+def test_concurrent_log_calls_each_return_the_id_of_their_entry(cluster: InstalledCluster) -> None:
     async def run() -> None:
         async with AsyncClient(cluster.url, timeout_s=60) as client:
             type = uuid.uuid4().hex

@@ -1,4 +1,4 @@
-"""``examples/model_api`` under uvicorn on an installed cluster, and the guide that explains it.
+"""Tests ``examples/model_api`` under uvicorn on an installed cluster, and its guide.
 
 Every expected amount is computed by hand from the plans in ``setup.sh``.
 """
@@ -25,10 +25,11 @@ import httpx2
 import pytest
 
 from conftest import Stop
-from support.cluster import BINARY, ROOT
-from support.installed import InstalledCluster
-from support.ports import free_ports
-from support.wait import wait_for
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.markdown import code_blocks
+from tallykeep_testing.ports import free_ports
+from tallykeep_testing.wait import wait_for
 
 EXAMPLE = ROOT / "examples/model_api"
 SECRET = b"the provider's secret"
@@ -87,36 +88,41 @@ class Customer:
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of the application's files."""
     return tmp_path_factory.mktemp("model-api")
 
 
 @pytest.fixture(scope="module")
-def api(cluster: InstalledCluster, folder: Path) -> Iterator[httpx2.Client]:
+def api(cluster: InstalledCluster, directory: Path) -> Iterator[httpx2.Client]:
     """Runs the operator's script, and starts the application with the token that it creates."""
-    (folder / "tallykeep").symlink_to(BINARY)
-    own = {name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")}
+    (directory / "tallykeep").symlink_to(BINARY)
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")
+    }
     operator = {
-        "PATH": f"{folder}:{own['PATH']}",
+        "PATH": f"{directory}:{environment['PATH']}",
         "TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints),
         "TALLYKEEP_CA": str(cluster.ca),
         "TALLYKEEP_TOKEN_FILE": str(cluster.folder / "operator.token"),
     }
-    subprocess.run([EXAMPLE / "setup.sh", folder / "url"], env=own | operator, check=True)
+    subprocess.run(
+        [EXAMPLE / "setup.sh", directory / "url"], env=environment | operator, check=True
+    )
     settings = {
-        "TALLYKEEP_URL": (folder / "url").read_text(),
-        "DATABASE": str(folder / "model-api.db"),
+        "TALLYKEEP_URL": (directory / "url").read_text(),
+        "DATABASE": str(directory / "model-api.db"),
         "WEBHOOK_SECRET": SECRET.decode(),
-        "PAUSE_FILE": str(folder / "pause"),
-        "PYTHONPATH": os.pathsep.join(sys.path),
+        "PAUSE_FILE": str(directory / "pause"),
     }
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "uvicorn", "--no-access-log", "--app-dir", str(EXAMPLE.parent)]
     command += ["support.paused_model:app", "--port", str(port), "--timeout-keep-alive", "600"]
     with (
-        (folder / "log").open("w") as log,
-        subprocess.Popen(command, env=own | settings, stderr=log) as server,
+        (directory / "log").open("w") as log,
+        subprocess.Popen(
+            command, cwd=Path(__file__).parent, env=environment | settings, stderr=log
+        ) as server,
         httpx2.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as api,
     ):
         try:
@@ -127,7 +133,7 @@ def api(cluster: InstalledCluster, folder: Path) -> Iterator[httpx2.Client]:
             assert server.wait(30) == -signal.SIGTERM
         finally:
             server.kill()
-            print((folder / "log").read_text())
+            print((directory / "log").read_text())
 
 
 def read_chunks(response: httpx2.Response) -> Generator[str]:
@@ -140,14 +146,14 @@ def read_denial(response: httpx2.Response) -> tuple[int, object]:
     return response.status_code, None if wait_s is None else int(wait_s)
 
 
-def select(period: dict[str, Any]) -> dict[str, Any]:
+def select_amounts(period: dict[str, Any]) -> dict[str, Any]:
     """Returns the amounts of a statement."""
     names = ("allowance", "admitted", "refunded", "corrections", "total", "overage", "credits")
     return {name: period[name] for name in names if name in period}
 
 
-def test_the_life_of_a_subscription_with_a_killed_leader(
-    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, folder: Path
+def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, directory: Path
 ) -> None:
     tokens = json.loads(cluster.run("tokens", "list", "--json"))["tokens"]
     (scopes,) = [token["scopes"] for token in tokens if token["name"] == "model-api"]
@@ -164,7 +170,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     assert acme.balance() == (6000, 5000)
 
     # Five streams hold 5 * (90 + 1,010) = 5,500, which leaves 500. The leader dies meanwhile.
-    pause = folder / "pause"
+    pause = directory / "pause"
     pause.touch()
     with ExitStack() as stack:
         streams = [stack.enter_context(acme.stream("word " * 90, 1010)) for _ in range(5)]
@@ -210,7 +216,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
 
     # A chargeback removes 3,000 - 850 = 2,150, and replaying the payment does not restore them.
     acme.deliver("chargeback", payment="second")
-    assert f"{acme.id} has used 850 tokens of second" in (folder / "log").read_text()
+    assert f"{acme.id} has used 850 tokens of second" in (directory / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
     assert acme.balance() == (8000, 1000)
     # The provider must resend a chargeback that has overtaken its payment.
@@ -254,7 +260,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
 
     wait_for("the statement is written", lambda: list_statuses() == ["open", "closed", "closed"])
     third, second, first = acme.get("/statements")["periods"]
-    assert select(first) == {
+    assert select_amounts(first) == {
         "allowance": 10_000,
         # 5 * 100 + 100 + 5,250 + 1,000 + 2,000 + 9,000
         "admitted": 17_850,
@@ -276,7 +282,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
             "closing": 0,
         },
     }
-    assert select(second) == {
+    assert select_amounts(second) == {
         "allowance": 10_000,
         # 10,300 + 400
         "admitted": 10_700,
@@ -287,7 +293,7 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
         "overage": 700,
     }
     assert (second["startTime"], second["endTime"]) == (first["endTime"], end_ms)
-    assert select(third) == {
+    assert select_amounts(third) == {
         "allowance": 1000,
         "admitted": 300,
         "refunded": 0,
@@ -299,8 +305,8 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     # A late refund corrects only the job's own period: 10,700 - 400, and 700 - 400 of overage.
     acme.deliver("refund", job=late_job)
     corrected = {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
-    expected = [select(third), select(second) | corrected, select(first)]
-    assert [select(period) for period in acme.get("/statements")["periods"]] == expected
+    expected = [select_amounts(third), select_amounts(second) | corrected, select_amounts(first)]
+    assert [select_amounts(period) for period in acme.get("/statements")["periods"]] == expected
 
     # The balance fell to 150, to 0 after the top-up, and to 0 in the second period.
     wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
@@ -331,8 +337,8 @@ def test_the_life_of_a_subscription_with_a_killed_leader(
     assert [event["action"] for event in other.get("/history")["events"]] == ["terms"]
 
 
-def test_callers_who_hang_up_pay_for_what_was_served(
-    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, folder: Path
+def test_disconnected_callers_pay_only_for_the_tokens_served(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, directory: Path
 ) -> None:
     acme = Customer(api)
     acme.deliver("payment", payment="first", tokens=999_000)
@@ -341,7 +347,7 @@ def test_callers_who_hang_up_pay_for_what_was_served(
         wait_for(f"{tokens} are billed", lambda: acme.balance()[0] == 1_000_000 - tokens)
         assert sum(period["total"] for period in acme.get("/statements")["periods"]) == tokens
 
-    # Each caller reads another number of tokens. All hang up just after the leader has died.
+    # Each caller reads a different number of tokens. All hang up just after the leader has died.
     served = 0
     with ExitStack() as stack:
         for count in range(20):
@@ -366,12 +372,12 @@ def test_callers_who_hang_up_pay_for_what_was_served(
     with acme.stream("endless", 4000) as stream:
         next(stream.iter_bytes())
     wait_for("the hold has ended", lambda: acme.balance()[0] > 1_000_000 - served - 4001)
-    sent = len((folder / "pause.tokens").read_bytes())
+    sent = len((directory / "pause.tokens").read_bytes())
     assert 0 < sent < 4000
     wait_for_bill(served + 1 + sent)
 
 
-def test_a_denial_says_whether_waiting_helps(
+def test_denial_has_retry_after_only_if_waiting_helps(
     api: httpx2.Client, cluster: InstalledCluster, stop: Stop
 ) -> None:
     acme = Customer(api)
@@ -399,14 +405,15 @@ def test_a_denial_says_whether_waiting_helps(
     assert read_denial(other.call(20)) == (503, 1)
 
 
-def test_the_guide_quotes_the_example() -> None:
+def test_usage_guide_excerpts_match_the_example_source() -> None:
     guide = (ROOT / "docs/guide/usage.md").read_text()
-    excerpts = re.findall(r"```python\n# (\S+)\n(.*?)```", guide, re.DOTALL)
-    assert len(excerpts) == guide.count("```python") > 0
+    # Each excerpt starts with a comment that names its file.
+    excerpts = [block.removeprefix("# ").split("\n", 1) for block in code_blocks(guide, "python")]
+    assert excerpts
     for name, excerpt in excerpts:
         source = (EXAMPLE / name).read_text()
         indented = (textwrap.indent(excerpt, "    " * depth) for depth in range(5))
-        assert any(f"\n{one}" in source for one in indented), f"{name} lacks:\n{excerpt}"
+        assert any(f"\n{variant}" in source for variant in indented), f"{name} lacks:\n{excerpt}"
 
     commands = re.findall(r"tallykeep .*", (EXAMPLE / "setup.sh").read_text())
     assert len(commands) == 5

@@ -1,28 +1,35 @@
-"""Every sample of the README does what the README says, on an installed cluster."""
+"""Runs each code sample of the README on an installed cluster, and checks its output."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from support.cluster import running_cluster
-from support.installed import InstalledCluster
-from support.readme import README, run_command
+from tallykeep_testing.cluster import running_cluster
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.markdown import code_blocks, parse_code
+from tallykeep_testing.readme import README, run_command
 
-# The samples, each with the output that stands behind it.
-SAMPLES = re.findall(r"```python\n([^`]*)```\n```text\n(.*?)```\n", README, re.DOTALL)
-# What differs from run to run.
+# Each code sample, paired with the expected output that follows it in the README.
+SAMPLES = [
+    (code.text, output.text)
+    for code, output in pairwise(parse_code(README))
+    if (code.language, output.language) == ("python", "text")
+]
+# Patterns for the parts of the output that differ between runs.
 PLACEHOLDERS = {
     "id": "[0-9a-f-]{36}",
     "time": r"\d{4}-\d\d-\d\dT[\d:.]{12}Z",
     "token": "[0-9a-f]{16}",
 }
-# For the text in a sample: the command that ends its section, and a pattern for what that prints.
-COUNTED = {
+# Maps text that identifies a sample to the README command that shows its counts, and to a pattern
+# for that command's output.
+FOLLOW_UP_COMMANDS = {
     '"signup"': ("objects limiter", "5/1h +1 "),
     "flask_limiter": ("--name-prefix limits:", "2001:db8:0:0::/64"),
 }
@@ -33,10 +40,10 @@ def url(cluster: InstalledCluster) -> str:
     return run_command(cluster, "tokens create")
 
 
-def test_every_program_is_a_sample() -> None:
-    # tests/e2e/litellm runs the module for the proxy.
-    assert len(SAMPLES) == README.count("```python") - 1 == 11
-    assert all(any(text in code for code, _ in SAMPLES) for text in COUNTED)
+def test_every_python_block_in_the_readme_is_tested() -> None:
+    # The remaining block is the LiteLLM proxy module, which tests/e2e/litellm runs.
+    assert len(SAMPLES) == len(code_blocks(README, "python")) - 1 == 11
+    assert all(any(text in code for code, _ in SAMPLES) for text in FOLLOW_UP_COMMANDS)
 
 
 def test_the_quick_start_needs_no_tls_or_token(tmp_path: Path) -> None:
@@ -46,7 +53,7 @@ def test_the_quick_start_needs_no_tls_or_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("index", range(1, len(SAMPLES)))
-def test_sample(
+def test_readme_sample_prints_its_documented_output(
     index: int,
     cluster: InstalledCluster,
     url: str,
@@ -57,28 +64,28 @@ def test_sample(
     code, output = SAMPLES[index]
     monkeypatch.setenv("TALLYKEEP_URL", url)
     if "import litellm" in code:
-        # To import it again, in a process of its own, would take many seconds.
+        # Run it in this process, because importing LiteLLM again would take many seconds.
         exec(code, {})
-        printed = capsys.readouterr().out
+        stdout = capsys.readouterr().out
     else:
-        printed = run(code, tmp_path)
+        stdout = run(code, tmp_path)
     pattern = re.sub(r"<(\w+)>", lambda name: PLACEHOLDERS[name[1]], re.escape(output))
-    assert re.fullmatch(pattern, printed), printed
-    for text, (command, shown) in COUNTED.items():
+    assert re.fullmatch(pattern, stdout), stdout
+    for text, (command, expected) in FOLLOW_UP_COMMANDS.items():
         if text in code:
-            assert re.search(shown, run_command(cluster, command))
+            assert re.search(expected, run_command(cluster, command))
 
 
-def run(code: str, folder: Path) -> str:
-    """Runs a program that must not fail, and gives what it prints."""
-    file = folder / "sample.py"
+def run(code: str, directory: Path) -> str:
+    """Runs a program, asserts that it succeeds, and returns its stdout."""
+    file = directory / "sample.py"
     file.write_text(code)
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error::SyntaxWarning", str(file)],
-        cwd=folder,
+        cwd=directory,
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert (ran.returncode, ran.stderr) == (0, "")
-    return ran.stdout
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout

@@ -1,4 +1,4 @@
-"""``examples/recipes`` on an installed cluster, set up by the commands in their docstrings."""
+"""Tests ``examples/recipes`` on a cluster that is set up by the commands in their docstrings."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ import pytest
 
 import tallykeep
 from conftest import Nodes
-from support.cluster import ROOT
-from support.fake import Asked, Reply
-from support.installed import InstalledCluster, installed_cluster
-from support.ports import dead_endpoint
-from support.wait import wait_for
+from support.fake import ReceivedRequest, Reply
 from tallykeep import Client, FeedPage, Limit, RequestError
-from test_cluster import some
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
+from test_cluster import unique_name
 
 RECIPES = ROOT / "examples/recipes"
 PAGE = (ROOT / "docs/guide/recipes.md").read_text()
@@ -105,25 +105,25 @@ def find_lockout_s(login: Any, name: str) -> int:
     return int(denial.value.retry_after_s)
 
 
-def test_the_page_names_every_recipe() -> None:
+def test_recipes_guide_references_every_recipe_file() -> None:
     named = re.findall(r"`examples/recipes/(\w+\.py)`", PAGE)
     assert sorted(named) == sorted(path.name for path in RECIPES.glob("*.py"))
 
 
-def test_a_login_counts_only_failures(load: Load) -> None:
-    login, name = load("login"), some()
-    # The owner's logins neither count nor clear the failures, and neither does another spelling.
+def test_login_limit_counts_only_failed_attempts(load: Load) -> None:
+    login, name = load("login"), unique_name()
+    # Successful logins neither count as failures nor clear them. All spellings share a count.
     for spelling in (name, name.upper(), f" {name}", f"{name}\t"):
         assert not login.log_in(spelling, "wrong", verify)
         assert all(login.log_in(name, "right", verify) for _ in range(3))
     with pytest.raises(ZeroDivisionError):
         login.log_in(name, "wrong", lambda *_: 1 / 0)
     assert find_lockout_s(login, name) == pytest.approx(30 * 60, abs=60)
-    assert login.log_in(some(), "right", verify)
+    assert login.log_in(unique_name(), "right", verify)
 
 
-def test_parallel_guesses_get_exactly_five_tries(load: Load) -> None:
-    logins, name = [load("login"), load("login")], some()
+def test_parallel_password_guesses_are_limited_to_five(load: Load) -> None:
+    logins, name = [load("login"), load("login")], unique_name()
     verified: list[str] = []
 
     def guess(number: int) -> None:
@@ -144,14 +144,14 @@ def test_parallel_guesses_get_exactly_five_tries(load: Load) -> None:
 
 
 def test_a_login_waits_for_another_one_of_the_same_account(load: Load) -> None:
-    login, name = load("login"), some()
+    login, name = load("login"), unique_name()
     login.WAIT_S = 60
     with ThreadPoolExecutor(2) as pool:
         assert all(pool.map(lambda _: login.log_in(name, "right", verify), range(2)))
 
 
-def test_the_lockout_starts_at_the_last_failure_and_ends(load: Load) -> None:
-    login, name = load("login"), some()
+def test_login_lockout_is_timed_from_the_last_failure(load: Load) -> None:
+    login, name = load("login"), unique_name()
     times_s: list[float] = []
 
     def fail_slowly(account: str, password: str) -> bool:
@@ -170,7 +170,7 @@ def test_the_lockout_starts_at_the_last_failure_and_ends(load: Load) -> None:
 
 
 def test_a_guess_still_counts_after_its_reservation_has_expired(load: Load) -> None:
-    login, name = load("login"), some()
+    login, name = load("login"), unique_name()
     assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
     # While the fifth guess hangs, as if its process had died, a sixth keeps trying.
     login.TTL_MS, login.WAIT_S = 500, 2.5
@@ -182,16 +182,16 @@ def test_a_guess_still_counts_after_its_reservation_has_expired(load: Load) -> N
     assert not login.log_in(name, "wrong", outlast_reservation)
 
 
-def test_an_outage_allows_no_guess_and_no_spending(load: Load) -> None:
+def test_recipes_deny_logins_and_spending_during_an_outage(load: Load) -> None:
     dead = dead_endpoint().replace("http", "tallykeep")
     login = load("login", dead)
     login.WAIT_S = 0
-    assert find_lockout_s(login, some()) == 1
+    assert find_lockout_s(login, unique_name()) == 1
     assert load("team_wallet", dead).reserve("acme", "alice", 1)[1] is None
     assert not load("prices", dead).buy("acme", tokens=1).allowed
 
 
-def test_an_attacker_gains_little_from_a_wide_network(load: Load) -> None:
+def test_nested_network_limits_cap_an_attacker_with_many_addresses(load: Load) -> None:
     networks = load("networks")
 
     def count_allowed(addresses: list[str | None]) -> int:
@@ -232,7 +232,7 @@ def test_members_exceed_neither_their_caps_nor_the_wallet(
         {},
     )
 
-    # What the empty wallet denies does not count against a cap, and neither does another team.
+    # A member's cap counts neither requests that the wallet denied nor usage in another team.
     assert spend("dave") == 0
     wallet.top_up("acme", "payment-2", 10_000)
     wallet.top_up("other", "payment-3", 1000)
@@ -245,8 +245,8 @@ def test_members_exceed_neither_their_caps_nor_the_wallet(
     assert wallet.reserve("acme", "alice", 4000)[0].allowed
 
 
-def test_a_job_costs_the_team_and_the_member_what_it_has_used(load: Load) -> None:
-    wallet, team = load("team_wallet"), some()
+def test_job_usage_is_charged_to_both_the_team_and_the_member(load: Load) -> None:
+    wallet, team = load("team_wallet"), unique_name()
     wallet.top_up(team, "payment-1", 5000)
 
     def list_remaining() -> list[int]:
@@ -264,7 +264,7 @@ def test_a_job_costs_the_team_and_the_member_what_it_has_used(load: Load) -> Non
 
 
 def test_all_products_are_paid_from_one_wallet(load: Load) -> None:
-    prices, name = load("prices"), some()
+    prices, name = load("prices"), unique_name()
     for _ in range(2):
         prices.top_up(name, "payment-1", 100)
 
@@ -296,7 +296,7 @@ def test_all_products_are_paid_from_one_wallet(load: Load) -> None:
 def test_the_webhook_gets_every_entry_despite_failures(
     load: Load, node: InstalledCluster, cluster: InstalledCluster, nodes: Nodes, tmp_path: Path
 ) -> None:
-    prices, name, cursor = load("prices"), some(), tmp_path / "cursor"
+    prices, name, cursor = load("prices"), unique_name(), tmp_path / "cursor"
     accepted: list[Any] = []
     is_hanging = threading.Event()
 
@@ -305,18 +305,18 @@ def test_the_webhook_gets_every_entry_despite_failures(
         reply.hang()
 
     def accept(reply: Reply) -> None:
-        reply.whole(200, b"")
+        reply.send(200, b"")
 
     replies: list[Callable[[Reply], None]] = [
-        lambda reply: reply.whole(500, b""),
-        lambda reply: reply.whole(302, b"", {"Location": "/sign-in"}),
+        lambda reply: reply.send(500, b""),
+        lambda reply: reply.send(302, b"", {"Location": "/sign-in"}),
         Reply.drop,
         accept,
         hang,
     ]
 
-    def receive(reply: Reply, asked: Asked) -> None:
-        event = json.loads(asked.body or "{}")
+    def receive(reply: Reply, request: ReceivedRequest) -> None:
+        event = json.loads(request.body or "{}")
         is_own = event.get("identifier") == name
         respond = replies.pop(0) if is_own and replies else accept
         if is_own and respond is accept:
@@ -352,7 +352,7 @@ def test_the_webhook_gets_every_entry_despite_failures(
         )
     assert list_cents() == [1, 1, 2, 3]
 
-    # It continues at the stored cursor, and outlasts an outage.
+    # After a restart, the forwarder resumes at the stored cursor, and survives an outage.
     prices.top_up(name, "payment-4", 4)
     with forwarding():
         wait_for("the next entry is delivered", lambda: len(accepted) >= 5)
@@ -368,6 +368,6 @@ def test_the_webhook_gets_every_entry_despite_failures(
         wait_for("all entries are repeated", lambda: len(accepted) >= 11)
     assert list_cents()[6:] == [1, 2, 3, 4, 5]
     assert len({event["id"] for event in accepted}) == 5
-    for asked in receiver.requests:
-        assert (asked.method, asked.path) == ("POST", "/in?a=1")
-        assert asked.headers["signature"] == hmac.digest(b"secret", asked.body, "sha256").hex()
+    for request in receiver.requests:
+        assert (request.method, request.path) == ("POST", "/in?a=1")
+        assert request.headers["signature"] == hmac.digest(b"secret", request.body, "sha256").hex()

@@ -1,4 +1,4 @@
-"""``examples/replay.py`` against an installed cluster. ``ACCESS_LOG`` names another access log."""
+"""Tests ``examples/replay.py`` on an installed cluster. ``ACCESS_LOG`` overrides the input."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from collections import Counter
 from pathlib import Path
 
 from conftest import Stop
-from support.cluster import ROOT
-from support.installed import InstalledCluster
-from support.wait import wait_for
 from tallykeep import Client
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.wait import wait_for
 
 ACCESS_LOG = Path(os.environ.get("ACCESS_LOG", ROOT / "examples/access.log"))
 LIMIT = 20
@@ -43,18 +43,18 @@ def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_kille
             replay.stdin.flush()
             wait_for("an entry is logged", lambda: client.query(type="visits", limit=1).entries)
             stop(leader, signal.SIGKILL)
-            printed, _ = replay.communicate("".join(lines[half:]), timeout=300)
+            stdout, _ = replay.communicate("".join(lines[half:]), timeout=300)
 
         assert replay.returncode == 0
         expected = f"allowed {total} denied {len(lines) - total} malformed 0"
-        assert printed.split() == expected.split()
+        assert stdout.split() == expected.split()
 
         with client.export("ndjson", type="visits") as parts:
             entries = [json.loads(line) for line in b"".join(parts).splitlines()]
         logged = sorted((entry["details"]["line"], entry["ip"]) for entry in entries)
         assert logged == list(enumerate(addresses, start=1))
         assert Counter(entry["ip"] for entry in entries if entry["details"]["allowed"]) == allowed
-        # A check that was counted twice shows in what remains, even if the limit was not reached.
+        # The remaining count reveals a double-counted check, even if the limit was not reached.
         for address, count in allowed.items():
             decision = client.check(address, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
             assert (decision.counted, decision.remaining) == (True, LIMIT - count)

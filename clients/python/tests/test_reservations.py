@@ -1,4 +1,4 @@
-"""A reservation ends as its caller meant, and travels in batches."""
+"""Tests how reservations are batched and settled, including after errors and cancellation."""
 
 from __future__ import annotations
 
@@ -14,28 +14,30 @@ import anyio
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import Asked, FakeNode, Reply, grant, list_items
-from support.wait import wait_for
+from support.fake import FakeNode, ReceivedRequest, Reply, grant, list_items
 from tallykeep import AsyncClient, AsyncReservation, Check, Client, RequestError, _batches
+from tallykeep_testing.wait import wait_for
 from test_fallback import FAULTS
-from test_fork import run
+from test_fork import run_script
 
 
 def list_settled(node: FakeNode) -> list[tuple[str, str, object]]:
     """Returns the id, the action and the cost of each settlement that a node has received."""
     items = list_items(node, "settlements")
-    return [(one["reservation"], one["action"], one.get("cost")) for one in items]
+    return [(item["reservation"], item["action"], item.get("cost")) for item in items]
 
 
-def hold(path: str, free: threading.Event) -> Callable[[Reply, Asked], None]:
-    """Accepts everything, but delays the responses for ``path`` until ``free`` is set."""
+def delay_responses(
+    path: str, unblock: threading.Event
+) -> Callable[[Reply, ReceivedRequest], None]:
+    """Accepts everything, but delays the responses for ``path`` until ``unblock`` is set."""
 
-    def answer(reply: Reply, asked: Asked) -> None:
-        if asked.path == path:
-            free.wait(60)
-        grant(reply, asked)
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        if request.path == path:
+            unblock.wait(60)
+        grant(reply, request)
 
-    return answer
+    return respond
 
 
 async def reserve(client: AsyncClient, id: str = "a") -> AsyncReservation:
@@ -44,7 +46,7 @@ async def reserve(client: AsyncClient, id: str = "a") -> AsyncReservation:
     return reservation
 
 
-BOTH = {"tokens": 50, "images": 2}
+TOKENS_AND_IMAGES = {"tokens": 50, "images": 2}
 
 
 @pytest.mark.parametrize(
@@ -53,32 +55,39 @@ BOTH = {"tokens": 50, "images": 2}
         (5, [], None, None),
         (5, [1, 2.5], 3, 3),
         (5, [{"tokens": 2}], {"tokens": 2}, {"tokens": 2}),
-        (BOTH, [], None, {"tokens": 0, "images": 0}),
-        (BOTH, [{"tokens": 1}, {"tokens": 7}], {"tokens": 7}, {"tokens": 7, "images": 0}),
-        (BOTH, [{"tokens": 7}, {"images": 1}], *[{"tokens": 7, "images": 1}] * 2),
-        (BOTH, [{"tokens": 7}, 0], 0, 0),
+        (TOKENS_AND_IMAGES, [], None, {"tokens": 0, "images": 0}),
+        (
+            TOKENS_AND_IMAGES,
+            [{"tokens": 1}, {"tokens": 7}],
+            {"tokens": 7},
+            {"tokens": 7, "images": 0},
+        ),
+        (TOKENS_AND_IMAGES, [{"tokens": 7}, {"images": 1}], *[{"tokens": 7, "images": 1}] * 2),
+        (TOKENS_AND_IMAGES, [{"tokens": 7}, 0], 0, 0),
     ],
 )
-def test_a_block_commits_the_recorded_cost(
+def test_reservation_context_commits_the_recorded_cost(
     connect: Connect, nodes: Nodes, reserved: Any, recorded: Any, finished: Any, failed: Any
 ) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint], timeout_s=60)
-    made = [client.reserve(id, "llm", cost=reserved)[1] for id in "abc"]
-    for reservation in made:
+    reservations = [client.reserve(id, "llm", cost=reserved)[1] for id in "abc"]
+    for reservation in reservations:
         for cost in recorded:
             reservation.record(cost)
     assert list_settled(node) == []
-    made[0].commit()
-    with made[1]:
+    reservations[0].commit()
+    with reservations[1]:
         pass
-    with pytest.raises(ZeroDivisionError), made[2]:
+    with pytest.raises(ZeroDivisionError), reservations[2]:
         _ = 1 / 0
     costs = zip("abc", (finished, finished, failed), strict=True)
     assert list_settled(node) == [(id, "commit", cost) for id, cost in costs]
 
 
-def test_a_failed_block_zeroes_the_names_of_all_checks(connect: Connect, nodes: Nodes) -> None:
+def test_failed_reservation_context_commits_zero_for_every_named_limit(
+    connect: Connect, nodes: Nodes
+) -> None:
     (node,) = nodes(grant)
     checks = [Check("a", "t", cost={"cap": 5}), Check("b", "t"), Check("c", "t", cost={"sum": 5})]
     with suppress(ZeroDivisionError), connect([node.endpoint]).reserve_all(checks)[1]:
@@ -86,7 +95,9 @@ def test_a_failed_block_zeroes_the_names_of_all_checks(connect: Connect, nodes: 
     assert list_settled(node) == [("r-1", "commit", {"cap": 0, "sum": 0})]
 
 
-def test_a_block_settles_nothing_twice(connect: Connect, nodes: Nodes) -> None:
+def test_reservation_context_does_not_repeat_an_explicit_settlement(
+    connect: Connect, nodes: Nodes
+) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint], timeout_s=60)
     with suppress(ZeroDivisionError), client.reservation("a") as reservation:
@@ -101,11 +112,11 @@ def test_a_block_settles_nothing_twice(connect: Connect, nodes: Nodes) -> None:
 def test_a_rejected_cost_still_ends_the_reservation(
     connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def answer(reply: Reply, asked: Asked) -> None:
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
         rejected = {"results": [{"status": 400, "code": "unknown_limit"}]}
-        reply.json(200, rejected) if b"typo" in asked.body else grant(reply, asked)
+        reply.json(200, rejected) if b"typo" in request.body else grant(reply, request)
 
-    (node,) = nodes(answer)
+    (node,) = nodes(respond)
     client = connect([node.endpoint], timeout_s=60)
     _, reservation = client.reserve("a", "llm", cost={"tokens": 9})
     with pytest.raises(RequestError), reservation:
@@ -144,7 +155,7 @@ def test_a_commit_survives_a_cancel_scope(nodes: Nodes, is_explicit: bool) -> No
 
 
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_an_abandoned_generator_commits(nodes: Nodes, is_closed: bool) -> None:
+def test_abandoned_generator_commits_its_recorded_cost(nodes: Nodes, is_closed: bool) -> None:
     (node,) = nodes(grant)
     client = AsyncClient([node.endpoint], timeout_s=60)
 
@@ -174,11 +185,11 @@ async def cancel_until_done(task: asyncio.Task[Any]) -> None:
 
 
 def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) -> None:
-    def answer(reply: Reply, asked: Asked) -> None:
-        grant(reply, asked)
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        grant(reply, request)
         responses.release()
 
-    (node,), responses = nodes(answer), threading.Semaphore(0)
+    (node,), responses = nodes(respond), threading.Semaphore(0)
     client, entered = AsyncClient([node.endpoint], timeout_s=60), set()
 
     async def call(id: str) -> None:
@@ -201,7 +212,7 @@ def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) 
                 await cancel_until_done(task)
 
     asyncio.run(main())
-    reserved = {one["identifier"] for one in list_items(node, "reservations")}
+    reserved = {item["identifier"] for item in list_items(node, "reservations")}
     assert entered < reserved
     expected: list[Any] = [(id, "commit", {"tokens": 7}) for id in entered]
     expected += [(id, "release", None) for id in reserved - entered]
@@ -233,24 +244,24 @@ def test_a_reservation_is_released_if_it_is_ready_when_its_task_is_cancelled(
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_late_reservation_is_released_unless_its_key_can_recover_it(
+def test_cancelled_reserve_call_is_released_unless_it_has_an_idempotency_key(
     nodes: Nodes, key: str | None
 ) -> None:
-    free = threading.Event()
-    (node,) = nodes(hold("/reserve/batch", free))
+    unblock = threading.Event()
+    (node,) = nodes(delay_responses("/reserve/batch", unblock))
 
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
             task = asyncio.create_task(client.reserve("a", "llm", idempotency_key=key))
-            await asyncio.to_thread(wait_for, "it is sent", lambda: node.requests)
+            await asyncio.to_thread(wait_for, "the request is sent", lambda: node.requests)
             await cancel_until_done(task)
-            free.set()
+            unblock.set()
 
     asyncio.run(main())
     assert list_settled(node) == ([] if key else [("a", "release", None)])
 
 
-def test_a_limit_that_a_commit_omits_has_its_recorded_cost(nodes: Nodes) -> None:
+def test_commit_uses_the_recorded_cost_for_omitted_limits(nodes: Nodes) -> None:
     (node,) = nodes(grant)
     with Client([node.endpoint], timeout_s=60) as client:
         reservation = client.reservation("a")
@@ -260,8 +271,8 @@ def test_a_limit_that_a_commit_omits_has_its_recorded_cost(nodes: Nodes) -> None
 
 
 def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:
-    answers = iter([FAULTS["overloaded"]])
-    (node,) = nodes(lambda reply, asked: next(answers, grant)(reply, asked))
+    handlers = iter([FAULTS["overloaded"]])
+    (node,) = nodes(lambda reply, request: next(handlers, grant)(reply, request))
 
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=8) as client:
@@ -286,7 +297,7 @@ def test_a_commit_survives_the_end_of_its_event_loop(
     asyncio.run(main())
     """
     (node,) = nodes(grant)
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     assert list_settled(node) == [("a", "commit", 5)]
 
 
@@ -301,12 +312,12 @@ def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: 
             1 / 0
     """
     (node,) = nodes(FAULTS["overloaded"])
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     logged = [json.loads(line) for line in log.read_text().splitlines() if line.startswith("{")]
     assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
 
 
-def test_close_commits_what_a_running_block_has_recorded(nodes: Nodes) -> None:
+def test_close_commits_the_recorded_cost_of_an_open_reservation_context(nodes: Nodes) -> None:
     (node,) = nodes(grant)
     client = Client([node.endpoint], timeout_s=60)
     _, reservation = client.reserve("a", "llm", cost={"tokens": 9, "images": 1})
@@ -317,15 +328,19 @@ def test_close_commits_what_a_running_block_has_recorded(nodes: Nodes) -> None:
     assert list_settled(node) == [("a", "commit", {"tokens": 2, "images": 0})]
 
 
-def test_an_outage_does_not_fail_a_finished_block(nodes: Nodes) -> None:
-    is_back = threading.Event()
-    (node,) = nodes(lambda *call: (grant if is_back.is_set() else FAULTS["overloaded"])(*call))
+def test_reservation_context_exits_normally_during_an_outage_and_resends_its_commit(
+    nodes: Nodes,
+) -> None:
+    has_recovered = threading.Event()
+    (node,) = nodes(
+        lambda *call: (grant if has_recovered.is_set() else FAULTS["overloaded"])(*call)
+    )
     with Client([node.endpoint], timeout_s=0.5) as client:
         with client.reservation("a") as reservation:
             reservation.record(5)
         attempts = len(list_settled(node))
-        is_back.set()
-        wait_for("it is resent", lambda: list_settled(node)[attempts:])
+        has_recovered.set()
+        wait_for("the commit is resent", lambda: list_settled(node)[attempts:])
     assert set(list_settled(node)) == {("a", "commit", 5)}
 
 
@@ -362,7 +377,7 @@ def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path)
             raise KeyboardInterrupt
     """
     (node,) = nodes(grant)
-    run(tmp_path, program, node.endpoint)
+    run_script(tmp_path, program, node.endpoint)
     assert sorted(list_settled(node)) == [
         ("block", "commit", {"tokens": 2}),
         ("commit", "commit", 5),
@@ -370,40 +385,42 @@ def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path)
     ]
 
 
-def test_concurrent_calls_share_batches_but_keys_travel_alone(nodes: Nodes) -> None:
+def test_concurrent_calls_are_batched_unless_they_have_idempotency_keys(nodes: Nodes) -> None:
     (node,) = nodes(grant)
 
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
             keys = [None] * 50 + ["k", "l"]
-            made = await asyncio.gather(
+            reservations = await asyncio.gather(
                 *[client.reserve(n, "llm", idempotency_key=key) for n, key in enumerate(keys)]
             )
-            held = [one for _, one in made if one is not None]
-            assert [one.id for one in held] == [str(n) for n in range(52)]
-            await asyncio.gather(held[0].release(), *[one.commit() for one in held[1:]])
+            held = [reservation for _, reservation in reservations if reservation is not None]
+            assert [reservation.id for reservation in held] == [str(n) for n in range(52)]
+            await asyncio.gather(
+                held[0].release(), *[reservation.commit() for reservation in held[1:]]
+            )
             await asyncio.gather(*[client.charge("a", "llm", idempotency_key=key) for key in keys])
 
     asyncio.run(main())
     sent = []
-    for asked in node.requests:
-        (items,) = json.loads(asked.body).values()
-        sent.append((asked.path, len(items), "" if "ttl" in (asked.key or "") else asked.key))
-    alone = [(1, '"k"'), (1, '"l"'), (50, "")]
-    expected = [(path, *one) for path in ("/charge/batch", "/reserve/batch") for one in alone]
+    for request in node.requests:
+        (items,) = json.loads(request.body).values()
+        sent.append((request.path, len(items), "" if "ttl" in (request.key or "") else request.key))
+    batches = [(1, '"k"'), (1, '"l"'), (50, "")]
+    expected = [(path, *batch) for path in ("/charge/batch", "/reserve/batch") for batch in batches]
     assert sorted(sent) == [*expected, ("/settle/batch", 52, "")]
 
 
 @pytest.mark.parametrize(
     ("call", "path"), [("check", "/check/batch"), ("reserve", "/reserve/batch")]
 )
-def test_a_flood_does_not_delay_a_commit(
+def test_full_request_queue_does_not_delay_a_commit(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, call: str, path: str
 ) -> None:
     monkeypatch.setattr(_batches, "WAITING_MAX", 5)
     monkeypatch.setattr(_batches, "ITEMS_MAX", 2)
-    free = threading.Event()
-    (node,) = nodes(hold(path, free))
+    unblock = threading.Event()
+    (node,) = nodes(delay_responses(path, unblock))
 
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
@@ -415,24 +432,24 @@ def test_a_flood_does_not_delay_a_commit(
             await flood[-1]
             await client.reservation("a").commit(5)
             assert not flood[0].done()
-            free.set()
+            unblock.set()
             await asyncio.gather(*flood)
 
     asyncio.run(main())
     assert list_settled(node) == [("a", "commit", 5)]
 
 
-def test_closing_waits_for_a_commit(nodes: Nodes) -> None:
-    free = threading.Event()
-    (node,) = nodes(hold("/settle/batch", free))
+def test_close_waits_for_a_pending_commit(nodes: Nodes) -> None:
+    unblock = threading.Event()
+    (node,) = nodes(delay_responses("/settle/batch", unblock))
     client = Client([node.endpoint], timeout_s=60)
 
     async def main() -> None:
         commit = asyncio.create_task(asyncio.to_thread(client.reservation("a").commit))
-        await asyncio.to_thread(wait_for, "it is sent", lambda: node.requests)
+        await asyncio.to_thread(wait_for, "the request is sent", lambda: node.requests)
         close = asyncio.create_task(asyncio.to_thread(client.close))
         assert not (await asyncio.wait([commit, close], timeout=0.1))[0]
-        free.set()
+        unblock.set()
         await asyncio.gather(commit, close)
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""The scenarios of ``tests/data/scenarios.json``, which all clients must pass."""
+"""Runs the scenarios in ``tests/data/scenarios.json``, which all clients must pass."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Stop
-from support.cluster import ROOT
-from support.installed import InstalledCluster
 from tallykeep import Check, Limit, TallykeepError
-from test_cluster import some
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster
+from test_cluster import unique_name
 
 FILE = json.loads((ROOT / "tests/data/scenarios.json").read_text())
 
@@ -79,10 +79,10 @@ class Caller:
     def _convert(self, fields: dict[str, Any]) -> dict[str, Any]:
         arguments = {to_snake_case(name): value for name, value in fields.items()}
         if "limits" in fields:
-            arguments["limits"] = [Limit(**self._convert(one)) for one in fields["limits"]]
+            arguments["limits"] = [Limit(**self._convert(limit)) for limit in fields["limits"]]
         if "checks" in fields:
-            checks = [{"identifier": self._identifier} | one for one in fields["checks"]]
-            arguments["checks"] = [Check(**self._convert(one)) for one in checks]
+            checks = [{"identifier": self._identifier} | check for check in fields["checks"]]
+            arguments["checks"] = [Check(**self._convert(check)) for check in checks]
         if "waitMs" in fields:
             arguments["wait_s"] = arguments.pop("wait_ms") / 1000
         if "idempotencyKey" in fields:
@@ -114,12 +114,12 @@ class Caller:
             caller.run(steps * (rounds - 1))
 
         with ThreadPoolExecutor(callers) as threads:
-            runs = [threads.submit(run) for _ in range(callers)]
+            futures = [threads.submit(run) for _ in range(callers)]
             first_round.wait()
             os.kill(pid, SIGKILL)
             self._stop(leader, SIGKILL)
-            for one in runs:
-                one.result()
+            for future in futures:
+                future.result()
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +130,7 @@ def url(cluster: InstalledCluster) -> str:
 
 
 @pytest.mark.parametrize("name", FILE["scenarios"])
-def test_scenario(
+def test_client_passes_the_shared_scenario(
     connect: Connect, cluster: InstalledCluster, url: str, stop: Stop, name: str
 ) -> None:
-    Caller(connect(url, timeout_s=60), some(), cluster, stop).run(FILE["scenarios"][name])
+    Caller(connect(url, timeout_s=60), unique_name(), cluster, stop).run(FILE["scenarios"][name])

@@ -1,4 +1,4 @@
-"""Endpoints with TLS, and certificates of ``tallykeep certs``."""
+"""Tests TLS endpoints, with certificates from ``tallykeep certs``."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from pathlib import Path
 import pytest
 
 from conftest import Connect, Nodes
-from support.cluster import BINARY
 from support.fake import allow, announcing
-from test_fork import run
+from tallykeep_testing import BINARY
+from test_fork import run_script
 
 LIMIT = {"requests": 1, "window_ms": 1}
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with ``ca.crt``, ``node1.crt`` and ``node1.key``."""
-    folder = tmp_path_factory.mktemp("certs")
-    options = ["--cluster", "python", "--node", "1=127.0.0.1", str(folder)]
+    """Creates a directory that contains ``ca.crt``, ``node1.crt`` and ``node1.key``."""
+    directory = tmp_path_factory.mktemp("certs")
+    options = ["--cluster", "python", "--node", "1=127.0.0.1", str(directory)]
     subprocess.run([BINARY, "certs", "init", *options], check=True, capture_output=True)
-    return folder
+    return directory
 
 
 @pytest.fixture
-def server(certificates: Path) -> ssl.SSLContext:
-    """What a node speaks TLS with."""
+def server_context(certificates: Path) -> ssl.SSLContext:
+    """Returns the TLS context for a fake node."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates / "node1.crt", certificates / "node1.key")
     return context
 
 
-def test_a_node_is_known_by_its_certificate(
-    connect: Connect, nodes: Nodes, certificates: Path, server: ssl.SSLContext
+def test_client_trusts_a_custom_ca_and_reuses_the_tls_connection(
+    connect: Connect, nodes: Nodes, certificates: Path, server_context: ssl.SSLContext
 ) -> None:
-    (node,) = nodes(allow, tls=server)
+    (node,) = nodes(allow, tls=server_context)
     trusted = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
     client = connect([node.endpoint], ssl_context=trusted)
     assert [client.check("a", **LIMIT).allowed for _ in range(5)] == [True] * 5
     assert node.connection_count == 1
 
 
-def test_a_client_learns_no_member_without_tls(
-    connect: Connect, nodes: Nodes, certificates: Path, server: ssl.SSLContext
+def test_tls_client_ignores_announced_plaintext_members(
+    connect: Connect, nodes: Nodes, certificates: Path, server_context: ssl.SSLContext
 ) -> None:
     (plain,) = nodes(allow)
-    (proxy,) = nodes(announcing(plain), tls=server)
+    (proxy,) = nodes(announcing(plain), tls=server_context)
     trusted = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
     client = connect([proxy.endpoint], ssl_context=trusted)
     assert client.check("a", **LIMIT).counted
@@ -56,8 +56,8 @@ def test_a_client_learns_no_member_without_tls(
     assert plain.connection_count == 0
 
 
-def test_a_child_leaves_its_parents_tls_connections_alone(
-    nodes: Nodes, certificates: Path, server: ssl.SSLContext, tmp_path: Path
+def test_forked_child_does_not_disturb_the_tls_connection_of_its_parent(
+    nodes: Nodes, certificates: Path, server_context: ssl.SSLContext, tmp_path: Path
 ) -> None:
     program = """
     import ssl
@@ -65,11 +65,11 @@ def test_a_child_leaves_its_parents_tls_connections_alone(
     def check():
         assert client.check("a", requests=1, window_ms=1).allowed
     check()
-    # Often, for a child may find a lock of OpenSSL locked.
+    # Fork many times, because only some forks happen while an OpenSSL lock is held.
     for _ in range(10):
-        ended([forked(lambda: (check(), client.close()) and 0) for _ in range(3)])
+        wait_for_children([fork_child(lambda: (check(), client.close()) and 0) for _ in range(3)])
     check()
     """
-    (node,) = nodes(allow, tls=server)
-    run(tmp_path, program, node.endpoint, str(certificates / "ca.crt"))
+    (node,) = nodes(allow, tls=server_context)
+    run_script(tmp_path, program, node.endpoint, str(certificates / "ca.crt"))
     assert (len(node.requests), node.connection_count) == (32, 31)

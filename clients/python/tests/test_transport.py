@@ -1,4 +1,4 @@
-"""Both clients against servers that fail in chosen ways."""
+"""Tests retries, failover and connection handling against fake nodes that inject failures."""
 
 from __future__ import annotations
 
@@ -14,9 +14,16 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply, allow, announcing, checks, fake_nodes, grant
-from support.ports import dead_endpoint
-from support.wait import wait_for
+from support.fake import (
+    ALLOWED,
+    ReceivedRequest,
+    Reply,
+    allow,
+    announcing,
+    checks,
+    fake_nodes,
+    grant,
+)
 from tallykeep import (
     AsyncClient,
     Client,
@@ -28,47 +35,49 @@ from tallykeep import (
     _nodes,
     _session,
 )
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
 
 LIMIT = {"requests": 100, "window_ms": 60_000}
-ANSWER = Decision(True, 95, 1634567890000)
+ALLOWED_DECISION = Decision(True, 95, 1634567890000)
 
 
-def drop(reply: Reply, _: Asked) -> None:
-    """Breaks off instead of answering."""
+def drop(reply: Reply, _: ReceivedRequest) -> None:
+    """Closes the connection without responding."""
     reply.drop()
 
 
-def hang(reply: Reply, _: Asked) -> None:
-    """Never answers."""
+def hang(reply: Reply, _: ReceivedRequest) -> None:
+    """Keeps the connection open without responding."""
     reply.hang()
 
 
-def half(reply: Reply, _: Asked) -> None:
-    """Breaks off in the midst of the answer."""
+def truncate_response(reply: Reply, _: ReceivedRequest) -> None:
+    """Closes the connection in the middle of the response body."""
     reply.head(200, {"Content-Length": "100"})
     reply.wfile.write(b'{"allowed":')
     reply.drop()
 
 
-def garbage(reply: Reply, _: Asked) -> None:
-    """Is no HTTP server."""
+def send_garbage(reply: Reply, _: ReceivedRequest) -> None:
+    """Responds with bytes that are not HTTP."""
     reply.wfile.write(b"SSH-2.0-OpenSSH\r\n")
     reply.drop()
 
 
-def unusual_5xx(reply: Reply, _: Asked) -> None:
+def unusual_5xx(reply: Reply, _: ReceivedRequest) -> None:
     """Fails with a status that only proxies use."""
-    reply.whole(521, b"")
+    reply.send(521, b"")
 
 
-@pytest.mark.parametrize("fault", [drop, half, garbage, unusual_5xx])
-def test_what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key(
+@pytest.mark.parametrize("fault", [drop, truncate_response, send_garbage, unusual_5xx])
+def test_failed_request_is_retried_on_the_next_node_with_the_same_body_and_key(
     connect: Connect, nodes: Nodes, fault: object
 ) -> None:
-    broken, good = nodes(fault, allow)
-    client = connect([broken.endpoint, good.endpoint], token="secret")
-    assert client.check("user-123", "login", **LIMIT) == ANSWER
-    (first,), (second,) = broken.requests, good.requests
+    broken, healthy = nodes(fault, allow)
+    client = connect([broken.endpoint, healthy.endpoint], token="secret")
+    assert client.check("user-123", "login", **LIMIT) == ALLOWED_DECISION
+    (first,), (second,) = broken.requests, healthy.requests
     assert (first.method, first.path, first.body) == ("POST", "/check/batch", second.body)
     assert re.fullmatch('"[0-9a-f]{32}";ttl=65', first.key or "")
     assert first.key == second.key
@@ -76,76 +85,76 @@ def test_what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key(
     assert first.headers["content-type"] == "application/json"
 
 
-def test_a_dead_node_is_passed_over(connect: Connect, nodes: Nodes) -> None:
-    (good,) = nodes(allow)
-    client = connect([dead_endpoint(), good.endpoint], timeout_s=30)
+def test_unreachable_node_is_skipped(connect: Connect, nodes: Nodes) -> None:
+    (healthy,) = nodes(allow)
+    client = connect([dead_endpoint(), healthy.endpoint], timeout_s=30)
     for _ in range(10):
         assert client.check("a", **LIMIT).allowed
-    assert len({asked.key for asked in good.requests}) == 10
+    assert len({request.key for request in healthy.requests}) == 10
 
 
-def leader(reply: Reply, asked: Asked) -> None:
-    """Allows checks, and says that it leads."""
-    results = [{"status": 200, **ALLOWED} for _ in checks(asked)]
+def allow_as_leader(reply: Reply, request: ReceivedRequest) -> None:
+    """Allows all checks, and sets the header that identifies the leader."""
+    results = [{"status": 200, **ALLOWED} for _ in checks(request)]
     reply.json(200, {"results": results}, {"Tallykeep-Leader": "true"})
 
 
-def test_the_leader_is_asked_first_once_it_is_found(connect: Connect, nodes: Nodes) -> None:
-    three = nodes(allow, leader, allow)
-    client = connect([node.endpoint for node in three])
-    assert [client.check("a", **LIMIT) for _ in range(10)] == [ANSWER] * 10
-    assert [len(node.requests) for node in three] == [1, 9, 0]
-    three[1].answer, three[2].answer = allow, leader
-    assert [client.check("a", **LIMIT) for _ in range(10)] == [ANSWER] * 10
-    assert [len(node.requests) for node in three] == [1, 10, 9]
+def test_client_prefers_the_leader_once_it_is_known(connect: Connect, nodes: Nodes) -> None:
+    members = nodes(allow, allow_as_leader, allow)
+    client = connect([node.endpoint for node in members])
+    assert [client.check("a", **LIMIT) for _ in range(10)] == [ALLOWED_DECISION] * 10
+    assert [len(node.requests) for node in members] == [1, 9, 0]
+    members[1].handler, members[2].handler = allow, allow_as_leader
+    assert [client.check("a", **LIMIT) for _ in range(10)] == [ALLOWED_DECISION] * 10
+    assert [len(node.requests) for node in members] == [1, 10, 9]
 
 
-def test_a_member_is_tried_after_an_endpoint_has_failed_and_until_it_leaves(
+def test_client_fails_over_to_an_announced_member_until_it_is_removed(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_nodes, "AVOID_S", 600)
     old, new = nodes(allow, allow)
     (configured,) = nodes(announcing(old))
     client = connect([configured.endpoint], timeout_s=60)
-    assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
+    assert [client.check("a", **LIMIT) for _ in range(4)] == [ALLOWED_DECISION] * 4
     assert old.connection_count == 0
     configured.close()
-    assert client.check("a", **LIMIT) == ANSWER
-    old.answer = announcing(new)
-    assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
+    assert client.check("a", **LIMIT) == ALLOWED_DECISION
+    old.handler = announcing(new)
+    assert [client.check("a", **LIMIT) for _ in range(4)] == [ALLOWED_DECISION] * 4
     assert (len(old.requests), len(new.requests)) == (2, 3)
     wait_for("the connections to the old member are closed", lambda: not old.is_connected)
 
 
-def trickle(reply: Reply, _: Asked) -> None:
-    """Sends a part of its answer now and then, and has no end."""
+def trickle(reply: Reply, _: ReceivedRequest) -> None:
+    """Sends the response body one byte at a time, too slowly to finish."""
     reply.head(200, {"Content-Length": "100000"})
     while not reply.server.ended.wait(0.05):
         reply.wfile.write(b" ")
 
 
 @pytest.mark.parametrize("fault", [hang, trickle])
-def test_while_a_node_is_slow_another_is_asked_and_then_first(
+def test_slow_node_triggers_a_hedged_request_and_is_then_avoided(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, fault: object
 ) -> None:
-    slow, good = nodes(fault, allow)
+    slow, healthy = nodes(fault, allow)
     monkeypatch.setattr(_nodes, "HEDGE_S", 0.2)
     monkeypatch.setattr(_nodes, "AVOID_S", 600)
-    client = connect([slow.endpoint, good.endpoint], timeout_s=60)
-    began_s = time.monotonic()
-    assert client.check("a", **LIMIT) == ANSWER
-    assert time.monotonic() - began_s >= 0.19
-    assert wait_for("the request is read", lambda: slow.requests)[0].key == good.requests[0].key
+    client = connect([slow.endpoint, healthy.endpoint], timeout_s=60)
+    start_s = time.monotonic()
+    assert client.check("a", **LIMIT) == ALLOWED_DECISION
+    assert time.monotonic() - start_s >= 0.19
+    assert wait_for("the request is read", lambda: slow.requests)[0].key == healthy.requests[0].key
     monkeypatch.setattr(_nodes, "HEDGE_S", 30)
-    assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
-    assert {asked.key for asked in slow.requests} == {good.requests[0].key}
+    assert [client.check("a", **LIMIT) for _ in range(4)] == [ALLOWED_DECISION] * 4
+    assert {request.key for request in slow.requests} == {healthy.requests[0].key}
 
 
-def test_the_response_of_a_slow_node_counts_after_others_were_asked(
+def test_slow_response_is_accepted_after_hedged_requests_were_sent(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def late(reply: Reply, _: Asked) -> None:
-        wait_for("the third node is asked", lambda: third.requests)
+    def late(reply: Reply, _: ReceivedRequest) -> None:
+        wait_for("the third node receives the request", lambda: third.requests)
         reply.json(200, {"success": True})
 
     first, second, third = nodes(late, hang, hang)
@@ -156,42 +165,42 @@ def test_the_response_of_a_slow_node_counts_after_others_were_asked(
 
 def test_a_dead_cluster_is_reported_at_once(connect: Connect) -> None:
     client = connect([dead_endpoint(), dead_endpoint()], timeout_s=60)
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     with pytest.raises(NoResponseError, match="cannot be reached") as caught:
         client.reset("a")
-    assert time.monotonic() - began_s < 30
+    assert time.monotonic() - start_s < 30
     assert isinstance(caught.value.__cause__, ConnectionRefusedError)
 
 
-def test_a_silent_node_has_the_whole_deadline(connect: Connect, nodes: Nodes) -> None:
+def test_client_waits_the_full_timeout_for_an_unresponsive_node(
+    connect: Connect, nodes: Nodes
+) -> None:
     (hanging,) = nodes(hang)
     client = connect([hanging.endpoint], timeout_s=1)
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     with pytest.raises(NoResponseError, match="within 1 s") as caught:
         client.log("t", "a")
-    assert time.monotonic() - began_s >= 0.99
+    assert time.monotonic() - start_s >= 0.99
     assert (caught.value.status, caught.value.code, caught.value.retryable) == (None, None, True)
 
 
-def test_a_node_that_fails_is_asked_again_after_a_pause_that_doubles(
-    connect: Connect, nodes: Nodes
-) -> None:
+def test_failing_node_is_retried_with_exponential_backoff(connect: Connect, nodes: Nodes) -> None:
     times: list[float] = []
 
-    def failing(reply: Reply, asked: Asked) -> None:
+    def failing(reply: Reply, request: ReceivedRequest) -> None:
         times.append(time.monotonic())
         if len(times) > 4:
-            allow(reply, asked)
+            allow(reply, request)
         else:
             reply.problem(500, "internal", {"Retry-After": "0"})
 
     (node,) = nodes(failing)
-    assert connect([node.endpoint], timeout_s=60).check("a", **LIMIT) == ANSWER
-    for index, least_s in enumerate((0.025, 0.05, 0.1, 0.2)):
-        assert times[index + 1] - times[index] >= least_s
+    assert connect([node.endpoint], timeout_s=60).check("a", **LIMIT) == ALLOWED_DECISION
+    for index, minimum_s in enumerate((0.025, 0.05, 0.1, 0.2)):
+        assert times[index + 1] - times[index] >= minimum_s
 
 
-def test_connections_are_kept(connect: Connect, nodes: Nodes) -> None:
+def test_connection_is_reused_across_calls(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(allow)
     client = connect([node.endpoint])
     for _ in range(20):
@@ -199,75 +208,75 @@ def test_connections_are_kept(connect: Connect, nodes: Nodes) -> None:
     assert (len(node.requests), node.connection_count) == (20, 1)
 
 
-def test_a_kept_connection_that_the_node_has_closed_fails_no_call(
+def test_client_reconnects_after_the_node_closes_an_idle_connection(
     connect: Connect, nodes: Nodes
 ) -> None:
-    def close(reply: Reply, asked: Asked) -> None:
-        # Without a word of it: the client finds out at the next call.
-        allow(reply, asked)
+    def close(reply: Reply, request: ReceivedRequest) -> None:
+        # No "Connection: close" header is sent, so the client notices only on its next call.
+        allow(reply, request)
         reply.close_connection = True
 
     (node,) = nodes(close)
     client = connect([node.endpoint])
     for _ in range(20):
-        assert client.check("a", **LIMIT) == ANSWER
+        assert client.check("a", **LIMIT) == ALLOWED_DECISION
 
 
-def test_a_503_is_asked_again_after_its_retry_after(connect: Connect, nodes: Nodes) -> None:
+def test_503_is_retried_after_the_retry_after_delay(connect: Connect, nodes: Nodes) -> None:
     times: list[float] = []
 
-    def busy(reply: Reply, asked: Asked) -> None:
+    def busy(reply: Reply, request: ReceivedRequest) -> None:
         times.append(time.monotonic())
         if len(times) > 1:
-            allow(reply, asked)
+            allow(reply, request)
         else:
             reply.problem(503, "no_leader", {"Retry-After": "1"})
 
     (node,) = nodes(busy)
     client = connect([node.endpoint], timeout_s=60)
-    assert client.check("a", **LIMIT) == ANSWER
+    assert client.check("a", **LIMIT) == ALLOWED_DECISION
     assert times[1] - times[0] >= 0.99
-    assert len({asked.key for asked in node.requests}) == 1
+    assert len({request.key for request in node.requests}) == 1
 
 
-def test_a_token_that_asks_a_node_too_often_asks_another(connect: Connect, nodes: Nodes) -> None:
+def test_rate_limited_token_fails_over_to_another_node(connect: Connect, nodes: Nodes) -> None:
     headers = {"Retry-After": "600"}
-    often, good = nodes(
+    rate_limited, healthy = nodes(
         lambda reply, _: reply.problem(429, "token_rate_limited", headers),
-        lambda reply, asked: (
-            reply.whole(200, b"a\n") if asked.method == "GET" else allow(reply, asked)
+        lambda reply, request: (
+            reply.send(200, b"a\n") if request.method == "GET" else allow(reply, request)
         ),
     )
-    client = connect([often.endpoint, good.endpoint], timeout_s=60)
-    assert client.check("a", **LIMIT) == ANSWER
-    assert often.requests[0].key == good.requests[0].key is not None
-    with connect([often.endpoint, good.endpoint]).export("ndjson") as stream:
+    client = connect([rate_limited.endpoint, healthy.endpoint], timeout_s=60)
+    assert client.check("a", **LIMIT) == ALLOWED_DECISION
+    assert rate_limited.requests[0].key == healthy.requests[0].key is not None
+    with connect([rate_limited.endpoint, healthy.endpoint]).export("ndjson") as stream:
         assert b"".join(stream) == b"a\n"
     with pytest.raises(ServerError, match="detail of token_rate_limited") as caught:
-        connect([often.endpoint], timeout_s=60).reset("a")
+        connect([rate_limited.endpoint], timeout_s=60).reset("a")
     assert (caught.value.status, caught.value.retryable) == (429, True)
-    assert len(often.requests) == 3
+    assert len(rate_limited.requests) == 3
 
 
-def test_a_retry_after_beyond_the_deadline_is_not_waited_for(
+def test_call_fails_immediately_if_retry_after_exceeds_the_deadline(
     connect: Connect, nodes: Nodes
 ) -> None:
     headers = {"Retry-After": "3600", "X-Request-Id": "r-1"}
     (node,) = nodes(lambda reply, _: reply.problem(503, "overloaded", headers))
     client = connect([node.endpoint], timeout_s=60)
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     with pytest.raises(ServerError) as caught:
         client.log("t", "a")
-    assert time.monotonic() - began_s < 30
+    assert time.monotonic() - start_s < 30
     error = caught.value
-    said = f"tallykeep at {node.endpoint} returned 503: detail of overloaded (request r-1)"
-    assert str(error) == said
+    expected = f"tallykeep at {node.endpoint} returned 503: detail of overloaded (request r-1)"
+    assert str(error) == expected
     assert (error.status, error.code, error.retryable) == (503, "overloaded", True)
     assert len(node.requests) == 1
 
 
-def test_of_a_5xx_only_so_much_is_read(connect: Connect, nodes: Nodes) -> None:
-    def endless(reply: Reply, _: Asked) -> None:
+def test_client_stops_reading_an_endless_5xx_body(connect: Connect, nodes: Nodes) -> None:
+    def endless(reply: Reply, _: ReceivedRequest) -> None:
         reply.head(507, {"Transfer-Encoding": "chunked"})
         try:
             while True:
@@ -280,25 +289,23 @@ def test_of_a_5xx_only_so_much_is_read(connect: Connect, nodes: Nodes) -> None:
         connect([node.endpoint], timeout_s=30).reset("a")
 
 
-def test_a_redirect_is_not_followed_and_the_token_stays_here(
-    connect: Connect, nodes: Nodes
-) -> None:
+def test_redirect_is_not_followed(connect: Connect, nodes: Nodes) -> None:
     (other,) = nodes(allow)
-    where = {"Location": f"{other.endpoint}/check"}
-    (node,) = nodes(lambda reply, _: reply.whole(307, b"", where))
+    headers = {"Location": f"{other.endpoint}/check"}
+    (node,) = nodes(lambda reply, _: reply.send(307, b"", headers))
     with pytest.raises(ProtocolError) as caught:
         connect([node.endpoint], token="secret").check("a", **LIMIT)
     assert caught.value.status == 307
     assert other.requests == []
 
 
-def test_a_proxy_of_the_environment_is_not_used(
+def test_proxy_environment_variables_are_ignored(
     nodes: Nodes, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy, node = nodes(hang, allow)
     monkeypatch.setenv("HTTP_PROXY", proxy.endpoint)
     monkeypatch.setenv("ALL_PROXY", proxy.endpoint)
-    assert connect([node.endpoint]).check("a", **LIMIT) == ANSWER
+    assert connect([node.endpoint]).check("a", **LIMIT) == ALLOWED_DECISION
     assert proxy.requests == []
 
 
@@ -308,44 +315,42 @@ def test_an_endpoint_may_have_a_path(connect: Connect, nodes: Nodes) -> None:
     assert node.requests[0].path == "/base/check/batch"
 
 
-def test_an_export_is_streamed_beyond_the_deadline_of_its_beginning(
-    connect: Connect, nodes: Nodes
-) -> None:
-    more = threading.Event()
+def test_export_keeps_streaming_beyond_the_request_timeout(connect: Connect, nodes: Nodes) -> None:
+    resume = threading.Event()
     slow = threading.Event()
 
-    def parts(reply: Reply, _: Asked) -> None:
+    def send_chunks(reply: Reply, _: ReceivedRequest) -> None:
         reply.head(200, {"Transfer-Encoding": "chunked"})
         reply.chunk(b"first\n")
-        more.wait(60)
+        resume.wait(60)
         for _index in range(4):
             slow.wait(0.3)
             reply.chunk(b"later\n")
         reply.chunk(b"")
 
-    one, other = nodes(parts, parts)
-    client = connect([one.endpoint, other.endpoint], timeout_s=1.0)
+    first, second = nodes(send_chunks, send_chunks)
+    client = connect([first.endpoint, second.endpoint], timeout_s=1.0)
     with client.export("ndjson", order="asc") as stream:
         assert next(stream) == b"first\n"
-        more.set()
+        resume.set()
         assert b"".join(stream) == b"later\n" * 4
-    assert one.requests[0].path == "/export?format=ndjson&order=asc"
-    assert one.requests[0].key is None
+    assert first.requests[0].path == "/export?format=ndjson&order=asc"
+    assert first.requests[0].key is None
 
 
-@pytest.mark.parametrize("is_cut", [True, False])
-def test_an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader(
-    connect: Connect, nodes: Nodes, is_cut: bool
+@pytest.mark.parametrize("is_truncated", [True, False])
+def test_truncated_or_stalled_export_raises_while_reading(
+    connect: Connect, nodes: Nodes, is_truncated: bool
 ) -> None:
-    def cut(reply: Reply, _: Asked) -> None:
+    def interrupt(reply: Reply, _: ReceivedRequest) -> None:
         reply.head(200, {"Transfer-Encoding": "chunked"})
         reply.chunk(b"first\n")
-        if is_cut:
+        if is_truncated:
             reply.drop()
         else:
             reply.hang()
 
-    node, other = nodes(cut, allow)
+    node, other = nodes(interrupt, allow)
     client = connect([node.endpoint, other.endpoint], timeout_s=0.5)
     with pytest.raises(NoResponseError, match="the export was interrupted") as caught:  # noqa: PT012, SIM117
         with client.export() as stream:
@@ -355,22 +360,22 @@ def test_an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader(
     assert other.requests == []
 
 
-def test_an_export_that_does_not_begin_is_asked_of_the_next_node(
+def test_export_that_fails_to_start_is_retried_on_the_next_node(
     connect: Connect, nodes: Nodes
 ) -> None:
-    def busy(reply: Reply, _: Asked) -> None:
+    def busy(reply: Reply, _: ReceivedRequest) -> None:
         reply.problem(503, "overloaded", {"Retry-After": "1"})
 
-    broken, full, good = nodes(drop, busy, lambda reply, _: reply.whole(200, b"whole"))
-    with connect([broken.endpoint, full.endpoint, good.endpoint]).export() as stream:
+    broken, full, healthy = nodes(drop, busy, lambda reply, _: reply.send(200, b"whole"))
+    with connect([broken.endpoint, full.endpoint, healthy.endpoint]).export() as stream:
         assert b"".join(stream) == b"whole"
     assert len(broken.requests) == len(full.requests) == 1
 
 
-def test_an_export_can_be_left_unread(connect: Connect, nodes: Nodes) -> None:
+def test_abandoning_an_export_closes_its_connection(connect: Connect, nodes: Nodes) -> None:
     ended = threading.Event()
 
-    def endless(reply: Reply, _: Asked) -> None:
+    def endless(reply: Reply, _: ReceivedRequest) -> None:
         reply.head(200, {"Transfer-Encoding": "chunked"})
         try:
             while True:
@@ -385,7 +390,7 @@ def test_an_export_can_be_left_unread(connect: Connect, nodes: Nodes) -> None:
     wait_for("the node's connection is closed", ended.is_set)
 
 
-def test_a_long_page_comes_whole(connect: Connect, nodes: Nodes) -> None:
+def test_large_query_page_is_read_completely(connect: Connect, nodes: Nodes) -> None:
     entry = {"id": "i", "timestamp": 1, "type": "t", "action": "a", "details": {"x": "x" * 10**6}}
     (node,) = nodes(lambda reply, _: reply.json(200, {"entries": [entry] * 5, "count": 5}))
     page = connect([node.endpoint], timeout_s=30).query()
@@ -395,39 +400,39 @@ def test_a_long_page_comes_whole(connect: Connect, nodes: Nodes) -> None:
 def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
     connect: Connect, nodes: Nodes
 ) -> None:
-    def internal(reply: Reply, _: Asked) -> None:
+    def internal(reply: Reply, _: ReceivedRequest) -> None:
         reply.problem(500, "internal")
 
-    def busy(reply: Reply, _: Asked) -> None:
+    def busy(reply: Reply, _: ReceivedRequest) -> None:
         reply.problem(503, "no_leader", {"Retry-After": "1"})
 
-    def unknown(reply: Reply, _: Asked) -> None:
+    def unknown(reply: Reply, _: ReceivedRequest) -> None:
         reply.problem(503, "unknown_outcome")
 
-    faults = iter([drop, internal, half, busy, unknown, internal])
+    faults = iter([drop, internal, truncate_response, busy, unknown, internal])
 
-    def fail(reply: Reply, asked: Asked) -> None:
-        next(faults, grant)(reply, asked)
+    def fail(reply: Reply, requests: ReceivedRequest) -> None:
+        next(faults, grant)(reply, requests)
 
-    one, other = nodes(fail, fail)
-    client = connect([one.endpoint, other.endpoint], timeout_s=60)
+    first, second = nodes(fail, fail)
+    client = connect([first.endpoint, second.endpoint], timeout_s=60)
     client.reservation("r-1").commit({"tokens": 1800})
     assert next(faults, None) is None
-    asked = one.requests + other.requests
-    assert min(len(one.requests), len(other.requests)) >= 2
+    requests = first.requests + second.requests
+    assert min(len(first.requests), len(second.requests)) >= 2
     body = b'{"settlements":[{"reservation":"r-1","action":"commit","cost":{"tokens":1800}}]}'
-    assert {(each.path, each.body) for each in asked} == {("/settle/batch", body)}
+    assert {(received.path, received.body) for received in requests} == {("/settle/batch", body)}
 
 
-def test_what_a_block_raises_is_not_hidden_by_an_outage(connect: Connect) -> None:
+def test_outage_does_not_mask_an_exception_in_a_reservation_context(connect: Connect) -> None:
     reservation = connect([dead_endpoint()], timeout_s=0.1).reservation("r-1")
     with pytest.raises(ZeroDivisionError), reservation:
         _ = 1 / 0
 
 
-def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up(nodes: Nodes) -> None:
-    def fail(reply: Reply, asked: Asked) -> None:
-        retry_after = "0" if asked.path == "/settle/batch" else "600"
+def test_commits_retrying_during_an_outage_do_not_block_other_calls(nodes: Nodes) -> None:
+    def fail(reply: Reply, request: ReceivedRequest) -> None:
+        retry_after = "0" if request.path == "/settle/batch" else "600"
         reply.problem(503, "no_leader", {"Retry-After": retry_after})
 
     (node,) = nodes(fail)
@@ -436,13 +441,13 @@ def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up(nodes: Nodes
         wait_for("commits are retried", lambda: len(node.requests) > 4)
         assert not client.reserve("a", requests=1, window_ms=1)[0].counted
         assert not any(commit.done() for commit in commits)
-        node.answer = grant
+        node.handler = grant
         for commit in commits:
             commit.result(60)
 
 
-def test_a_task_that_is_cancelled_ends_at_once(nodes: Nodes) -> None:
-    hanging, good = nodes(hang, allow)
+def test_cancelled_check_returns_immediately(nodes: Nodes) -> None:
+    hanging, healthy = nodes(hang, allow)
 
     async def run() -> None:
         async with AsyncClient([hanging.endpoint], timeout_s=60) as client:
@@ -452,18 +457,16 @@ def test_a_task_that_is_cancelled_ends_at_once(nodes: Nodes) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-        async with AsyncClient([good.endpoint]) as client:
+        async with AsyncClient([healthy.endpoint]) as client:
             assert (await client.check("a", requests=1, window_ms=1)).allowed
 
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     asyncio.run(run())
-    assert time.monotonic() - began_s < 30
+    assert time.monotonic() - start_s < 30
     assert len(hanging.requests) == 1
 
 
-def test_a_client_that_is_closed_ends_its_calls(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_close_aborts_calls_in_flight(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     (node,) = nodes(hang)
     monkeypatch.setattr(_nodes, "HEDGE_S", 0.2)
     client = Client([node.endpoint], timeout_s=60)
@@ -472,7 +475,9 @@ def test_a_client_that_is_closed_ends_its_calls(
             threads.submit(client.check, "a", requests=1, window_ms=1) for _ in range(19)
         ]
         calls += [threads.submit(client.reset, "a")]
-        wait_for("calls are under way", lambda: len({one.path for one in node.requests}) > 1)
+        wait_for(
+            "calls are in flight", lambda: len({request.path for request in node.requests}) > 1
+        )
         client.close()
         for call in calls:
             with pytest.raises(RuntimeError, match="the client was closed"):
@@ -480,7 +485,7 @@ def test_a_client_that_is_closed_ends_its_calls(
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_a_client_that_is_closed_at_any_step_of_a_call_ends_it(nodes: Nodes, steps: int) -> None:
+def test_close_aborts_an_async_call_at_any_step(nodes: Nodes, steps: int) -> None:
     (node,) = nodes(hang)
 
     async def run() -> None:
@@ -495,8 +500,8 @@ def test_a_client_that_is_closed_at_any_step_of_a_call_ends_it(nodes: Nodes, ste
     asyncio.run(run())
 
 
-def test_a_client_that_is_closed_while_it_connects_ends_its_calls() -> None:
-    # It is silent where a handshake is expected.
+def test_close_aborts_a_call_during_the_tls_handshake() -> None:
+    # The server accepts the connection, but never responds to the TLS handshake.
     with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(1) as thread:
         client = Client([f"https://127.0.0.1:{silent.getsockname()[1]}"], timeout_s=60)
         call = thread.submit(client.reset, "a")
@@ -506,7 +511,7 @@ def test_a_client_that_is_closed_while_it_connects_ends_its_calls() -> None:
             call.result(30)
 
 
-def test_a_client_that_was_closed_keeps_no_connection() -> None:
+def test_closed_client_rejects_further_calls() -> None:
     with fake_nodes(allow) as (node,):
         with Client([node.endpoint]) as client:
             client.check("a", requests=1, window_ms=1)
@@ -514,12 +519,12 @@ def test_a_client_that_was_closed_keeps_no_connection() -> None:
             client.check("a", requests=1, window_ms=1)
 
 
-def test_requests_in_flight_are_few(nodes: Nodes) -> None:
-    free = threading.Event()
+def test_number_of_requests_in_flight_is_bounded(nodes: Nodes) -> None:
+    unblock = threading.Event()
 
-    def slow(reply: Reply, asked: Asked) -> None:
-        free.wait(60)
-        reply.json(200, {"success": True}) if asked.path == "/reset" else allow(reply, asked)
+    def slow(reply: Reply, request: ReceivedRequest) -> None:
+        unblock.wait(60)
+        reply.json(200, {"success": True}) if request.path == "/reset" else allow(reply, request)
 
     (node,) = nodes(slow)
 
@@ -530,39 +535,45 @@ def test_requests_in_flight_are_few(nodes: Nodes) -> None:
                 calls.append(asyncio.create_task(client.reset("a")))
                 calls.append(asyncio.create_task(client.check("a", requests=1, window_ms=1)))
                 await asyncio.sleep(0.001)
-            most = _session.IN_FLIGHT_MAX + _batches.IN_FLIGHT_MAX
-            await asyncio.to_thread(wait_for, "all are sent", lambda: len(node.requests) >= most)
-            assert len(node.requests) == most
-            free.set()
+            in_flight_max = _session.IN_FLIGHT_MAX + _batches.IN_FLIGHT_MAX
+            await asyncio.to_thread(
+                wait_for, "all are sent", lambda: len(node.requests) >= in_flight_max
+            )
+            assert len(node.requests) == in_flight_max
+            unblock.set()
             await asyncio.gather(*calls)
 
     asyncio.run(run())
-    # What had to wait went together.
-    batches = [len(checks(asked)) for asked in node.requests if asked.path != "/reset"]
+    # The checks that had to wait were sent in one batch.
+    batches = [len(checks(request)) for request in node.requests if request.path != "/reset"]
     assert (len(batches), sum(batches)) == (5, 50)
 
 
-def test_checks_of_threads_that_wait_go_together(nodes: Nodes) -> None:
-    free = threading.Event()
+def test_checks_from_waiting_threads_are_batched(nodes: Nodes) -> None:
+    unblock = threading.Event()
 
-    def slow(reply: Reply, asked: Asked) -> None:
-        free.wait(60)
-        allow(reply, asked)
+    def slow(reply: Reply, request: ReceivedRequest) -> None:
+        unblock.wait(60)
+        allow(reply, request)
 
     (node,) = nodes(slow)
     with Client([node.endpoint], timeout_s=60) as client, ThreadPoolExecutor(100) as threads:
         calls = [threads.submit(client.check, "a", requests=1, window_ms=1) for _ in range(100)]
         wait_for("requests are in flight", lambda: node.requests)
-        free.set()
-        assert [call.result() for call in calls] == [ANSWER] * 100
+        unblock.set()
+        assert [call.result() for call in calls] == [ALLOWED_DECISION] * 100
     assert len(node.requests) < 100
 
 
-def test_another_server_at_the_endpoint_is_no_outage(connect: Connect, nodes: Nodes) -> None:
+def test_non_tallykeep_server_raises_protocol_error_instead_of_falling_back(
+    connect: Connect, nodes: Nodes
+) -> None:
     pages = [(200, b"<h1>hello</h1>"), (404, b"<h1>no</h1>")]
-    servers = nodes(*[lambda reply, _, page=page: reply.whole(*page) for page in pages], garbage)
+    servers = nodes(
+        *[lambda reply, _, page=page: reply.send(*page) for page in pages], send_garbage
+    )
     endpoints = [server.endpoint for server in servers]
-    # One that does not speak TLS.
+    # Add an https endpoint whose server does not support TLS.
     endpoints.append(servers[0].endpoint.replace("http", "https"))
     for endpoint in endpoints:
         with pytest.raises(ProtocolError, match=endpoint):
@@ -572,13 +583,13 @@ def test_another_server_at_the_endpoint_is_no_outage(connect: Connect, nodes: No
 def test_a_response_may_be_chunked_or_end_with_its_connection(
     connect: Connect, nodes: Nodes
 ) -> None:
-    def chunked(reply: Reply, _: Asked) -> None:
+    def chunked(reply: Reply, _: ReceivedRequest) -> None:
         reply.wfile.write(b"HTTP/1.1 103 Early Hints\r\n\r\n")
         reply.head(200, {"Transfer-Encoding": "chunked"})
         for part in (b'{"refunded"', b":2}", b""):
             reply.chunk(part)
 
-    def closing(reply: Reply, _: Asked) -> None:
+    def closing(reply: Reply, _: ReceivedRequest) -> None:
         reply.head(200, {"Connection": "close"})
         reply.wfile.write(b'{"refunded":2}')
 
@@ -590,12 +601,14 @@ def test_a_response_may_be_chunked_or_end_with_its_connection(
 def test_a_host_name_is_resolved(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(allow)
     client = connect([node.endpoint.replace("127.0.0.1", "localhost")])
-    assert [client.check("a", **LIMIT) for _ in range(3)] == [ANSWER] * 3
-    assert {asked.headers["host"].split(":")[0] for asked in node.requests} == {"localhost"}
+    assert [client.check("a", **LIMIT) for _ in range(3)] == [ALLOWED_DECISION] * 3
+    assert {request.headers["host"].split(":")[0] for request in node.requests} == {"localhost"}
 
 
-def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None:
-    (good,) = nodes(allow)
+def test_calling_the_client_from_its_own_log_handler_raises_instead_of_deadlocking(
+    nodes: Nodes,
+) -> None:
+    (healthy,) = nodes(allow)
     raised: list[Exception] = []
 
     class Handler(logging.Handler):
@@ -608,7 +621,7 @@ def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None
     handler = Handler()
     logging.getLogger("tallykeep").addHandler(handler)
     try:
-        with Client([good.endpoint]) as client, Client([dead_endpoint()]) as dead:
+        with Client([healthy.endpoint]) as client, Client([dead_endpoint()]) as dead:
             assert not dead.check("a", requests=1, window_ms=1).counted
             assert client.check("a", requests=1, window_ms=1).allowed
     finally:
@@ -616,8 +629,8 @@ def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None
     assert [type(error) for error in raised] == [RuntimeError]
 
 
-def test_a_request_or_response_that_was_cut_is_sent_again(connect: Connect, nodes: Nodes) -> None:
-    def answer(reply: Reply, _: Asked) -> None:
+def test_truncated_request_or_response_is_retried(connect: Connect, nodes: Nodes) -> None:
+    def respond(reply: Reply, _: ReceivedRequest) -> None:
         if (body := bodies.pop(0)) is None:
             reply.problem(400, "broken_body")
         else:
@@ -625,5 +638,5 @@ def test_a_request_or_response_that_was_cut_is_sent_again(connect: Connect, node
             reply.wfile.write(body)
 
     bodies = [None, b'{"refun', b"", b'{"refunded":2}']
-    (node,) = nodes(answer)
+    (node,) = nodes(respond)
     assert connect([node.endpoint], timeout_s=60).refund("a", amount=2) == {"refunded": 2}

@@ -1,4 +1,4 @@
-"""The cases of ``tests/data/vectors.json``, on which the server and all clients must agree."""
+"""Runs the cases in ``tests/data/vectors.json``, on which the server and all clients must agree."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from typing import Any
 import pytest
 
 from conftest import Connect
-from support.cluster import ROOT
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
 from tallykeep import Limit, _fallback, network_of
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 from tallykeep._names import normalize_identifier
 from tallykeep._retry_after import retry_after_s
-from test_cluster import some
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from test_cluster import unique_name
 
 
-def expanded(fields: dict[str, Any]) -> Any:
-    """What an object of the file stands for."""
+def expand_shorthand(fields: dict[str, Any]) -> Any:
+    """Expands a shorthand such as ``{"$array": [value, count]}`` into the value it describes."""
     match fields:
         case {"$text": parts}:
-            texts = [chr(one) if isinstance(one, int) else one for one in parts]
-            return "".join(one if isinstance(one, str) else one[0] * one[1] for one in texts)
+            texts = [chr(item) if isinstance(item, int) else item for item in parts]
+            return "".join(item if isinstance(item, str) else item[0] * item[1] for item in texts)
         case {"$array": [value, count]}:
             return [value] * count
         case {"$object": [value, count]}:
@@ -33,30 +33,30 @@ def expanded(fields: dict[str, Any]) -> Any:
     return fields
 
 
-VECTORS = json.loads((ROOT / "tests/data/vectors.json").read_text(), object_hook=expanded)
+VECTORS = json.loads((ROOT / "tests/data/vectors.json").read_text(), object_hook=expand_shorthand)
 
 
 def cases(section: str) -> pytest.MarkDecorator:
     """Runs a test with each case of a section."""
-    each = VECTORS[section]["cases"]
-    ids = [case.get("name", str(index)) for index, case in enumerate(each)]
-    return pytest.mark.parametrize("case", each, ids=ids)
+    section_cases = VECTORS[section]["cases"]
+    ids = [case.get("name", str(index)) for index, case in enumerate(section_cases)]
+    return pytest.mark.parametrize("case", section_cases, ids=ids)
 
 
-def limit_of(fields: dict[str, Any]) -> Limit:
+def parse_limit(fields: dict[str, Any]) -> Limit:
     names = {"windowMs": "window_ms", "timeZone": "time_zone", "anchorDay": "anchor_day"}
     return Limit(**{names.get(name, name): value for name, value in fields.items()})
 
 
-def arguments_of(fields: dict[str, Any]) -> dict[str, Any]:
-    """The arguments of ``log`` for an entry."""
+def to_log_arguments(fields: dict[str, Any]) -> dict[str, Any]:
+    """Converts a JSON entry into keyword arguments for ``log``."""
     rest = dict(fields)
     names = {"type": "type", "action": "action", "user_id": "userId", "ip": "ip"}
     given = {argument: rest.pop(name, None) for argument, name in names.items()}
     return {**given, "details": rest.pop("details", None), "extra_fields": rest}
 
 
-def test_every_section_is_tested() -> None:
+def test_every_section_of_the_shared_vectors_is_tested() -> None:
     entries = {"stored_entries", "shortened_entries"}
     assert set(VECTORS) == {
         "about",
@@ -70,7 +70,7 @@ def test_every_section_is_tested() -> None:
 
 
 @cases("names")
-def test_names(case: Any) -> None:
+def test_identifier_normalization_matches_the_shared_vectors(case: Any) -> None:
     assert (
         normalize_identifier(case["text"])
         == normalize_identifier(case["identifier"])
@@ -79,64 +79,72 @@ def test_names(case: Any) -> None:
 
 
 @cases("stored_entries")
-def test_stored_entries(connect: Connect, cluster: InstalledCluster, case: Any) -> None:
+def test_stored_entries_match_the_shared_vectors(
+    connect: Connect, cluster: InstalledCluster, case: Any
+) -> None:
     client = connect(cluster.url, timeout_s=30)
-    id = client.log(**arguments_of(case["sent"]))
+    id = client.log(**to_log_arguments(case["sent"]))
     with client.export("ndjson", type=case["stored"]["type"]) as parts:
         stored = [json.loads(line) for line in b"".join(parts).splitlines()]
-    (found,) = [one for one in stored if one["id"] == id]
+    (found,) = [entry for entry in stored if entry["id"] == id]
     del found["writtenBy"]
     assert found == {**case["stored"], "id": id, "timestamp": found["timestamp"]}
 
 
 @cases("shortened_entries")
-def test_shortened_entries(case: Any) -> None:
-    sent = serialize_entry(**arguments_of(case["entry"]))
+def test_entry_truncation_matches_the_shared_vectors(case: Any) -> None:
+    sent = serialize_entry(**to_log_arguments(case["entry"]))
     assert len(sent) <= ENTRY_BYTES_MAX
     assert json.loads(sent) == case["sent"]
 
 
 @cases("networks")
-def test_networks(case: Any) -> None:
+def test_network_of_matches_the_shared_vectors(case: Any) -> None:
     assert {network_of(address) for address in case["addresses"]} == {case["network"]}
 
 
 @cases("retry_after")
-def test_retry_after(case: Any) -> None:
+def test_retry_after_parsing_matches_the_shared_vectors(case: Any) -> None:
     wait_s = retry_after_s(case["header"], VECTORS["retry_after"]["now_ms"] / 1000)
     assert (None if wait_s is None else wait_s * 1000) == case["wait_ms"]
 
 
 @pytest.mark.parametrize("decider", ["cluster", "local", "allow", "deny"])
-def test_costs(connect: Connect, cluster: InstalledCluster, decider: str) -> None:
+def test_counted_costs_match_the_shared_vectors(
+    connect: Connect, cluster: InstalledCluster, decider: str
+) -> None:
     if decider == "cluster":
         client = connect(cluster.url, timeout_s=30)
     else:
         client = connect([dead_endpoint()], fallback=decider)
-    limit = limit_of(VECTORS["costs"]["limit"])
+    limit = parse_limit(VECTORS["costs"]["limit"])
     for case in VECTORS["costs"]["cases"]:
         is_allowed = case["counts"] is not None and decider != "deny"
         for call in (client.check, lambda *args, **options: client.reserve(*args, **options)[0]):
-            name = some()
+            name = unique_name()
             assert call(name, limits=[limit], cost=case["cost"]).allowed == is_allowed, case
             if decider in ("cluster", "local"):
-                left = client.check(name, limits=[limit], cost=0).remaining
-                assert limit.requests - left == (case["counts"] or 0), case
+                remaining = client.check(name, limits=[limit], cost=0).remaining
+                assert limit.requests - remaining == (case["counts"] or 0), case
 
 
 @cases("fallback")
-def test_fallback(connect: Connect, monkeypatch: pytest.MonkeyPatch, case: Any) -> None:
+def test_fallback_decisions_match_the_shared_vectors(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, case: Any
+) -> None:
     client = connect([dead_endpoint()])
     for step in case["steps"]:
         monkeypatch.setattr(_fallback, "read_clock", lambda step=step: (step["time_ms"] + 77, -77))
-        limits = [limit_of(one) for one in step.get("limits", case["limits"])]
-        got = client.check(step["identifier"], "t", limits=limits, cost=step["cost"])
-        assert (got.allowed, got.counted) == (step["allowed"], False), step
+        limits = [parse_limit(limit) for limit in step.get("limits", case["limits"])]
+        decision = client.check(step["identifier"], "t", limits=limits, cost=step["cost"])
+        assert (decision.allowed, decision.counted) == (step["allowed"], False), step
         if "remaining" not in step:
             continue
         wait_s, reset_ms = step["retry_after_s"], step["reset_ms"]
-        if not got.allowed:
-            # The fallback states at most a second, and no wait at all if waiting cannot help.
+        if not decision.allowed:
+            # The fallback reports a retry time of at most a second, or none if waiting cannot help.
             reset_ms = min(reset_ms, step["time_ms"] + (1_000 if wait_s else 0))
         expected = (step["remaining"], reset_ms, wait_s and 1)
-        assert (got.remaining, got.reset_time_ms, got.retry_after_s) == expected, step
+        assert (decision.remaining, decision.reset_time_ms, decision.retry_after_s) == expected, (
+            step
+        )

@@ -1,4 +1,4 @@
-"""A caller waits for its turn. With ``LONG_TESTS``, processes share a bucket for 30 s."""
+"""Tests ``wait_s``, which retries denials. ``LONG_TESTS`` extends the fairness test to 30 s."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply
-from support.installed import InstalledCluster
-from support.ports import dead_endpoint
-from support.wait import wait_for
+from support.fake import ALLOWED, ReceivedRequest, Reply
 from tallykeep import AsyncClient, Check, Client, Limit
-from test_cluster import some
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import dead_endpoint
+from tallykeep_testing.wait import wait_for
+from test_cluster import unique_name
 
 CALLS: dict[str, Callable[..., Any]] = {
     "check": lambda client, **options: client.check("a", "t", **options),
@@ -30,20 +30,25 @@ CALLS: dict[str, Callable[..., Any]] = {
 }
 
 
-def deny(*waits_ms: int | None) -> Callable[[Reply, Asked], None]:
-    """Denies one request with each retry time, and then allows."""
-    left = list(waits_ms)
+def deny(*waits_ms: int | None) -> Callable[[Reply, ReceivedRequest], None]:
+    """Returns a handler that denies one request per given retry time, and allows the rest."""
+    pending_waits_ms = list(waits_ms)
 
-    def answer(reply: Reply, asked: Asked) -> None:
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
         result: dict[str, Any] = {"status": 200, **ALLOWED, "reservation": "r-1"}
-        if left:
-            result = {"status": 429, **ALLOWED, "allowed": False, "retryAfterMs": left.pop(0)}
-        if b'"atomic"' in asked.body:
+        if pending_waits_ms:
+            result = {
+                "status": 429,
+                **ALLOWED,
+                "allowed": False,
+                "retryAfterMs": pending_waits_ms.pop(0),
+            }
+        if b'"atomic"' in request.body:
             reply.json(result["status"], result)
         else:
             reply.json(200, {"results": [result]})
 
-    return answer
+    return respond
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -52,11 +57,11 @@ def test_a_denial_is_retried_with_a_new_key(connect: Connect, nodes: Nodes, call
     client, start_s = connect([node.endpoint], timeout_s=60), time.monotonic()
     assert CALLS[call](client, wait_s=60).allowed
     assert time.monotonic() - start_s >= 0.05
-    assert len({asked.key for asked in node.requests}) == 3
+    assert len({request.key for request in node.requests}) == 3
 
 
 @pytest.mark.parametrize("wait_ms", [None, 60_001])
-def test_a_denial_without_hope_is_returned_at_once(
+def test_denial_is_returned_immediately_if_waiting_cannot_succeed_in_time(
     connect: Connect, nodes: Nodes, wait_ms: int | None
 ) -> None:
     (node,) = nodes(deny(1, wait_ms))
@@ -66,12 +71,12 @@ def test_a_denial_without_hope_is_returned_at_once(
     assert time.monotonic() - start_s < 30
 
 
-def test_a_caller_waits_for_the_fallback_too(connect: Connect) -> None:
+def test_waiting_check_retries_fallback_denials(connect: Connect) -> None:
     client = connect([dead_endpoint()])
     assert all(client.check("a", requests=1, window_ms=50, wait_s=60).allowed for _ in range(3))
 
 
-def test_cancellation_ends_the_wait(nodes: Nodes) -> None:
+def test_cancellation_stops_a_reserve_call_that_waits_for_capacity(nodes: Nodes) -> None:
     (node,) = nodes(deny(600_000))
 
     async def main() -> None:
@@ -120,7 +125,7 @@ print(turns)
 
 def test_processes_share_a_token_bucket_evenly(cluster: InstalledCluster) -> None:
     is_long = bool(os.environ.get("LONG_TESTS"))
-    duration_s, name = 30 if is_long else 4, some()
+    duration_s, name = 30 if is_long else 4, unique_name()
     with ExitStack() as stack:
         workers: list[Any] = [
             stack.enter_context(
@@ -136,7 +141,7 @@ def test_processes_share_a_token_bucket_evenly(cluster: InstalledCluster) -> Non
         ]
         for worker in workers:
             worker.stdout.readline()
-        # The first process to start would get the whole burst.
+        # Empty the bucket, or the first process to start would get the whole burst.
         with Client(cluster.url, timeout_s=60) as client:
             client.check(name, limits=[Limit(10, 1_000, "token-bucket")], cost=10)
             end_s = time.time() + duration_s

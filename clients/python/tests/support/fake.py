@@ -1,4 +1,4 @@
-"""Small HTTP servers that fail in chosen ways."""
+"""Fake nodes: small HTTP servers whose responses and failures are chosen by the test."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-# An answer of POST /check.
+# The response body of an allowed check.
 ALLOWED = {"allowed": True, "remaining": 95, "resetTime": 1634567890000}
 
 
 @dataclass(frozen=True)
-class Asked:
-    """What a node was asked. Headers have names in lower case."""
+class ReceivedRequest:
+    """A request that a fake node received. Header names are in lower case."""
 
     method: str
     path: str
@@ -28,69 +28,69 @@ class Asked:
 
     @property
     def key(self) -> str | None:
-        """Its ``Idempotency-Key``."""
+        """The value of the ``Idempotency-Key`` header."""
         return self.headers.get("idempotency-key")
 
 
 class Reply(BaseHTTPRequestHandler):
-    """How a node answers."""
+    """Writes the response to one request."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     server: FakeServer
 
     def json(self, status: int, value: object, headers: Mapping[str, str] | None = None) -> None:
-        """Answers with JSON."""
-        self.whole(status, json.dumps(value).encode(), headers)
+        """Responds with JSON."""
+        self.send(status, json.dumps(value).encode(), headers)
 
     def problem(self, status: int, code: str, headers: Mapping[str, str] | None = None) -> None:
-        """Answers with tallykeep's form of an error (RFC 9457)."""
+        """Responds with an error in tallykeep's format (RFC 9457)."""
         title = HTTPStatus(status).phrase
         members = {"title": title, "status": status, "detail": f"detail of {code}", "code": code}
         self.json(status, {"type": "about:blank", **members, "error": title}, headers)
 
-    def whole(self, status: int, body: bytes, headers: Mapping[str, str] | None = None) -> None:
-        """Answers with these bytes."""
+    def send(self, status: int, body: bytes, headers: Mapping[str, str] | None = None) -> None:
+        """Responds with a complete raw body."""
         self.head(status, {"Content-Length": str(len(body)), **(headers or {})})
         self.wfile.write(body)
 
     def head(self, status: int, headers: Mapping[str, str]) -> None:
-        """Sends the beginning of an answer."""
+        """Sends the status line and the headers."""
         self.send_response(status)
         for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
 
     def chunk(self, data: bytes) -> None:
-        """Sends a part of a body of ``Transfer-Encoding: chunked``; the empty one is the end."""
+        """Sends one chunk of a chunked body. An empty chunk ends the body."""
         self.wfile.write(b"%x\r\n%s\r\n" % (len(data), data))
 
     def drop(self) -> None:
-        """Breaks the connection off."""
+        """Closes the connection without completing the response."""
         self.close_connection = True
         self.connection.shutdown(socket.SHUT_RDWR)
 
     def hang(self) -> None:
-        """Gives no answer for as long as the server runs."""
+        """Sends nothing until the server is closed."""
         self.close_connection = True
         self.server.ended.wait(60)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Is silent."""
+        """Suppresses the access log."""
 
     def do_POST(self) -> None:
-        """Remembers what was asked, and answers."""
+        """Records the request, and passes it to the node's handler."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         headers = {name.lower(): value for name, value in self.headers.items()}
-        asked = Asked(self.command, self.path, headers, body)
-        self.server.node.requests.append(asked)
-        self.server.node.answer(self, asked)
+        request = ReceivedRequest(self.command, self.path, headers, body)
+        self.server.node.requests.append(request)
+        self.server.node.handler(self, request)
 
     do_GET = do_POST  # noqa: N815
 
 
 class FakeServer(ThreadingHTTPServer):
-    """Counts connections, and has no complaint about those that break off."""
+    """An HTTP server that tracks its connections, and ignores connection errors."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -105,22 +105,22 @@ class FakeServer(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Begins a connection."""
+        """Records a new connection, and serves it."""
         self.connections.append(request)
         super().process_request(request, client_address)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that went away is none."""
+        """Ignores errors, because clients may disconnect at any time."""
 
 
 class FakeNode:
-    """A node that answers as ``answer`` says, and remembers what it was asked."""
+    """A node that records each request, and responds by calling ``handler``."""
 
     def __init__(
-        self, answer: Callable[[Reply, Asked], None], tls: ssl.SSLContext | None = None
+        self, handler: Callable[[Reply, ReceivedRequest], None], tls: ssl.SSLContext | None = None
     ) -> None:
-        self.answer = answer
-        self.requests: list[Asked] = []
+        self.handler = handler
+        self.requests: list[ReceivedRequest] = []
         self._server = FakeServer(self, tls)
         scheme = "http" if tls is None else "https"
         self.endpoint = f"{scheme}://127.0.0.1:{self._server.server_address[1]}"
@@ -131,7 +131,7 @@ class FakeNode:
 
     @property
     def connection_count(self) -> int:
-        """How many connections there were."""
+        """The number of connections accepted so far."""
         return len(self._server.connections)
 
     @property
@@ -140,7 +140,7 @@ class FakeNode:
         return any(one.fileno() >= 0 for one in self._server.connections)
 
     def close(self) -> None:
-        """Ends the server and its connections."""
+        """Stops the server, and closes its connections."""
         self._server.ended.set()
         self._server.shutdown()
         self._thread.join()
@@ -150,17 +150,17 @@ class FakeNode:
         self._server.server_close()
 
 
-def allow(reply: Reply, asked: Asked) -> None:
-    """Allows a check, or each of a batch."""
-    if "/check/batch" in asked.path:
-        reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in checks(asked)]})
+def allow(reply: Reply, request: ReceivedRequest) -> None:
+    """Allows a single check, or every check of a batch."""
+    if "/check/batch" in request.path:
+        reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in checks(request)]})
     else:
         reply.json(200, ALLOWED)
 
 
-def grant(reply: Reply, asked: Asked) -> None:
+def grant(reply: Reply, request: ReceivedRequest) -> None:
     """Accepts each item of any batch. A reservation's id is its identifier, or else "r-1"."""
-    ((kind, items),) = json.loads(asked.body).items()
+    ((kind, items),) = json.loads(request.body).items()
     results = [{"status": 200, **ALLOWED, "state": "open"} for _ in items]
     if kind == "reservations":
         for item, result in zip(items, results, strict=True):
@@ -169,28 +169,28 @@ def grant(reply: Reply, asked: Asked) -> None:
 
 
 def list_items(node: FakeNode, kind: str) -> list[Any]:
-    """The items of all batches of a kind, such as "settlements", that a node has received."""
-    return [one for asked in node.requests for one in json.loads(asked.body).get(kind, ())]
+    """Returns the items of every received batch of a kind, such as "settlements"."""
+    return [one for request in node.requests for one in json.loads(request.body).get(kind, ())]
 
 
-def announcing(*members: FakeNode) -> Callable[[Reply, Asked], None]:
-    """Allows a batch of one check, and lists the cluster's members."""
+def announcing(*members: FakeNode) -> Callable[[Reply, ReceivedRequest], None]:
+    """Returns a handler that allows a batch of one check, and announces the cluster's members."""
     headers = {"Tallykeep-Members": ",".join(one.endpoint for one in members)}
     return lambda reply, _: reply.json(200, {"results": [{"status": 200, **ALLOWED}]}, headers)
 
 
-def checks(asked: Asked) -> list[Any]:
-    """The checks that a request has."""
-    body = json.loads(asked.body)
-    return list(body["checks"]) if "/check/batch" in asked.path else [body]
+def checks(request: ReceivedRequest) -> list[Any]:
+    """Returns the checks in a single or batch request."""
+    body = json.loads(request.body)
+    return list(body["checks"]) if "/check/batch" in request.path else [body]
 
 
 @contextmanager
 def fake_nodes(
-    *answers: Callable[[Reply, Asked], None], tls: ssl.SSLContext | None = None
+    *handlers: Callable[[Reply, ReceivedRequest], None], tls: ssl.SSLContext | None = None
 ) -> Iterator[list[FakeNode]]:
-    """Nodes that are closed at the end."""
-    nodes = [FakeNode(answer, tls) for answer in answers]
+    """Yields one fake node for each handler, and closes them on exit."""
+    nodes = [FakeNode(handler, tls) for handler in handlers]
     try:
         yield nodes
     finally:
