@@ -9,14 +9,14 @@
 source "$(dirname "$0")/../scripts/lib.sh"
 
 cargo_install cargo-fuzz 0.13.2
-folder=$target/fuzz
+directory=$target/fuzz
 # shellcheck disable=SC2046 # One word for each target.
 [ $# != 0 ] || set -- $(cargo fuzz list)
 
 for name; do
   step "$name"
-  mkdir -p "$folder/corpus/$name" "$folder/findings/$name"
-  scripts/cargo.sh fuzz run --release --sanitizer none --target-dir "$folder/build" "$name" \
-    "$folder/corpus/$name" "fuzz/corpus/$name" -- -max_total_time="${FUZZ_SECONDS:-300}" -timeout=10 -rss_limit_mb=2048 \
-    -verbosity=0 -print_final_stats=1 -artifact_prefix="$folder/findings/$name/"
+  mkdir -p "$directory/corpus/$name" "$directory/findings/$name"
+  scripts/cargo.sh fuzz run --release --sanitizer none --target-dir "$directory/build" "$name" \
+    "$directory/corpus/$name" "fuzz/corpus/$name" -- -max_total_time="${FUZZ_SECONDS:-300}" -timeout=10 -rss_limit_mb=2048 \
+    -verbosity=0 -print_final_stats=1 -artifact_prefix="$directory/findings/$name/"
 done

@@ -13,10 +13,6 @@ import tempfile
 import time
 from pathlib import Path
 
-# Process control, tables and the fake clock are shared with the benchmarks.
-sys.path.append(str(Path(__file__).resolve().parents[1] / "compare"))
-
-import machine
 from faults import corruption, data_directory, disk, lasting, partition, process, settings
 from faults.base import Fault
 from harness import preload, results
@@ -24,8 +20,8 @@ from harness.cluster import Cluster
 from harness.rounds import QUICK, Rounds, Timing
 from net import isolation
 from net.topology import NODES, Loopback, Namespaces
-from processes import Failure
-from run import execute, save, say
+from tallykeep_testing import SEED, Failure, machine
+from tallykeep_testing.run import execute, save, say
 
 FAULTS = {
     fault.name: fault
@@ -57,23 +53,23 @@ end with the run, however it ends.
 every call and its time, that
   - the responses of each limiter are linearizable: some order that agrees with real time explains them,
     without exceeding the limit, a stale count or a lost reset;
-  - each reservation is settled exactly once, and nothing is held after its time;
-  - each acknowledged entry is in the log once, in order, on all nodes, and no refused one is;
+  - each reservation is settled exactly once, and nothing stays reserved after it expires;
+  - each acknowledged entry is in the log once, in order, on all nodes, and no rejected one is;
   - each query saw the log as it was at one moment between its request and its response;
   - the hashes of the nodes' states are equal, and no node panicked;
-  - while a majority is healthy and connected, its nodes take writes, and terms stay few.
+  - while a majority is healthy and connected, its nodes accept writes, and elections are rare.
 All nodes must recover by themselves, and a rolling restart must not fail a request.
 
 In the table, the longest pause is the longest time without a successful response to any client from any node,
 until two seconds after the fault; "of changes" ignores reads. Failed requests changed
-nothing, and the node said so. Unknown ones got no response.
+nothing, as the node confirmed. Unknown ones got no response.
 
 Exits 1 if a check failed. Each round is in target/chaos/chaos-*.json.
 
-  TALLYKEEP_BIN     a tallykeep binary to break instead of building one"""
+  TALLYKEEP_BIN     a tallykeep binary to test instead of building one"""
 
 
-def arguments():
+def parse_arguments():
     parser = argparse.ArgumentParser(
         prog="tools/chaos.sh",
         description=DESCRIPTION,
@@ -81,38 +77,38 @@ def arguments():
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--minutes", type=float, help="repeat the faults in a random order for so many minutes")
+    add("--minutes", type=float, help="repeat the faults in a random order for this many minutes")
     add("--quick", action="store_true", help="seven faults, in about a minute")
-    add("--seed", type=int, help="repeat the faults of an earlier run; the timing still differs")
+    add("--seed", type=int, default=SEED, help="selects the faults (default: TEST_SEED, or 1)")
     add("--only", type=lambda text: text.split(","), metavar="FAULT,...", help="only these faults")
     add("--list", action="store_true", help="list the faults")
-    add("--keep", action="store_true", help="keep the nodes' data and logs, even if all is well")
+    add("--keep", action="store_true", help="keep the nodes' data and logs, even on success")
     add("--loopback", action="store_true", help="all nodes on 127.0.0.1, without network faults")
     for name in ("--binary", "--output"):
         add(name, type=lambda text: Path(text).resolve(), help=argparse.SUPPRESS)
     options = parser.parse_args()
     for name in options.only or ():
         if name not in FAULTS:
-            parser.error(f"there is no fault '{name}'; --list tells them")
+            parser.error(f"there is no fault '{name}'; see --list")
     return options
 
 
 def main():
-    options = arguments()
+    options = parse_arguments()
     if options.list:
         for name, fault in FAULTS.items():
-            print(f"{name:<20} {fault.what}")
+            print(f"{name:<20} {fault.description}")
         return 0
-    seed = random.SystemRandom().randrange(1, 1 << 31) if options.seed is None else options.seed
+    seed = options.seed
     options.output.mkdir(parents=True, exist_ok=True)
-    # Not in /tmp, which may be in memory: a sync must reach a disk.
+    # Avoid /tmp, which may be in memory, because syncs must reach a real disk.
     directory = Path(tempfile.mkdtemp(prefix="run-", dir=options.output))
-    described = machine.describe(directory, options)
+    machine_info = machine.describe(directory, options)
     unavailable = {}
-    why = "asked for" if options.loopback else isolation.enter()
-    if why:
-        say(f"no network namespaces ({why}): all nodes on loopback, no faults of the network")
-        unavailable["network"] = unavailable["mount"] = f"no namespaces ({why})"
+    reason = "--loopback was given" if options.loopback else isolation.enter()
+    if reason:
+        say(f"no network namespaces ({reason}): all nodes on loopback, no network faults")
+        unavailable["network"] = unavailable["mount"] = f"no namespaces ({reason})"
         network = Loopback()
     else:
         network = Namespaces(seed)
@@ -121,20 +117,20 @@ def main():
         preloads = {node: preload.Preload(directory / f"preload{node}") for node in NODES}
     else:
         unavailable["preload"] = "no C compiler (cc)"
-    described["network"] = network.name
+    machine_info["network"] = network.name
 
-    is_good = False
+    passed = False
     cluster = Cluster(options.binary, directory, network, preloads)
     try:
-        is_good = asyncio.run(_run(options, seed, described, cluster, unavailable))
+        passed = asyncio.run(_run(options, seed, machine_info, cluster, unavailable))
     finally:
         cluster.kill()
         network.close()
-        if is_good and not options.keep:
+        if passed and not options.keep:
             shutil.rmtree(directory, ignore_errors=True)
         else:
             say(f"The nodes' logs and data are in {directory}")
-    return 0 if is_good else 1
+    return 0 if passed else 1
 
 
 def _schedule(names, seed, minutes):
@@ -142,16 +138,16 @@ def _schedule(names, seed, minutes):
     if minutes is None:
         yield from names
         return
-    randomness, deadline = random.Random(f"{seed}/order"), time.monotonic() + minutes * 60
+    rng, deadline = random.Random(f"{seed}/order"), time.monotonic() + minutes * 60
     while names:
-        randomness.shuffle(names)
+        rng.shuffle(names)
         for name in names:
             if time.monotonic() > deadline:
                 return
             yield name
 
 
-async def _run(options, seed, described, cluster, unavailable):
+async def _run(options, seed, machine_info, cluster, unavailable):
     """Runs all rounds and reports their results. Returns true if all checks passed."""
     chosen = options.only or (QUICK_FAULTS if options.quick else FAULTS)
     skipped = {
@@ -160,18 +156,18 @@ async def _run(options, seed, described, cluster, unavailable):
         for need in FAULTS[name].needs
         if need in unavailable
     }
-    for name, why in skipped.items():
-        say(f"Skipped: {name}: {why}")
-    possible = [name for name in chosen if name not in skipped]
+    for name, reason in skipped.items():
+        say(f"Skipped: {name}: {reason}")
+    runnable = [name for name in chosen if name not in skipped]
     # The first four arguments are the paths that tools/chaos.sh adds.
-    repeated = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
-    say(f"seed {seed}; to repeat: {repeated}")
+    repeat_command = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
+    say(f"seed {seed}; to repeat: {repeat_command}")
     rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())
     failed = []
     try:
         cluster.start()
         await cluster.wait_ready()
-        for name in _schedule(possible, seed, options.minutes):
+        for name in _schedule(runnable, seed, options.minutes):
             await rounds.run(FAULTS[name])
         await rounds.recheck_logs()
     except Failure as failure:
@@ -182,17 +178,17 @@ async def _run(options, seed, described, cluster, unavailable):
         print(results.table(rounds.done, skipped, failed), flush=True)
         content = {
             "seed": seed,
-            "command": repeated,
-            "machine": described,
+            "command": repeat_command,
+            "machine": machine_info,
             "rounds": [dataclasses.asdict(result) for result in rounds.done],
             "skipped": skipped,
             "failed": failed,
         }
         save(options.output, "chaos", content)
-    is_good = not failed and all(result.is_good for result in rounds.done)
-    if not is_good:
-        say(f"FAILED. Seed {seed}; again: {repeated}")
-    return is_good
+    passed = not failed and all(result.passed for result in rounds.done)
+    if not passed:
+        say(f"FAILED. Seed {seed}; to repeat: {repeat_command}")
+    return passed
 
 
 if __name__ == "__main__":

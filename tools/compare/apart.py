@@ -1,6 +1,6 @@
-"""Nodes that are apart: relays that delay what nodes send each other, and a load of single requests.
+"""Simulates distant nodes with relays that delay peer traffic, and measures request latency.
 
-As a program, `apart.py ADDRESS TARGET` is one relay."""
+`apart.py ADDRESS TARGET` runs one relay."""
 
 import asyncio
 import concurrent.futures
@@ -11,18 +11,18 @@ import sys
 import time
 
 from load import WINDOW_MS
-from processes import free_address
 from reading import Connection, percentile
+from tallykeep_testing.ports import free_address
 
 ROUND_TRIP_MS = 20
-# Timers of asyncio are rounded up to whole milliseconds.
+# Half a millisecond is subtracted, because asyncio rounds timers up to whole milliseconds.
 DELAY_S = (ROUND_TRIP_MS / 2 - 0.5) / 1000
-# Callers pause at random, for so long on average, so that they do not fall into step.
+# The mean pause between a caller's requests. Pauses are random, so that callers do not synchronize.
 PAUSE_S = 4 * ROUND_TRIP_MS / 1000
 
 
 def relay(servers):
-    """A function that starts a relay to an address among `servers`, and gives the relay's."""
+    """Returns a function that starts a relay to a target, and returns the relay's address."""
 
     def start(target):
         address = free_address()
@@ -44,8 +44,9 @@ def put(connection, caller):
 
 
 def load(system, send, at_leader):
-    """A run of `Load`: callers `ask` all nodes, and the latencies are those at the leader, or
-    those at the followers."""
+    """Returns a `Load.run` function whose callers send requests to all nodes.
+
+    It reports the latencies at the leader if `at_leader` is set, and otherwise at the followers."""
 
     def run(seconds, _verify, callers):
         nodes, leader, end = list(system.http), system.leader(), time.monotonic() + seconds
@@ -60,13 +61,15 @@ def load(system, send, at_leader):
             return (node == leader) == at_leader, latencies_ms
 
         with concurrent.futures.ThreadPoolExecutor(callers) as threads:
-            found = list(threads.map(call, range(callers)))
-        wanted = [one for is_wanted, some in found if is_wanted for one in some]
+            results = list(threads.map(call, range(callers)))
+        selected = [
+            latency for is_selected, latencies in results if is_selected for latency in latencies
+        ]
         return {
-            "requests": sum(len(some) for _, some in found),
+            "requests": sum(len(latencies) for _, latencies in results),
             "seconds": seconds,
-            "p50_ms": percentile(wanted, 0.5),
-            "p99_ms": percentile(wanted, 0.99),
+            "p50_ms": percentile(selected, 0.5),
+            "p99_ms": percentile(selected, 0.99),
         }
 
     return run

@@ -1,4 +1,4 @@
-"""Fills a cluster with log entries and identifiers, many to a request."""
+"""Fills a cluster with log entries and identifiers, using batch requests."""
 
 import concurrent.futures
 import random
@@ -6,8 +6,8 @@ import string
 import time
 
 from load import BENCH_PREFIX, BENCH_WINDOW_MS
-from processes import Failure
 from reading import Connection
+from tallykeep_testing import Failure
 
 # Types of entries, as `tallykeep bench` names and numbers them.
 TYPES, TYPE = 20, "bench-{}"
@@ -16,7 +16,7 @@ CONNECTIONS = 6
 # A batch is sent again while the cluster has no leader.
 ATTEMPTS, PAUSE_S = 20, 0.5
 DETAILS_BYTES = 300
-# Random, because repetitive text would hide what an entry takes on disk.
+# The text is random, because compressible text would understate an entry's size on disk.
 TEXT = "".join(random.choices(string.ascii_letters + string.digits, k=1 << 20))
 
 
@@ -46,14 +46,14 @@ def identifiers(nodes, count):
     _send(nodes, "/check/batch", "checks", check, range(count), b'"allowed":true')
 
 
-def _send(nodes, path, field, item, numbers, good):
-    """Sends an item for each number. The result of each item must contain `good`."""
-    batches = [numbers[at : at + BATCH] for at in range(0, len(numbers), BATCH)]
+def _send(nodes, path, field, format_item, numbers, success_marker):
+    """Sends an item for each number. The result of each item must contain `success_marker`."""
+    batches = [numbers[start : start + BATCH] for start in range(0, len(numbers), BATCH)]
 
-    def work(place):
-        connection = Connection(nodes.http[place % len(nodes.http) + 1])
-        for batch in batches[place::CONNECTIONS]:
-            body = f'{{"{field}":[{",".join(map(item, batch))}]}}'.encode()
+    def send_batches(worker):
+        connection = Connection(nodes.http[worker % len(nodes.http) + 1])
+        for batch in batches[worker::CONNECTIONS]:
+            body = f'{{"{field}":[{",".join(map(format_item, batch))}]}}'.encode()
             for attempt in range(ATTEMPTS):
                 try:
                     _, response = connection.post(path, body)
@@ -62,9 +62,9 @@ def _send(nodes, path, field, item, numbers, good):
                     if attempt + 1 == ATTEMPTS:
                         raise
                     time.sleep(PAUSE_S)
-            if response.count(good) != len(batch):
+            if response.count(success_marker) != len(batch):
                 raise Failure(f"{path}: {response[:300]!r}")
         connection.close()
 
     with concurrent.futures.ThreadPoolExecutor(CONNECTIONS) as threads:
-        list(threads.map(work, range(CONNECTIONS)))
+        list(threads.map(send_batches, range(CONNECTIONS)))

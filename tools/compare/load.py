@@ -13,24 +13,25 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from processes import CpuMeter, Failure, Servers, run_program
-from run import ROOT, say
+from tallykeep_testing import ROOT, Failure
+from tallykeep_testing.processes import CpuMeter, Servers, run_program
+from tallykeep_testing.run import say
 
 IDENTIFIERS = 10_000
-# The guide's window.
+# The window of the benchmarked limits.
 WINDOW_MS = 60_000
 BATCH_CHECKS = 100
-# What a generator may take beyond its time: connecting, late responses, reporting.
+# The extra time that a generator may take to connect, await late responses and report.
 GRACE_S = 50
-# wrk drops latencies beyond its timeout. Longer than a node takes to give up on a request.
+# wrk discards latencies above its timeout, so this must exceed a node's request deadline.
 WRK_TIMEOUT_S = 20
 WRK_SCRIPT = Path(__file__).with_name("wrk.lua")
-# Of the refused load, this part is over its limit; see wrk.lua.
-REFUSED_SHARE = 0.95
+# The share of requests that exceed their limit in the "refused" workload of wrk.lua.
+DENIED_SHARE = 0.95
 WARM_UPS_MAX = 20
-# Begins the identifiers of `tallykeep bench`, so that each run meets those that were filled.
+# The identifier prefix for `tallykeep bench`. It is fixed, so that runs use the preloaded counts.
 BENCH_PREFIX = "user-"
-# Longer than any run: what is filled stays.
+# This window outlasts any run, so that the preloaded counts do not expire.
 BENCH_WINDOW_MS = 60 * 24 * 60 * 60 * 1000
 
 
@@ -42,13 +43,14 @@ class Load:
     name: str
     servers: Servers
     callers: int
-    # Takes a duration in seconds, whether to verify each response even if that is expensive, and the
-    # callers. Gives `requests`, `seconds`, `p50_ms` and `p99_ms`; perhaps how many were `refused`, or
-    # `late` (answered after `seconds`); and `cpu_s` if a process that goes on makes the load. Each
-    # check of a batch counts as a request. Fails if a response is wrong.
+    # Runs the workload, and fails if a response is wrong. Its arguments are the duration in
+    # seconds, whether to verify each response even if that is expensive, and the number of callers.
+    # It returns `requests`, `seconds`, `p50_ms` and `p99_ms`. It may add the numbers of `refused`
+    # (denied) and `late` (completed after `seconds`) requests, and `cpu_s` if the generator is a
+    # long-running process. Each check of a batch counts as a request.
     run: Callable
-    # Whether nearly all requests are to be refused.
-    refused: bool = False
+    # Whether nearly all requests are expected to be denied.
+    expects_denials: bool = False
 
     def __str__(self):
         return f"{self.name}, {self.callers} at a time"
@@ -61,17 +63,19 @@ class Application:
         self.process = subprocess.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
         )
-        # Of all runs, including the warm-ups.
+        # The total number of requests in all runs, including warm-ups.
         self.requests = 0
 
     def run(self, seconds, _verify, callers, identifiers=IDENTIFIERS):
-        """A run of `Load`."""
-        turn = json.dumps({"callers": callers, "seconds": seconds, "identifiers": identifiers})
-        self.process.stdin.write(f"{turn}\n".encode())
+        """Implements `Load.run` by having the application run one round."""
+        parameters = json.dumps(
+            {"callers": callers, "seconds": seconds, "identifiers": identifiers}
+        )
+        self.process.stdin.write(f"{parameters}\n".encode())
         if not select.select([self.process.stdout], [], [], seconds + GRACE_S)[0]:
-            raise Failure("the application did not answer in time")
+            raise Failure("the application did not respond in time")
         if not (line := self.process.stdout.readline()):
-            raise Failure("the application has ended; its error is above")
+            raise Failure("the application has exited; its error is above")
         report = json.loads(line)
         self.requests += report["requests"]
         return report
@@ -82,8 +86,9 @@ class Application:
 
 
 def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
-    """A run of `Load` by wrk, which loads each of `nodes` ("host:port") with a thread of its own.
-    One node is loaded by three threads too, so that all systems meet the same generator."""
+    """Returns a `Load.run` function that runs wrk with one thread per node ("host:port").
+
+    A single node also gets three threads, so that the generator is the same for all systems."""
 
     def run(seconds, verify, callers):
         # A thread has a third of the connections, rounded down.
@@ -102,36 +107,37 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
             run_program(command, seconds + GRACE_S, environment).strip().splitlines()[-1]
         )
         if report["wrong"] > 0:
-            raise Failure(f"{report['wrong']} wrong answers, for instance: {report['example']}")
+            raise Failure(f"{report['wrong']} wrong responses, for instance: {report['example']}")
         if report["broken"] > 0:
-            raise Failure(f"{report['broken']} requests broke off or timed out")
+            raise Failure(f"{report['broken']} requests failed or timed out")
         return report
 
     return run
 
 
 def pipelines(valkey, waitaof):
-    """A run of `Load` by valkey-benchmark, which ends at the first error: pipelines of as many
-    checks as a batch has, perhaps with one WAITAOF at the end of each."""
+    """Returns a `Load.run` function that runs valkey-benchmark, which exits at the first error.
+
+    Each pipeline contains `BATCH_CHECKS` checks, followed by a WAITAOF if `waitaof` is set."""
     script = valkey.send(
         "SCRIPT", "LOAD", (ROOT / "tools/compare/applications/fixed_window.lua").read_text()
     )
 
-    def checks():
-        found = re.search(r"evalsha:calls=(\d+)", valkey.send("INFO", "commandstats"))
-        return int(found[1]) if found else 0
+    def count_checks():
+        match = re.search(r"evalsha:calls=(\d+)", valkey.send("INFO", "commandstats"))
+        return int(match[1]) if match else 0
 
     def run(seconds, _verify, callers):
         command = ["valkey-benchmark", "-p", valkey.port, "-c", callers, "-r", IDENTIFIERS]
         command += ["--duration", seconds, "--csv", "--", BATCH_CHECKS]
         command += ["EVALSHA", script, 1, "user-__rand_int__", 1_000_000_000, WINDOW_MS]
         command += [";", "WAITAOF", 1, 1, 0] if waitaof else []
-        before = checks()
+        before = count_checks()
         (report,) = csv.DictReader(
             run_program(command, seconds + GRACE_S).strip().splitlines()[-2:]
         )
         return {
-            "requests": checks() - before,
+            "requests": count_checks() - before,
             "seconds": seconds,
             "p50_ms": float(report["p50_latency_ms"]),
             "p99_ms": float(report["p99_latency_ms"]),
@@ -141,7 +147,7 @@ def pipelines(valkey, waitaof):
 
 
 def bench(nodes, identifiers, *arguments, without=None):
-    """A run of `Load` by `tallykeep bench` with further `arguments`, on all nodes but `without`."""
+    """Returns a `Load.run` function that runs `tallykeep bench` on all nodes except `without`."""
     targets = [node for node in nodes.http if node != without]
 
     def run(seconds, _verify, callers):
@@ -167,11 +173,14 @@ def compare(loads, options):
         _warm_up(load, options.warm_up)
     rounds = {load: [] for load in loads}
     for number in range(options.rounds):
-        # Back and forth, so that no load always meets what the same other one has left behind.
+        # Alternate the order, so that a load does not always inherit the background work of the
+        # same predecessor.
         for load in reversed(loads) if number % 2 else loads:
-            rounds[load].append(found := _measure(load, options.seconds))
-            say(f"round {number + 1}: {load}: {found['rate']:,.0f}/s, p50 {found['p50_ms']:.2f} ms")
-    return [{"name": it.name, "callers": it.callers, "rounds": rounds[it]} for it in loads]
+            rounds[load].append(result := _measure(load, options.seconds))
+            say(
+                f"round {number + 1}: {load}: {result['rate']:,.0f}/s, p50 {result['p50_ms']:.2f} ms"
+            )
+    return [{"name": load.name, "callers": load.callers, "rounds": rounds[load]} for load in loads]
 
 
 def median(reports, name):
@@ -192,20 +201,20 @@ def _warm_up(load, seconds):
 def _measure(load, seconds):
     """Runs a load, and adds the rate and the CPU time per request to the generator's report.
 
-    Fails if requests failed, or if more or fewer were refused than should be."""
+    Fails if requests failed, or if the share of denied requests is not as expected."""
     meter, began = CpuMeter(load.servers.pids()), time.monotonic()
     report = _run(load, seconds, verify=False)
-    servers_s, own_s, machine_s = meter.elapsed_s()
-    own_s = report.get("cpu_s", own_s)
+    servers_s, generator_s, machine_s = meter.elapsed_s()
+    generator_s = report.get("cpu_s", generator_s)
     available_s = os.cpu_count() * (time.monotonic() - began)
     if not _is_as_intended(load, report, 0.01):
         raise Failure(f"{load}: {report}")
     return report | {
         "rate": (report["requests"] - report.get("late", 0)) / report["seconds"],
         "servers_cpu_us": servers_s * 1e6 / report["requests"],
-        "load_cpu_us": own_s * 1e6 / report["requests"],
+        "load_cpu_us": generator_s * 1e6 / report["requests"],
         # The share of all cores' time that other processes used or the host stole.
-        "others_share": max(0, machine_s - servers_s - own_s) / available_s,
+        "others_share": max(0, machine_s - servers_s - generator_s) / available_s,
     }
 
 
@@ -213,7 +222,7 @@ def _is_as_intended(load, report, tolerance):
     if report["requests"] == 0 or report.get("errors"):
         return False
     share = report.get("refused", 0) / report["requests"]
-    return abs(share - REFUSED_SHARE) < tolerance if load.refused else share == 0
+    return abs(share - DENIED_SHARE) < tolerance if load.expects_denials else share == 0
 
 
 def _run(load, seconds, verify):

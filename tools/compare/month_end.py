@@ -13,13 +13,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import urlencode
 
-from fakeclock import FakeClock
 from load import bench, median
 from nodes import Nodes, free_addresses
-from processes import Failure
 from reading import Connection, follow_clocks
-from run import execute, say
-from scale import CONNECTIONS, DAY_S, HOT_KEYS, MIB, MODERATE_RATE, PIECE_S
+from scale import CONNECTIONS, DAY_S, HOT_KEYS, MIB, MODERATE_RATE, SAMPLE_S
+from tallykeep_testing import Failure
+from tallykeep_testing.fakeclock import FakeClock
+from tallykeep_testing.run import execute, say
 
 MONTH_END_S = datetime(2027, 2, 1, tzinfo=UTC).timestamp()
 GRANT, COST = 1_000, 7
@@ -69,11 +69,13 @@ def measure(nodes, customers):
         while not samples or any(list_periods(connection, status="open", limit=1)):
             if time.monotonic() - began > CLOSE_TIMEOUT_S:
                 raise Failure(f"periods are still open after {CLOSE_TIMEOUT_S} s")
-            samples.append(send_checks(PIECE_S, False, CONNECTIONS))
+            samples.append(send_checks(SAMPLE_S, False, CONNECTIONS))
         say(f"writing the statements, s: {time.monotonic() - began:.0f}")
         say(f"check meanwhile, p99 ms: {median(samples, 'p99_ms'):.0f}")
-        say(f"check in its worst two seconds, p99 ms: {max(it['p99_ms'] for it in samples):.0f}")
-        say(f"failed checks: {sum(it['errors'] for it in samples)}")
+        say(
+            f"check in its worst two seconds, p99 ms: {max(sample['p99_ms'] for sample in samples):.0f}"
+        )
+        say(f"failed checks: {sum(sample['errors'] for sample in samples)}")
         say(f"peak memory, MiB: {nodes.max_memory_bytes('VmHWM') / MIB:.0f}")
 
         billed = []

@@ -1,6 +1,6 @@
-"""The systems that tallykeep is measured beside. Each starts among `servers`, and is then ready.
+"""The systems that tallykeep is compared with. Each constructor starts one and waits for it.
 
-docs/reference/benchmarks.md says what each of them promises."""
+docs/reference/benchmarks.md describes their guarantees."""
 
 import json
 import os
@@ -11,8 +11,9 @@ from functools import partial
 
 from load import wrk
 from nodes import RESPONSE_TIMEOUT_S, free_addresses
-from processes import Failure, free_port, run_program
-from run import ROOT
+from tallykeep_testing import ROOT, Failure
+from tallykeep_testing.ports import free_port
+from tallykeep_testing.processes import run_program
 
 START_TIMEOUT_S = 60
 
@@ -29,7 +30,7 @@ class Valkey:
             (servers.directory / port).mkdir()
             command = ["valkey-server", "--port", port, "--bind", "127.0.0.1", "--dir", port]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-            # A replica waits 5 s for others to join it, which is only time lost here.
+            # By default, the first sync waits 5 s for more replicas, which only delays startup.
             command += ["--repl-diskless-sync-delay", "0"]
             if port != self.port:
                 command += ["--replicaof", "127.0.0.1", self.port]
@@ -41,7 +42,7 @@ class Valkey:
         )
 
     def send(self, *command):
-        return _ask("valkey-cli", "-p", self.port, *command)
+        return _run_client("valkey-cli", "-p", self.port, *command)
 
 
 class Postgres:
@@ -64,7 +65,7 @@ class Postgres:
         servers.wait_until(lambda: self.send(standbys) == "2", START_TIMEOUT_S, "two standbys")
 
     def send(self, sql):
-        return _ask("psql", "-XAt", "-c", sql, self.url)
+        return _run_client("psql", "-XAt", "-c", sql, self.url)
 
 
 class Etcd:
@@ -73,14 +74,14 @@ class Etcd:
     def __init__(self, servers, relay=None):
         self.servers = servers
         self.http, peers = free_addresses(), free_addresses()
-        reached = {node: relay(peer) if relay else peer for node, peer in peers.items()}
-        members = ",".join(f"node{node}=http://{peer}" for node, peer in reached.items())
+        advertised = {node: relay(peer) if relay else peer for node, peer in peers.items()}
+        members = ",".join(f"node{node}=http://{peer}" for node, peer in advertised.items())
         for node, address in self.http.items():
             command = ["etcd", "--name", f"node{node}", "--initial-cluster", members]
             command += ["--listen-client-urls", f"http://{address}"]
             command += ["--advertise-client-urls", f"http://{address}"]
             command += ["--listen-peer-urls", f"http://{peers[node]}"]
-            command += ["--initial-advertise-peer-urls", f"http://{reached[node]}"]
+            command += ["--initial-advertise-peer-urls", f"http://{advertised[node]}"]
             servers.spawn(node, command)
         servers.wait_until(
             lambda: all("leader" in self._status(node) for node in self.http),
@@ -93,7 +94,7 @@ class Etcd:
             status = self._status(node)
             if status.get("leader") == status["header"]["member_id"]:
                 return node
-        raise Failure("no node of etcd leads")
+        raise Failure("etcd has no leader")
 
     def _status(self, node):
         url = f"http://{self.http[node]}/v3/maintenance/status"
@@ -102,7 +103,7 @@ class Etcd:
 
 
 class Workerd:
-    """The guide's Durable Object in one process: a file of SQLite for each object."""
+    """A Durable Object rate limiter in one workerd process, with one SQLite file per object."""
 
     def __init__(self, servers):
         self.servers = servers
@@ -117,15 +118,16 @@ class Workerd:
         servers.spawn(1, command)
         connect = partial(socket.create_connection, ("127.0.0.1", port))
         servers.wait_until(connect, START_TIMEOUT_S, "workerd listens")
-        # Its best case: so few objects that their files stay open, and no alarm rings.
+        # This is workerd's best case: few enough objects that their files stay open, and no alarm
+        # fires.
         self.load = wrk([address], "check", identifiers=100, window_ms=24 * 60 * 60 * 1000)
 
     @staticmethod
     def program():
-        """The program itself, and not npm's wrapper."""
+        """Returns the path of the workerd binary, bypassing npm's wrapper script."""
         return next(ROOT.glob("clients/js/node_modules/@cloudflare/workerd-*/bin/workerd"))
 
 
-def _ask(*command):
+def _run_client(*command):
     """Returns the response that a server's client prints, which is empty if there is none."""
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()

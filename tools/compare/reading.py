@@ -1,11 +1,11 @@
-"""Clients that read: pages of the audit log one by one, and whole exports."""
+"""An HTTP client that times audit log queries and streams exports."""
 
 import http.client
 import json
 import math
 import time
 
-from processes import Failure
+from tallykeep_testing import Failure
 
 TIMEOUT_S = 60
 READ_BYTES = 1024 * 1024
@@ -32,10 +32,10 @@ class Connection(http.client.HTTPConnection):
         return time.perf_counter() - began, body
 
     def download(self, path):
-        """Yields the body of a response in pieces."""
+        """Yields the body of a response in chunks."""
         response = self._send("GET", path)
-        while piece := response.read(READ_BYTES):
-            yield piece
+        while chunk := response.read(READ_BYTES):
+            yield chunk
 
     def _send(self, method, path, body=None):
         try:
@@ -50,22 +50,22 @@ class Connection(http.client.HTTPConnection):
 
 
 def query(connection, **fields):
-    """Milliseconds that a page of the log took, and its entries."""
+    """Queries one page of the log, and returns the latency in milliseconds and the entries."""
     seconds, body = connection.post("/query", json.dumps(fields).encode())
     page = json.loads(body)
     if page["count"] != len(page["entries"]):
-        raise Failure(f"a page of {len(page['entries'])} entries says {page['count']}")
+        raise Failure(f"a page of {len(page['entries'])} entries has the count {page['count']}")
     return seconds * 1000, page["entries"]
 
 
 def follow_clocks(connection):
-    """Sets the cluster's clock to the nodes' wall clocks and confirms it: it follows no jump."""
+    """Sets the cluster's clock to the nodes' wall clocks, since it does not follow jumps itself."""
     _, body = connection.post("/admin/clock/set", b"")
     confirm = {"time": json.loads(body)["time"]}
     connection.post("/admin/clock/confirm", json.dumps(confirm).encode())
 
 
-def percentile(figures, part):
-    """The value that `part` of the figures do not exceed."""
-    ordered = sorted(figures)
-    return ordered[math.ceil(len(ordered) * part) - 1]
+def percentile(values, fraction):
+    """Returns the smallest value that at least `fraction` of the values do not exceed."""
+    ordered = sorted(values)
+    return ordered[math.ceil(len(ordered) * fraction) - 1]

@@ -1,6 +1,6 @@
-"""What is measured. A scenario starts its systems, and yields the loads for them.
+"""The benchmark scenarios. Each starts its systems, and yields the loads to run on them.
 
-The loads that are compared with each other are neighbours, so that they meet the same machine."""
+Loads that are compared with each other run consecutively, so that conditions are similar."""
 
 import contextlib
 import json
@@ -10,15 +10,15 @@ from functools import partial
 
 import apart
 from load import BATCH_CHECKS, IDENTIFIERS, Application, Load, compare, pipelines, wrk
-from machine import first_line
 from nodes import Nodes, free_addresses
 from peers import Etcd, Postgres, Valkey, Workerd
-from processes import Failure, Servers
 from reading import Connection
-from run import ROOT
+from tallykeep_testing import ROOT, Failure
+from tallykeep_testing.machine import first_line
+from tallykeep_testing.processes import Servers
 
 CALLERS = (1, 16, 256)
-# Batches in flight.
+# The number of concurrent batch requests.
 BATCHES = 24
 APART_CALLERS = 48
 # The credits of each customer, and those that a request of application.mjs spends.
@@ -33,8 +33,8 @@ REDIS_PY_ASYNCIO = "redis-py, asyncio"
 REDIS_PY_WAITAOF = "redis-py, asyncio, with `WAITAOF`"
 
 
-class Stage:
-    """Starts the systems and applications of a scenario, and has `stack` end them."""
+class Testbed:
+    """Starts the systems and applications of a scenario, and registers their cleanup with `stack`."""
 
     def __init__(self, options, directory, stack):
         self.options = options
@@ -74,39 +74,47 @@ class Stage:
         return application
 
 
-def node(stage):
-    plain, secured, valkey = stage.nodes(), stage.nodes(tls=True), Valkey(stage.servers("valkey"))
+def node(testbed):
+    plain, secured, valkey = (
+        testbed.nodes(),
+        testbed.nodes(tls=True),
+        Valkey(testbed.servers("valkey")),
+    )
     token = secured.directory / "application.token"
     secured.command("tokens", "create", "application", "--scope", "check", "--to", token)
     access = {"TALLYKEEP_TOKEN": token.read_text().strip(), "NODE_EXTRA_CA_CERTS": str(secured.ca)}
     applications = [
-        (f"{OURS}, with TLS and a token", secured, stage.node("tallykeep", secured.urls(), access)),
-        (OURS, plain, stage.node("tallykeep", plain.urls())),
-        (IOREDIS_WAITAOF, valkey.servers, stage.node("ioredis-waitaof", [valkey.url])),
-        (IOREDIS, valkey.servers, stage.node("ioredis", [valkey.url])),
+        (
+            f"{OURS}, with TLS and a token",
+            secured,
+            testbed.node("tallykeep", secured.urls(), access),
+        ),
+        (OURS, plain, testbed.node("tallykeep", plain.urls())),
+        (IOREDIS_WAITAOF, valkey.servers, testbed.node("ioredis-waitaof", [valkey.url])),
+        (IOREDIS, valkey.servers, testbed.node("ioredis", [valkey.url])),
     ]
-    # From many to few: after many callers, the JIT compiler has done its work.
+    # Start with the most callers, so that the JIT compiler is warm for the runs with few.
     for callers in reversed(CALLERS):
         for name, servers, application in applications:
             yield Load(name, servers, callers, application.run)
 
 
-def python(stage):
-    nodes, valkey = stage.nodes(), Valkey(stage.servers("valkey"))
-    ours = stage.python("tallykeep-asyncio", nodes.urls())
-    theirs = stage.python("redis-asyncio", [valkey.url])
-    waiting = stage.python("redis-asyncio-waitaof", [valkey.url])
+def python(testbed):
+    nodes, valkey = testbed.nodes(), Valkey(testbed.servers("valkey"))
+    ours = testbed.python("tallykeep-asyncio", nodes.urls())
+    theirs = testbed.python("redis-asyncio", [valkey.url])
+    waiting = testbed.python("redis-asyncio-waitaof", [valkey.url])
     yield Load(REDIS_PY_WAITAOF, valkey.servers, 256, waiting.run)
     for callers in (256, 1):
         yield Load(OURS_ASYNCIO, nodes, callers, ours.run)
         yield Load(REDIS_PY_ASYNCIO, valkey.servers, callers, theirs.run)
-    yield Load(OURS, nodes, 1, stage.python("tallykeep", nodes.urls()).run)
-    yield Load(REDIS_PY, valkey.servers, 1, stage.python("redis", [valkey.url]).run)
+    yield Load(OURS, nodes, 1, testbed.python("tallykeep", nodes.urls()).run)
+    yield Load(REDIS_PY, valkey.servers, 1, testbed.python("redis", [valkey.url]).run)
 
 
-def credits(stage):
+def credits(testbed):
     """Yields each load twice: for tallykeep, and then for PostgreSQL."""
-    nodes, postgres = stage.nodes(), Postgres(stage.servers("postgres"))
+    nodes, postgres = testbed.nodes(), Postgres(testbed.servers("postgres"))
     nodes.command("policy", "put", "plan", "tokens=0/month,metered")
     _post_for_customers(nodes, "/grants", id="purchase", limit="tokens", amount=GRANT)
     postgres.send(
@@ -115,29 +123,33 @@ def credits(stage):
         insert into wallet select 'user-' || i - 1, {GRANT} from generate_series(1, {IDENTIFIERS}) i;
         analyze wallet"""
     )
-    sellers = {"tallykeep": [], "PostgreSQL": []}
-    for client, work in (("debit", "debit"), ("reserve", "reservation and commit")):
-        sellers["tallykeep"].append(ours := stage.node(f"tallykeep-{client}", nodes.urls()))
-        sellers["PostgreSQL"].append(theirs := stage.node(f"postgres-{client}", [postgres.url]))
+    applications_by_system = {"tallykeep": [], "PostgreSQL": []}
+    for client, operation in (("debit", "debit"), ("reserve", "reservation and commit")):
+        applications_by_system["tallykeep"].append(
+            ours := testbed.node(f"tallykeep-{client}", nodes.urls())
+        )
+        applications_by_system["PostgreSQL"].append(
+            theirs := testbed.node(f"postgres-{client}", [postgres.url])
+        )
         # The requests of one customer compete for one balance.
         for count, callers in ((IDENTIFIERS, 256), (1, 256), (IDENTIFIERS, 1)):
-            whom = "one customer" if count == 1 else "many customers"
+            customers = "one customer" if count == 1 else "many customers"
             for servers, application in ((nodes, ours), (postgres.servers, theirs)):
                 run = partial(application.run, identifiers=count)
-                yield Load(f"{work}, {whom}", servers, callers, run)
+                yield Load(f"{operation}, {customers}", servers, callers, run)
 
     def check_balances():
         responses = _post_for_customers(nodes, "/check", cost={"tokens": 0})
-        left = {
+        balances = {
             "tallykeep": sum(response["balance"] for response in responses),
             "PostgreSQL": int(postgres.send("select sum(balance) from wallet")),
         }
-        for system, applications in sellers.items():
+        for system, applications in applications_by_system.items():
             spent = PRICE * sum(application.requests for application in applications)
-            if (gone := IDENTIFIERS * GRANT - left[system]) != spent:
-                raise Failure(f"{system}: {gone} credits are gone, but {spent} were spent")
+            if (debited := IDENTIFIERS * GRANT - balances[system]) != spent:
+                raise Failure(f"{system}: {debited} credits were debited, but {spent} were spent")
 
-    stage.checks.append(check_balances)
+    testbed.checks.append(check_balances)
 
 
 def _post_for_customers(nodes, path, **fields):
@@ -152,29 +164,29 @@ def _post_for_customers(nodes, path, **fields):
         return list(threads.map(post, range(IDENTIFIERS)))
 
 
-def server(stage):
-    nodes, valkey = stage.nodes(), Valkey(stage.servers("valkey"))
-    etcd, workerd = Etcd(stage.servers("etcd")), Workerd(stage.servers("workerd"))
+def server(testbed):
+    nodes, valkey = testbed.nodes(), Valkey(testbed.servers("valkey"))
+    etcd, workerd = Etcd(testbed.servers("etcd")), Workerd(testbed.servers("workerd"))
     addresses = list(nodes.http.values())
     nodes.command("policy", "put", "bench/user", "1000000000/60s")
     batch = f"`/check/batch` of {BATCH_CHECKS}, with a key"
     pipeline = f"Valkey, pipelines of {BATCH_CHECKS}"
     yield Load("`/check`", nodes, 256, wrk(addresses, "check"))
     yield Load("`/check` with a key", nodes, 256, wrk(addresses, "keyed"))
-    yield Load("`/check`, 95 % denied", nodes, 256, wrk(addresses, "refused"), refused=True)
+    yield Load("`/check`, 95 % denied", nodes, 256, wrk(addresses, "refused"), expects_denials=True)
     yield Load("workerd, `/check`", workerd.servers, 16, workerd.load)
     yield Load(batch, nodes, BATCHES, wrk(addresses, "batch"))
     yield Load(f"{pipeline} with `WAITAOF`", valkey.servers, BATCHES, pipelines(valkey, True))
     yield Load(pipeline, valkey.servers, BATCHES, pipelines(valkey, False))
-    yield Load("Envoy's gRPC", nodes, 256, stage.node("envoy", nodes.urls()).run)
+    yield Load("Envoy's gRPC", nodes, 256, testbed.node("envoy", nodes.urls()).run)
     at_leader = [f"http://{etcd.http[etcd.leader()]}"]
-    yield Load("etcd, a put by gRPC", etcd.servers, 256, stage.node("etcd", at_leader).run)
+    yield Load("etcd, a put by gRPC", etcd.servers, 256, testbed.node("etcd", at_leader).run)
     yield Load("`/log`", nodes, 256, wrk(addresses, "log"))
 
 
-def distant(stage):
-    relay = apart.relay(stage.servers("relays"))
-    nodes, etcd = stage.nodes(relay=relay), Etcd(stage.servers("etcd"), relay)
+def distant(testbed):
+    relay = apart.relay(testbed.servers("relays"))
+    nodes, etcd = testbed.nodes(relay=relay), Etcd(testbed.servers("etcd"), relay)
     for where, at_leader in (("at the leader", True), ("at a follower", False)):
         ours = apart.load(nodes, apart.check, at_leader)
         theirs = apart.load(etcd, apart.put, at_leader)
@@ -182,18 +194,18 @@ def distant(stage):
         yield Load(f"etcd {where}", etcd.servers, APART_CALLERS, theirs)
 
 
-SCENARIOS = {it.__name__: it for it in (node, python, credits, server, distant)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (node, python, credits, server, distant)}
 
 
 def measure(options, directory):
-    """Returns the rows of `compare` for each scenario. Its systems run only meanwhile."""
+    """Returns the rows of `compare` for each scenario. Each scenario stops its systems afterwards."""
     results = {}
     for name in options.only or SCENARIOS:
         (directory / name).mkdir()
         with contextlib.ExitStack() as stack:
-            stage = Stage(options, directory / name, stack)
-            results[name] = compare(list(SCENARIOS[name](stage)), options)
-            for check in stage.checks:
+            testbed = Testbed(options, directory / name, stack)
+            results[name] = compare(list(SCENARIOS[name](testbed)), options)
+            for check in testbed.checks:
                 check()
     return results
 

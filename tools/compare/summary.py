@@ -5,9 +5,10 @@ import statistics
 import scenarios as names
 from apart import ROUND_TRIP_MS
 from load import median
-from report import figure, table
+from report import figure
+from tallykeep_testing.tables import table
 
-# Something else took so much of the machine that a row says little.
+# A row is reported as disturbed if other processes used more than this share of the CPU time.
 OTHERS_SHARE_MAX = 0.15
 
 
@@ -42,7 +43,8 @@ def _format_speed(rows, generator="load"):
     header += [f"{generator}'s CPU µs", "servers' CPU µs"]
     rest = ("p50_ms", "p99_ms", "load_cpu_us", "servers_cpu_us")
     cells = [
-        [it["name"], str(it["callers"]), *_spread(it, "rate"), *_medians(it, *rest)] for it in rows
+        [row["name"], str(row["callers"]), *_spread(row, "rate"), *_medians(row, *rest)]
+        for row in rows
     ]
     return table(header, cells, left=1)
 
@@ -70,18 +72,18 @@ def _medians(row, *names):
 
 
 def _spread(row, name, unit=1):
-    values = [found[name] / unit for found in row["rounds"]]
+    values = [result[name] / unit for result in row["rounds"]]
     return figure(statistics.median(values)), f"{figure(min(values))} to {figure(max(values))}"
 
 
 def format_headline(results):
-    """The table of README.md. The best figure of each row is bold, whoever has it."""
+    """Formats the table for README.md, with the best result of each row in bold."""
     node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
     asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
-    # A lone WAITAOF waits for a timer of the replicas, which says nothing about speed.
+    # With one caller, WAITAOF only measures a timer on the replicas, so it is omitted.
     lone_node, lone_python = (names.OURS, None, names.IOREDIS), (names.OURS, None, names.REDIS_PY)
     rows = []
-    for what, name, scenario, loads, callers in (
+    for label, name, scenario, loads, callers in (
         ("Node, 16 callers: checks/s", "rate", "node", node, 16),
         ("Node, 256 callers: checks/s", "rate", "node", node, 256),
         ("Node, 256 callers: client CPU per check, µs", "load_cpu_us", "node", node, 256),
@@ -90,11 +92,13 @@ def format_headline(results):
         ("Python, 256 callers with asyncio: checks/s", "rate", "python", asyncio, 256),
         ("Python, one caller: client CPU per check, µs", "load_cpu_us", "python", lone_python, 1),
     ):
-        rounds = {it["name"]: it["rounds"] for it in results[scenario] if it["callers"] == callers}
-        found = {load: median(rounds[load], name) for load in loads if load}
-        best = (max if name == "rate" else min)(found, key=found.get)
-        cells = {load: figure(value) for load, value in found.items()}
+        rounds = {
+            row["name"]: row["rounds"] for row in results[scenario] if row["callers"] == callers
+        }
+        medians = {load: median(rounds[load], name) for load in loads if load}
+        best = (max if name == "rate" else min)(medians, key=medians.get)
+        cells = {load: figure(value) for load, value in medians.items()}
         cells[best] = f"**{cells[best]}**"
-        rows.append([what, *(cells.get(load, "–") for load in loads)])
+        rows.append([label, *(cells.get(load, "–") for load in loads)])
     header = ["in the application", "tallykeep", "Valkey with `WAITAOF`", "Valkey without it"]
     return table(header, rows, left=1)

@@ -1,12 +1,12 @@
--- What wrk sends, and what it reports, for tools/compare.sh. load.py sets the environment:
+-- Generates wrk's requests and its report for tools/compare.sh. load.py sets the environment:
 --
 --   BENCH_NODES        host:port,…: thread i loads the i-th of them, in turn
 --   BENCH_LOAD         check | keyed | batch | refused | log; a batch has a key too
 --   BENCH_IDENTIFIERS  how many identifiers, or users of the log
---   BENCH_WINDOW_MS    the window of what is admitted
---   BENCH_BATCH_CHECKS the checks of a batch
---   BENCH_RUN          begins the keys, and is another one in each run
---   BENCH_VERIFY       1: look at every answer (dearer, so for the warm-up alone)
+--   BENCH_WINDOW_MS    the window of the limit that allows requests
+--   BENCH_BATCH_CHECKS the number of checks per batch
+--   BENCH_RUN          the prefix of idempotency keys, unique to each run
+--   BENCH_VERIFY       1: verify every response (slower, so used only for the warm-up)
 --
 -- `done` prints one line of JSON, after everything that wrk itself prints.
 
@@ -18,25 +18,25 @@ local load = os.getenv("BENCH_LOAD")
 local identifiers = tonumber(os.getenv("BENCH_IDENTIFIERS"))
 local window_ms = os.getenv("BENCH_WINDOW_MS")
 local checks = load == "batch" and tonumber(os.getenv("BENCH_BATCH_CHECKS")) or 1
--- The status of a batch says nothing about its checks.
+-- Batches are always verified, because their status is 200 even if a check fails.
 local verify = os.getenv("BENCH_VERIFY") == "1" or load == "batch"
 
 -- A limit that is never reached.
 local ADMITTED = '{"identifier":"%s-%d","config":{"requests":1000000000,"windowMs":%s},'
    .. '"type":"wix"}'
--- A limit that was reached long ago, in a window that does not end meanwhile.
+-- A limit that the warm-up exhausts, and whose window outlasts the run.
 local FULL = '{"identifier":"full-%d","config":{"requests":1,"windowMs":86400000},"type":"wix"}'
--- One request in so many is admitted where nearly all are refused: 95 % are over their limit.
+-- In the "refused" workload, one request in this many is allowed, so 95 % are denied.
 local ADMITTED_EVERY = 20
 
--- `details` of this many bytes.
+-- The size of each log entry's `details`.
 local DETAILS_BYTES = 300
 local ENTRY = '{"type":"wix_request","action":"api_call","userId":"user-%d","ip":"192.168.1.1",'
    .. '"details":%s}'
 
 local threads = {}
 
--- In wrk's own state, once for each thread, before `init` runs in the thread's.
+-- wrk calls this in its main Lua state for each thread, before the thread runs `init`.
 function setup(thread)
    threads[#threads + 1] = thread
    local node = nodes[(#threads - 1) % #nodes + 1]
@@ -48,18 +48,19 @@ local function post(path, body)
    return wrk.format("POST", path, { ["Content-Type"] = "application/json" }, body)
 end
 
--- The rest of a request whose key is kept for as long as those of our clients are.
+-- Returns the part of a request after its idempotency key, with the TTL that our clients use.
 local function after_key(body)
    return ('";ttl=65\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s'):format(#body, body)
 end
 
--- All requests are made before the first is sent, so that sending one costs next to nothing.
+-- All requests are built in advance, so that sending one costs almost no CPU time.
 local plain, full = {}, {}
--- What comes before the number in a key; `plain` then has what comes after it.
+-- The part of a keyed request before the key's sequence number. `plain` contains the rest.
 local before_key
 
 function init()
-   -- Each warm-up meets other identifiers; what is measured is the same each time.
+   -- Verified runs, such as warm-ups, draw different identifiers each time. Others use a fixed
+   -- seed.
    math.randomseed((verify and os.time() or 0) * 8 + number)
    local prefix = '{"path":"/api/wix/content","method":"POST","status":200,"note":"'
    local details = prefix .. ("x"):rep(DETAILS_BYTES - #prefix - 2) .. '"}'
@@ -87,7 +88,7 @@ function init()
    end
    wrong, example = 0, ""
    if verify then
-      response = look
+      response = verify_response
    end
 end
 
@@ -102,18 +103,18 @@ function request()
    return before_key and before_key .. sent .. plain[i] or plain[i]
 end
 
--- Whether an answer is one that this load may get.
-function look(status, headers, body)
-   local right
+-- Counts a response that is wrong for this workload, and keeps it as an example.
+function verify_response(status, headers, body)
+   local is_expected
    if load == "log" then
-      right = status == 200 and body:find('"success":true', 1, true)
+      is_expected = status == 200 and body:find('"success":true', 1, true)
    elseif status == 429 then
-      right = load == "refused" and body:find('"allowed":false', 1, true)
+      is_expected = load == "refused" and body:find('"allowed":false', 1, true)
    else
       local _, admitted = body:gsub('"allowed":true', "")
-      right = status == 200 and admitted == checks and not headers["idempotency-replayed"]
+      is_expected = status == 200 and admitted == checks and not headers["idempotency-replayed"]
    end
-   if not right then
+   if not is_expected then
       wrong = wrong + 1
       example = status .. " " .. body:gsub("[%c\"\\]", " "):sub(1, 200)
    end

@@ -19,8 +19,8 @@ class Entry:
 
     id: str
     timestamp_ms: int
-    own_id: str
-    # The `userId`, by which queries ask.
+    client_id: str
+    # The entry's `userId`, which queries filter on.
     user: str
 
 
@@ -31,130 +31,148 @@ def violations(calls, exports, closed_is_unchanged=False):
     have been applied, as after a graceful shutdown."""
     logs = [call for call in calls if call.kind == "log"]
     queries = [call for call in calls if call.kind == "query" and call.outcome is Outcome.DONE]
-    found = _compare_nodes(exports)
+    problems = _compare_nodes(exports)
     entries = next(iter(exports.values()))
-    found += _check_order(entries)
-    found += _check_presence(logs, entries, closed_is_unchanged)
-    found += _check_real_time_order(logs, entries)
-    found += _clock(logs, entries)
-    found += _queries(logs, queries, entries)
-    return found
+    problems += _check_order(entries)
+    problems += _check_presence(logs, entries, closed_is_unchanged)
+    problems += _check_real_time_order(logs, entries)
+    problems += _check_clock(logs, entries)
+    problems += _check_queries(logs, queries, entries)
+    return problems
 
 
-def _truncate(found):
+def _truncate(problems):
     """Returns the first violations, and a line that counts the rest."""
-    more = len(found) - REPORTED_MAX
-    return found[:REPORTED_MAX] + ([f"… and {more} more of this sort"] if more > 0 else [])
+    more = len(problems) - REPORTED_MAX
+    return problems[:REPORTED_MAX] + ([f"… and {more} more of this kind"] if more > 0 else [])
 
 
 def _compare_nodes(exports):
     (first, entries), *others = exports.items()
-    found = []
+    problems = []
     for node, other in others:
         if other != entries:
             pairs = enumerate(zip(entries, other, strict=False))
             position = next((i for i, (a, b) in pairs if a != b), min(len(entries), len(other)))
-            found.append(
+            problems.append(
                 f"the logs of nodes {first} and {node} differ from entry {position} on:"
                 f" {entries[position : position + 1]} and {other[position : position + 1]}"
                 f" ({len(entries)} and {len(other)} entries)"
             )
-    return found
+    return problems
 
 
 def _check_order(entries):
-    found = []
+    problems = []
     for before, after in pairwise(entries):
         if before.id >= after.id:
-            found.append(f"entry {after.id} stands after {before.id}")
+            problems.append(f"entry {after.id} is ordered after {before.id}")
         if before.timestamp_ms > after.timestamp_ms:
-            found.append(f"entry {after.id} is of an earlier time than {before.id} before it")
-    return _truncate(found)
+            problems.append(
+                f"entry {after.id} has an earlier timestamp than its predecessor {before.id}"
+            )
+    return _truncate(problems)
 
 
 def _check_presence(logs, entries, closed_is_unchanged):
     """Checks that entries exist once if acknowledged, never if rejected, else at most once."""
     ids = {}
     for entry in entries:
-        ids.setdefault(entry.own_id, []).append(entry.id)
-    lost, doubled, made = [], [], []
+        ids.setdefault(entry.client_id, []).append(entry.id)
+    lost, duplicated, unexpected = [], [], []
     for call in logs:
-        here = ids.pop(call.own_id, [])
-        description = f"entry {call.own_id}, sent to node {call.node} at {call.began:.4f},"
-        if len(here) > 1:
-            doubled.append(
-                f"{description} {call.outcome.value}, is there {len(here)} times: {here}"
+        stored_ids = ids.pop(call.client_id, [])
+        description = f"entry {call.client_id}, sent to node {call.node} at {call.began:.4f},"
+        if len(stored_ids) > 1:
+            duplicated.append(
+                f"{description} {call.outcome.value}, is stored {len(stored_ids)} times: {stored_ids}"
             )
-        elif call.outcome is Outcome.DONE and here != [call.response]:
-            was = f"acknowledged at {call.ended:.4f} as {call.response}"
-            lost.append(f"{description} {was}, is {here[0] if here else 'not there'}")
-        elif call.outcome is Outcome.FAILED and here:
-            made.append(f"{description} said to be refused ({call.why}), is there")
-        elif closed_is_unchanged and call.why == CLOSED and here:
-            made.append(f"{description} on a connection that was closed gracefully, is there")
-    foreign = [f"entry {ids} that nobody sent" for ids in ids.values()]
-    return _truncate(lost) + _truncate(doubled) + _truncate(made) + _truncate(foreign)
+        elif call.outcome is Outcome.DONE and stored_ids != [call.response]:
+            acknowledgement = f"acknowledged at {call.ended:.4f} as {call.response}"
+            lost.append(
+                f"{description} {acknowledgement}, is {stored_ids[0] if stored_ids else 'missing'}"
+            )
+        elif call.outcome is Outcome.FAILED and stored_ids:
+            unexpected.append(f"{description} reported as rejected ({call.reason}), is stored")
+        elif closed_is_unchanged and call.reason == CLOSED and stored_ids:
+            unexpected.append(
+                f"{description} on a connection that was closed gracefully, is stored"
+            )
+    foreign = [f"entry {ids} was never sent" for ids in ids.values()]
+    return _truncate(lost) + _truncate(duplicated) + _truncate(unexpected) + _truncate(foreign)
 
 
 def _check_real_time_order(logs, entries):
     """Finds entries that precede one that was acknowledged before they were sent."""
-    sent = {call.own_id: call for call in logs}
-    # `latest` is the call that was sent last, of those whose entries have been passed.
-    found, latest = [], None
-    for call in (sent[entry.own_id] for entry in entries if entry.own_id in sent):
+    sent = {call.client_id: call for call in logs}
+    # `latest` is the most recently sent call among the entries visited so far.
+    problems, latest = [], None
+    for call in (sent[entry.client_id] for entry in entries if entry.client_id in sent):
         if latest is None or call.began > latest.began:
             latest = call
         elif call.outcome is Outcome.DONE and call.ended < latest.began:
-            found.append(
-                f"entry {latest.own_id}, sent at {latest.began:.4f}, stands before {call.own_id},"
+            problems.append(
+                f"entry {latest.client_id}, sent at {latest.began:.4f}, is ordered before {call.client_id},"
                 f" acknowledged at {call.ended:.4f}"
             )
-    return _truncate(found)
+    return _truncate(problems)
 
 
-def _clock(logs, entries):
+def _check_clock(logs, entries):
     """Detects a frozen or jumping cluster clock, by comparing timestamps with local time."""
-    times = {entry.own_id: entry.timestamp_ms / 1000 for entry in entries}
-    done = [call for call in logs if call.outcome is Outcome.DONE and call.own_id in times]
+    times = {entry.client_id: entry.timestamp_ms / 1000 for entry in entries}
+    done = [call for call in logs if call.outcome is Outcome.DONE and call.client_id in times]
     if not done:
         return []
     # Lower and upper bounds on the offset of the cluster's clock from the local one.
-    least = max((times[call.own_id] - call.ended, call.own_id) for call in done)
-    most = min((times[call.own_id] - call.began, call.own_id) for call in done)
-    drift_s = least[0] - most[0]
+    lower_bound = max((times[call.client_id] - call.ended, call.client_id) for call in done)
+    upper_bound = min((times[call.client_id] - call.began, call.client_id) for call in done)
+    drift_s = lower_bound[0] - upper_bound[0]
     if drift_s <= CLOCK_TOLERANCE_S:
         return []
-    return [f"the cluster's clock moved by {drift_s:.1f} s against ours: {most[1]}, {least[1]}"]
+    return [
+        f"the cluster's clock moved by {drift_s:.1f} s relative to local time: {upper_bound[1]}, {lower_bound[1]}"
+    ]
 
 
-def _queries(logs, queries, entries):
+def _check_queries(logs, queries, entries):
     order = {}
     for entry in entries:
-        order.setdefault(entry.user, []).append(entry.own_id)
+        order.setdefault(entry.user, []).append(entry.client_id)
     by_user = {}
     for call in logs:
         by_user.setdefault(call.key, []).append(call)
-    found = []
+    problems = []
     for query in queries:
         description = (
             f"query of {query.key} at node {query.node}, {query.began:.4f} to {query.ended:.4f},"
         )
-        whole, part = order.get(query.key, []), list(query.response)
-        if whole[: len(part)] != part:
-            found.append(f"{description} is not the log's beginning: {part[-3:]} of {len(part)}")
+        logged, returned = order.get(query.key, []), list(query.response)
+        if logged[: len(returned)] != returned:
+            problems.append(
+                f"{description} is not a prefix of the log: {returned[-3:]} of {len(returned)}"
+            )
             continue
-        seen = set(part)
+        seen = set(returned)
         for call in by_user.get(query.key, []):
             if (
                 call.outcome is Outcome.DONE
                 and call.ended < query.began
-                and call.own_id not in seen
+                and call.client_id not in seen
             ):
-                found.append(f"{description} lacks {call.own_id}, acknowledged at {call.ended:.4f}")
-            elif call.began > query.ended and call.own_id in seen:
-                found.append(f"{description} has {call.own_id}, sent at {call.began:.4f}")
-        earlier = (one for one in queries if one.key == query.key and one.ended < query.began)
-        longest = max((len(one.response) for one in earlier), default=0)
-        if len(part) < longest:
-            found.append(f"{description} has {len(part)} entries, one before it had {longest}")
-    return _truncate(found)
+                problems.append(
+                    f"{description} lacks {call.client_id}, acknowledged at {call.ended:.4f}"
+                )
+            elif call.began > query.ended and call.client_id in seen:
+                problems.append(f"{description} has {call.client_id}, sent at {call.began:.4f}")
+        earlier = (
+            other_query
+            for other_query in queries
+            if other_query.key == query.key and other_query.ended < query.began
+        )
+        longest = max((len(other_query.response) for other_query in earlier), default=0)
+        if len(returned) < longest:
+            problems.append(
+                f"{description} has {len(returned)} entries, but an earlier query had {longest}"
+            )
+    return _truncate(problems)

@@ -10,20 +10,20 @@ from net.topology import NODES
 
 WAIT_MS = 200
 RETRY_S = 0.05
-# After the round, for the rest of the feed.
+# How long the reader may take to drain the feed after the round.
 FINISH_S = 30.0
 
 
 async def follow(network, type_, is_over, may_start_over):
     """Follows the feed of a type until `is_over` is set and the feed is drained. Returns the ids.
 
-    Each page comes from another node. A 410 restarts the reader only if `may_start_over` is set."""
-    ids, cursor, give_up_at = [], None, None
+    Each page comes from the next node in turn. A 410 restarts the reader only if `may_start_over` is set."""
+    ids, cursor, deadline = [], None, None
     with wire.Client(network) as client:
         for node in itertools.cycle(NODES):
             if is_over.is_set():
-                give_up_at = give_up_at or time.monotonic() + FINISH_S
-                if time.monotonic() > give_up_at:
+                deadline = deadline or time.monotonic() + FINISH_S
+                if time.monotonic() > deadline:
                     return ids
             body = {"type": type_, "cursor": cursor, "waitMs": WAIT_MS, "limit": 1000}
             status, text = await client.request("POST", node, "/feed", body)
@@ -31,7 +31,7 @@ async def follow(network, type_, is_over, may_start_over):
                 page = json.loads(text)
                 ids += [item["entry"]["id"] for item in page["entries"]]
                 cursor = page["cursor"]
-                if give_up_at and not page["more"]:
+                if deadline and not page["more"]:
                     return ids
             elif status == 410 and may_start_over:
                 ids, cursor = [], None
@@ -40,7 +40,9 @@ async def follow(network, type_, is_over, may_start_over):
 
 def violations(ids, entries):
     """Returns the first difference between the ids from the feed and the log's entries."""
-    for place, (read, logged) in enumerate(itertools.zip_longest(ids, (it.id for it in entries))):
+    for position, (read, logged) in enumerate(
+        itertools.zip_longest(ids, (entry.id for entry in entries))
+    ):
         if read != logged:
-            return [f"entry {place} of the feed is {read}, but that of the log is {logged}"]
+            return [f"entry {position} of the feed is {read}, but that of the log is {logged}"]
     return []

@@ -5,7 +5,7 @@ import enum
 
 
 class Outcome(enum.Enum):
-    """What a client knows of its request."""
+    """Whether a request was applied, as far as its client can tell."""
 
     # The request was applied.
     DONE = "done"
@@ -30,10 +30,11 @@ class Call:
     # Set if DONE. For a check: (allowed, remaining, reset_ms); for a log: the entry's id; for a
     # query: the client-assigned ids of the entries, in order.
     response: object = None
-    # log: the client's own id of the entry. commit: the reservation.
-    own_id: str = ""
+    # For a log call, the id that the client assigned to the entry. For a commit, the reservation
+    # id.
+    client_id: str = ""
     # Set unless DONE: the error code, or the connection error.
-    why: str = ""
+    reason: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,21 +1,20 @@
-"""The checker of one limiter: is there an order of its calls that explains every response?
+"""Checks that the history of one limiter is linearizable.
 
-A limiter is a register with the operations check and reset. Limiters are independent of each other,
-so each history is checked by itself (Herlihy and Wing, "Linearizability", 1990: locality). The search
-is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with Lowe's memory of what
-was tried ("Testing for Linearizability", 2017): among the calls that no other pending call precedes
-in real time it takes one after the other, as far as the model allows it.
+A limiter is a register with the operations check and reset. Limiters are independent, so each
+history is checked separately (locality; Herlihy and Wing, "Linearizability", 1990). The search
+follows Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with Lowe's memoization of
+visited states ("Testing for Linearizability", 2017). At each step, it tries every call that the
+model allows and that no other pending call precedes in real time.
 
-Which window a check fell into is not guessed: `resetTime` less the window's length is its start. A
-call of unknown outcome may take effect at any time after its beginning, or never.
-"""
+A response identifies its window, which starts at `resetTime` minus the window's length. A call with
+an unknown outcome may take effect at any time after it was sent, or never."""
 
 import dataclasses
 
 from checkers.history import Outcome
 
-# A cluster's clock may be so far from this machine's: it slews towards clocks that are within five
-# seconds of the others' (docs/internals/time-and-retries.md).
+# The maximum offset between the cluster's clock and this machine's. The cluster slews towards node
+# clocks that are within five seconds of the others (docs/internals/time-and-retries.md).
 CLOCK_TOLERANCE_S = 6.0
 # Maximum number of states that a search visits before it reports `Undecided`.
 STATES_MAX = 300_000
@@ -25,7 +24,7 @@ UNKNOWN_START = -1
 
 
 class Undecided(Exception):
-    """The search was given up; the message says where."""
+    """The search exceeded `STATES_MAX`. The message describes how far it got."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,7 +33,7 @@ class State:
 
     # Admitted checks in the window; 0 if none is open.
     count: int
-    # When it started, in the cluster's ms; UNKNOWN_START until a response reports it.
+    # The window's start in cluster time, or UNKNOWN_START until a response reports it.
     start_ms: int
     # A lower bound on the cluster's clock, which never goes back.
     clock_ms: int
@@ -53,7 +52,7 @@ class _Operation:
     is_reset: bool = False
     allowed: bool = False
     # Admitted checks before this one.
-    before: int = 0
+    count_before: int = 0
     start_ms: int = 0
 
 
@@ -74,9 +73,9 @@ def violation(calls, limiter):
         else:
             allowed, remaining, reset_ms = call.response
             if not 0 <= remaining < max(limiter.requests, 1) or (remaining and not allowed):
-                return f"an answer that no limiter gives: {_format_call(call)}"
+                return f"impossible response: {_format_call(call)}"
             operation.allowed = allowed
-            operation.before = limiter.requests - remaining - 1
+            operation.count_before = limiter.requests - remaining - 1
             operation.start_ms = reset_ms - limiter.window_ms
         operations.append(operation)
     operations.sort(key=lambda operation: operation.began)
@@ -109,7 +108,7 @@ def _format_call(call):
     """Formats a call for an error message."""
     return (
         f"{call.kind} of {call.key} at node {call.node}, {call.began:.4f} to {call.ended:.4f}:"
-        f" {call.outcome.value} {call.response if call.response is not None else call.why}"
+        f" {call.outcome.value} {call.response if call.response is not None else call.reason}"
     )
 
 
@@ -125,13 +124,14 @@ class _Search:
         self.began = min(began, default=0.0)
 
     def run(self):
-        every = (1 << len(self.operations)) - 1
-        # (operations taken, as bits; unknown checks taken; unknown resets taken; state)
+        all_linearized = (1 << len(self.operations)) - 1
+        # A search node contains a bit set of the linearized operations, the numbers of linearized
+        # unknown checks and unknown resets, and the model's state.
         first = (0, 0, 0, EMPTY)
         stack, seen, furthest = [first], {first}, first
         while stack:
             node = stack.pop()
-            if node[0] == every:
+            if node[0] == all_linearized:
                 return None
             if node[0].bit_count() > furthest[0].bit_count():
                 furthest = node
@@ -140,23 +140,25 @@ class _Search:
                     seen.add(successor)
                     stack.append(successor)
             if len(seen) > STATES_MAX:
-                raise Undecided(f"no answer after {STATES_MAX} states; {self._explain(furthest)}")
-        return f"no order explains the answers; {self._explain(furthest)}"
+                raise Undecided(f"no verdict after {STATES_MAX} states; {self._explain(furthest)}")
+        return f"no order explains the responses; {self._explain(furthest)}"
 
     def _successors(self, node):
         """Returns the next search nodes. The most likely is last, so that it is tried first."""
-        taken, checks, resets, state = node
-        candidates, earliest_end = self._candidates(taken)
+        linearized, checks, resets, state = node
+        candidates, earliest_end = self._candidates(linearized)
         found = []
         if resets < len(self.unknown_resets) and self.unknown_resets[resets] <= earliest_end:
             if state.count:
-                found.append((taken, checks, resets + 1, State(0, UNKNOWN_START, state.clock_ms)))
+                found.append(
+                    (linearized, checks, resets + 1, State(0, UNKNOWN_START, state.clock_ms))
+                )
         if checks < len(self.unknown_checks) and self.unknown_checks[checks] <= earliest_end:
             for after in self._unknown_check(state, earliest_end):
-                found.append((taken, checks + 1, resets, after))
+                found.append((linearized, checks + 1, resets, after))
         for position in reversed(candidates):
             for after in self._apply(state, self.operations[position]):
-                successor = (taken | 1 << position, checks, resets, after)
+                successor = (linearized | 1 << position, checks, resets, after)
                 if after == state and not self.operations[position].is_reset:
                     # A denial changes nothing, so linearizing it now loses no order. That is not
                     # true of a reset, which could have an effect later.
@@ -164,26 +166,25 @@ class _Search:
                 found.append(successor)
         return found
 
-    def _candidates(self, taken):
+    def _candidates(self, linearized):
         """Returns the operations that may be linearized next, and the earliest of their ends."""
         candidates, earliest_end = [], float("inf")
-        # The first that is not taken: all before it are.
-        position = (~taken & (taken + 1)).bit_length() - 1
+        # Start at the lowest clear bit, which is the first operation not yet linearized.
+        position = (~linearized & (linearized + 1)).bit_length() - 1
         while position < len(self.operations):
             operation = self.operations[position]
             if operation.began > earliest_end:
                 break
-            if not taken >> position & 1:
+            if not linearized >> position & 1:
                 candidates.append(position)
                 earliest_end = min(earliest_end, operation.ended)
             position += 1
         return candidates, earliest_end
 
     def _apply(self, state, operation):
-        """Yields the states after a completed operation, or none if its result is impossible
-        now."""
+        """Yields the states after a completed operation, or none if its result is impossible."""
         if operation.is_reset:
-            # It is taken even where there is nothing to reset.
+            # A reset succeeds even if no window is open.
             yield State(0, UNKNOWN_START, state.clock_ms)
             return
         start_ms, limit = operation.start_ms, self.limiter.requests
@@ -191,13 +192,13 @@ class _Search:
         if state.count and (
             start_ms == state.start_ms or (not is_start_known and start_ms >= state.clock_ms)
         ):
-            # In the open window.
-            if operation.allowed and operation.before == state.count < limit:
+            # The check belongs to the open window.
+            if operation.allowed and operation.count_before == state.count < limit:
                 yield State(state.count + 1, start_ms, start_ms)
             elif not operation.allowed and state.count >= limit:
                 yield State(state.count, start_ms, start_ms)
-        if operation.allowed and operation.before == 0:
-            # The first of a new window.
+        if operation.allowed and operation.count_before == 0:
+            # The check may have opened a new window.
             if not state.count:
                 if start_ms >= state.clock_ms:
                     yield State(1, start_ms, start_ms)
@@ -220,15 +221,15 @@ class _Search:
         return now - self.began >= self.limiter.window_ms / 1000 - CLOCK_TOLERANCE_S
 
     def _explain(self, node):
-        taken, checks, resets, state = node
-        candidates, _ = self._candidates(taken)
+        linearized, checks, resets, state = node
+        candidates, _ = self._candidates(linearized)
         window = "no window" if not state.count else f"{state.count} counted since {state.start_ms}"
         lines = [
             f"limit {self.limiter.requests} in {self.limiter.window_ms} ms:"
-            f" {taken.bit_count()} of {len(self.operations)} calls, {checks} of"
+            f" {linearized.bit_count()} of {len(self.operations)} calls, {checks} of"
             f" {len(self.unknown_checks)} unknown checks and {resets} of"
             f" {len(self.unknown_resets)} unknown resets can be placed, which gives {window};"
-            " none of these fits then:"
+            " none of these calls can come next:"
         ]
         lines += [_format_call(self.operations[position].call) for position in candidates[:6]]
         return "\n    ".join(lines)

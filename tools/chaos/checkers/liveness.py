@@ -18,27 +18,29 @@ def is_write(call):
 
 def longest_pause(calls, began, ended):
     """Returns the longest gap between successful responses in an interval, in seconds."""
-    answered = sorted(
+    response_times = sorted(
         call.ended
         for call in calls
         if call.outcome is Outcome.DONE and began <= call.ended <= ended
     )
-    moments = [began, *answered, ended]
+    moments = [began, *response_times, ended]
     return max(after - before for before, after in pairwise(moments))
 
 
 def violations(calls, healthy, began, ended, terms):
-    """The liveness violations of one fault.
+    """Returns the liveness violations of one fault.
 
     The fault lasted from `began` to `ended`, and did not touch the nodes in `healthy`. `terms` is the number of Raft
     terms that began meanwhile.
     """
-    found = []
+    problems = []
     for node in healthy:
         writes = [call for call in calls if call.node == node and is_write(call)]
         pause_s = longest_pause(writes, began, ended)
         if pause_s > WRITE_PAUSE_S_MAX:
-            found.append(f"node {node}, of a healthy majority, took no write for {pause_s:.1f} s")
+            problems.append(
+                f"node {node}, of a healthy majority, accepted no write for {pause_s:.1f} s"
+            )
     if healthy and terms > TERMS_MAX:
-        found.append(f"{terms} terms, although a majority was healthy")
-    return found
+        problems.append(f"{terms} terms, although a majority was healthy")
+    return problems

@@ -8,11 +8,11 @@ from checkers.history import Limiter, Outcome
 
 HOUR_MS = 3_600_000
 LIMITER = Limiter(1_000_000, HOUR_MS)
-# What is reserved, and what it really costs.
+# The amount that each client reserves, and the amount that it commits.
 RESERVED, COST = 3, 1
 TTL_MS = 1_000
-# Within this time after the last call, every reservation has expired, and a tick has found it.
-ENDED_S = 8.0
+# The time after the last call by which the cluster must have expired all open reservations.
+EXPIRY_TIMEOUT_S = 8.0
 
 
 def body(identifier):
@@ -26,18 +26,24 @@ def expected(calls):
         if call.kind == "reserve":
             outcomes.setdefault(call.key, {})
         elif call.kind == "commit":
-            of_key = outcomes.setdefault(call.key, {})
-            # Of several attempts, one that is known to have worked counts.
-            if of_key.get(call.own_id) is not Outcome.DONE and call.outcome is not Outcome.FAILED:
-                of_key[call.own_id] = call.outcome
+            by_reservation = outcomes.setdefault(call.key, {})
+            # One acknowledged attempt proves the commit, whatever the other attempts returned.
+            if (
+                by_reservation.get(call.client_id) is not Outcome.DONE
+                and call.outcome is not Outcome.FAILED
+            ):
+                by_reservation[call.client_id] = call.outcome
     return {
-        key: (sum(COST for outcome in found.values() if outcome is Outcome.DONE), COST * len(found))
-        for key, found in outcomes.items()
+        key: (
+            sum(COST for outcome in commits.values() if outcome is Outcome.DONE),
+            COST * len(commits),
+        )
+        for key, commits in outcomes.items()
     }
 
 
-def violation(least, most, counted):
+def violation(minimum, maximum, counted):
     """Describes the violation if the final count is out of bounds, or returns None."""
-    if least <= counted <= most:
+    if minimum <= counted <= maximum:
         return None
-    return f"{counted} counted, but commits of {least} to {most} were carried out"
+    return f"{counted} counted, but commits of {minimum} to {maximum} were applied"

@@ -1,4 +1,4 @@
-"""Tests of the checker of liveness: python3 -m unittest discover tools/chaos"""
+"""Tests the liveness checker."""
 
 import unittest
 
@@ -12,33 +12,33 @@ def calls(node, seconds, kind="log", outcome=Outcome.DONE):
     return [Call(kind, "k", node, second - 0.1, second, outcome, None) for second in seconds]
 
 
-def judge(of_node_2, terms=1, healthy=(1, 2)):
-    return violations(calls(1, range(50)) + of_node_2, healthy, BEGAN, ENDED, terms)
+def check_liveness(node_2_calls, terms=1, healthy=(1, 2)):
+    return violations(calls(1, range(50)) + node_2_calls, healthy, BEGAN, ENDED, terms)
 
 
 class Liveness(unittest.TestCase):
-    def test_an_election_may_take_some_seconds(self):
-        self.assertEqual(judge(calls(2, range(15, 50))), [])
+    def test_short_write_pause_is_not_a_liveness_violation(self):
+        self.assertEqual(check_liveness(calls(2, range(15, 50))), [])
 
-    def test_writes_that_resume_only_after_the_fault_are_found(self):
-        (found,) = judge(calls(2, [*range(BEGAN), *range(ENDED + 1, 50)]))
-        self.assertIn("node 2, of a healthy majority, took no write for 30.0 s", found)
+    def test_write_pause_for_the_whole_fault_is_detected(self):
+        (found,) = check_liveness(calls(2, [*range(BEGAN), *range(ENDED + 1, 50)]))
+        self.assertIn("node 2, of a healthy majority, accepted no write for 30.0 s", found)
 
-    def test_writes_that_stop_again_are_found(self):
-        (found,) = judge(calls(2, range(20)))
+    def test_writes_that_stop_during_the_fault_are_detected(self):
+        (found,) = check_liveness(calls(2, range(20)))
         self.assertIn("21.0 s", found)
 
-    def test_reads_and_failures_are_no_writes(self):
+    def test_reads_and_failed_calls_do_not_count_as_writes(self):
         for other in (
             {"kind": "query"},
             {"outcome": Outcome.FAILED},
             {"outcome": Outcome.UNKNOWN},
         ):
-            self.assertEqual(len(judge(calls(2, range(50), **other))), 1, other)
+            self.assertEqual(len(check_liveness(calls(2, range(50), **other))), 1, other)
 
-    def test_an_election_storm_is_found_although_writes_get_through(self):
-        self.assertEqual(judge(calls(2, range(50)), terms=TERMS_MAX), [])
-        self.assertIn("119 terms", judge(calls(2, range(50)), terms=119)[0])
+    def test_election_storm_is_detected_even_if_writes_succeed(self):
+        self.assertEqual(check_liveness(calls(2, range(50)), terms=TERMS_MAX), [])
+        self.assertIn("119 terms", check_liveness(calls(2, range(50)), terms=119)[0])
 
-    def test_nothing_is_promised_without_a_healthy_majority(self):
-        self.assertEqual(judge([], terms=119, healthy=()), [])
+    def test_liveness_is_not_required_without_a_healthy_majority(self):
+        self.assertEqual(check_liveness([], terms=119, healthy=()), [])

@@ -1,4 +1,4 @@
-"""Tests of the checker of reservations: python3 -m unittest discover tools/chaos"""
+"""Tests the reservation checker."""
 
 import unittest
 
@@ -6,12 +6,12 @@ from checkers.history import Call, Outcome
 from checkers.reservations import expected, violation
 
 
-def commit(outcome, own_id="a"):
-    return Call("commit", "k", 1, 0.0, 1.0, outcome, own_id=own_id)
+def commit(outcome, client_id="a"):
+    return Call("commit", "k", 1, 0.0, 1.0, outcome, client_id=client_id)
 
 
 class Reservations(unittest.TestCase):
-    def test_each_counts_once_however_often_it_was_sent(self):
+    def test_retried_commit_counts_once(self):
         calls = [
             commit(Outcome.UNKNOWN),
             commit(Outcome.DONE),
@@ -20,11 +20,11 @@ class Reservations(unittest.TestCase):
         ]
         self.assertEqual(expected(calls), {"k": (2, 2)})
 
-    def test_one_of_unknown_fate_may_count(self):
+    def test_commit_with_an_unknown_outcome_may_count(self):
         calls = [commit(Outcome.UNKNOWN), commit(Outcome.FAILED, "b")]
         self.assertEqual(expected(calls), {"k": (0, 1)})
 
-    def test_what_is_lost_counted_twice_or_held_for_ever_is_found(self):
+    def test_count_outside_the_committed_range_is_detected(self):
         self.assertIsNone(violation(2, 3, 2))
         self.assertIsNone(violation(2, 3, 3))
         self.assertIn("1 counted", violation(2, 3, 1))

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from harness import wire
 from net.topology import NODES
-from processes import Failure
+from tallykeep_testing import Failure
 
 TYPE = "metered"
 POLICY = {"limits": [{"name": "calls", "requests": 40, "windowMs": 1_000, "metered": True}]}
@@ -20,9 +20,9 @@ CUSTOMERS = 3
 PREPAID_TYPE = "prepaid"
 PREPAID_POLICY = {"limits": [{"name": "tokens", "requests": 0, "period": "year", "metered": True}]}
 ALLOWANCE, TOP_UP, ESTIMATE = 100, 60, 20
-THINK_S, RETRY_S = 0.05, 0.2
-# Within this time after a round, all nodes answer, and all periods have ended.
-ENDED_S = 60.0
+THINK_TIME_S, RETRY_S = 0.05, 0.2
+# The time after a round by which all nodes must respond and all periods must be closed.
+FINISH_TIMEOUT_S = 60.0
 
 
 class Customers:
@@ -31,8 +31,10 @@ class Customers:
     def __init__(self, network, name):
         self.network = network
         self.admitted = {f"{name}-{number}": 0 for number in range(CUSTOMERS)}
-        self.until = None
-        self.tasks = [asyncio.create_task(self._run(*one)) for one in enumerate(self.admitted)]
+        self.deadline = None
+        self.tasks = [
+            asyncio.create_task(self._run(*customer)) for customer in enumerate(self.admitted)
+        ]
         self.prepaid = {"type": PREPAID_TYPE, "identifier": name}
         self.granted = self.spent = 0
         self.tasks.append(asyncio.create_task(self._run_prepaid()))
@@ -43,32 +45,32 @@ class Customers:
 
     async def violations(self):
         """Stops the clients, waits for their last statements, and returns the violations."""
-        self.until = time.monotonic() + ENDED_S
+        self.deadline = time.monotonic() + FINISH_TIMEOUT_S
         await asyncio.gather(*self.tasks)
-        found = []
+        problems = []
         with wire.Client(self.network) as client:
             for number, (identifier, admitted) in enumerate(self.admitted.items()):
                 periods = await self._closed_periods(client, number, identifier)
                 starts = collections.Counter(period["startTime"] for period in periods)
-                stated = sum(period["total"] for period in periods)
-                if stated != admitted or len(starts) != len(periods):
-                    found.append(
+                reported = sum(period["total"] for period in periods)
+                if reported != admitted or len(starts) != len(periods):
+                    problems.append(
                         f"{identifier} was served {admitted}, and has {len(periods)} statements"
-                        f" for {len(starts)} periods, with {stated}"
+                        f" for {len(starts)} periods, with {reported}"
                     )
-            found += await self._check_prepaid(client)
-        return found
+            problems += await self._check_prepaid(client)
+        return problems
 
     async def _check_prepaid(self, client):
         """Returns a violation unless the bill equals what was spent, and nothing is still held."""
         _, page = await self._retry(client, 0, "GET", "/usage?" + urlencode(self.prepaid))
         _, peek = await self._retry(client, 0, "POST", "/check", self.prepaid | {"cost": 0})
         sums = [sum(period[field] for period in page["periods"]) for field in ("total", "overage")]
-        stated = (*sums, peek["remaining"], peek["balance"])
+        reported = (*sums, peek["remaining"], peek["balance"])
         remaining = ALLOWANCE + self.granted - self.spent
         expected = (self.spent, 0, remaining, min(self.granted, remaining))
         fields = "total, overage, remaining and balance"
-        return [] if stated == expected else [f"{fields} are {stated} instead of {expected}"]
+        return [] if reported == expected else [f"{fields} are {reported} instead of {expected}"]
 
     async def _closed_periods(self, client, number, identifier):
         path = f"/usage?type={TYPE}&identifier={identifier}&limit=1000"
@@ -84,13 +86,13 @@ class Customers:
         count = 0
         with wire.Client(self.network) as client:
             await self._retry(client, number, "PUT", f"/admin/policies/{TYPE}", POLICY)
-            while self.until is None:
+            while self.deadline is None:
                 count += 1
                 cost, key = 1 + count % 5, f"{identifier}-{count}"
                 check = {"type": TYPE, "identifier": identifier, "cost": cost}
                 status, _ = await self._retry(client, number, "POST", "/check", check, key)
                 self.admitted[identifier] += cost if status == 200 else 0
-                await asyncio.sleep(THINK_S)
+                await asyncio.sleep(THINK_TIME_S)
 
     async def _run_prepaid(self):
         with wire.Client(self.network) as client:
@@ -109,32 +111,34 @@ class Customers:
             period = {"anchorTime": (int(time.time()) - 86_400) * 1000}
             await send("/terms", self.prepaid | {"plan": "pro", "billingPeriod": period})
             reservation = self.prepaid | {"cost": ESTIMATE, "ttlMs": 3_600_000}
-            while self.until is None:
+            while self.deadline is None:
                 count += 1
-                [made] = (await send("/reserve/batch", {"reservations": [reservation]}))["results"]
-                if not made["allowed"]:
+                [result] = (await send("/reserve/batch", {"reservations": [reservation]}))[
+                    "results"
+                ]
+                if not result["allowed"]:
                     grant = {"limit": "tokens", "id": str(count), "amount": TOP_UP}
                     await send("/grants", self.prepaid | grant)
                     self.granted += TOP_UP
                     continue
                 cost = 1 + count % ESTIMATE
-                commit = {"reservation": made["reservation"], "action": "commit", "cost": cost}
+                commit = {"reservation": result["reservation"], "action": "commit", "cost": cost}
                 await send("/settle/batch", {"settlements": [commit]})
                 self.spent += cost
                 if count % 4 == 0:
                     await send("/refund", self.prepaid | {"amount": 1})
                     self.spent -= 1
-                await asyncio.sleep(THINK_S)
+                await asyncio.sleep(THINK_TIME_S)
 
     async def _retry(self, client, number, method, path, content=None, key=None):
         """Tries the nodes in turn, and returns the status and JSON of the first 200 or 429."""
-        while self.until is None or time.monotonic() < self.until:
+        while self.deadline is None or time.monotonic() < self.deadline:
             node = NODES[number % len(NODES)]
             status, text = await client.request(method, node, path, content, key=key)
             if status in (200, 429):
                 return status, json.loads(text)
             if status is not None and status < 500:
-                raise Failure(f"node {node} answers {path} with {status}: {text[:300]}")
+                raise Failure(f"node {node} responded to {path} with {status}: {text[:300]}")
             number += 1
             await asyncio.sleep(RETRY_S)
-        raise Failure(f"{path} was not decided, or a period did not end, in {ENDED_S} s")
+        raise Failure(f"{path} was not decided, or a period did not end, in {FINISH_TIMEOUT_S} s")

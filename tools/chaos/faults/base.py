@@ -3,46 +3,48 @@
 import asyncio
 
 from net.topology import NODES
-from run import say
+from tallykeep_testing.run import say
 
 
 class Fault:
     """A fault. A round calls `inject`, `sustain` and `heal`. All nodes must then recover."""
 
     name = ""
-    # For --list.
-    what = ""
-    # The range of its random duration.
-    lasts_s = (3.0, 6.0)
+    # The one-line description that --list prints.
+    description = ""
+    # The fault's duration is chosen at random from this range.
+    duration_range_s = (3.0, 6.0)
     # Required capabilities: "network", "preload" or "mount".
     needs = ()
-    # Whether no request may fail.
+    # If true, any failed request fails the round.
     is_graceful = False
-    # Whether the cluster goes on without acknowledged entries, and so may refuse the earlier cursors of its feed.
+    # If true, the cluster may lose acknowledged entries, and therefore reject older feed cursors.
     loses_entries = False
-    # The nodes that have to take writes from the end of `inject` until `heal`: a majority is healthy and connected.
+    # The nodes that must accept writes between `inject` and `heal`, because they belong to a
+    # healthy, connected majority.
     healthy = ()
-    # The role of its victim, which is `node` from `inject` on. None if it chooses its nodes itself.
+    # The role of the node to target, which `pick_victim` stores in `self.node`. None if the fault
+    # chooses its own nodes.
     target = None
 
-    def __init__(self, cluster, randomness, result):
+    def __init__(self, cluster, rng, result):
         self.cluster = cluster
         self.network = cluster.network
-        self.random = randomness
+        self.random = rng
         self.result = result
 
     async def prepare(self):
         """Prepares the fault, before the clients start."""
 
     async def inject(self):
-        """The fault begins."""
+        """Starts the fault."""
 
     async def sustain(self):
         """Runs until it is cancelled, when the fault's time is over."""
         await asyncio.Future()
 
     async def heal(self):
-        """The fault ends."""
+        """Ends the fault."""
 
     async def restore(self):
         """Undoes `prepare`, after the round has been checked."""
@@ -55,7 +57,7 @@ class Fault:
     async def pick(self, role):
         """Returns a node whose role is "leader", "follower" or "any"."""
         leader = await self.cluster.leader()
-        # Half of the time, because most can go wrong there.
+        # "any" picks the leader half of the time, because leader faults are the riskiest.
         if role == "leader" or (role == "any" and self.random.random() < 0.5):
             return leader
         return self.random.choice(self.others(leader))
@@ -91,7 +93,7 @@ class NetworkFault(Fault):
 
 
 class IsolatingFault(NetworkFault):
-    """A fault of one node's connections. The other nodes must keep taking writes."""
+    """A fault of one node's connections. The other nodes must keep accepting writes."""
 
     target = "any"
 

@@ -9,21 +9,21 @@ import time
 
 from faults import wal
 from faults.base import Fault
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 FILL_TIMEOUT_S = 60
-# From a read of corrupt bytes until the node stops serving.
-NOTICE_S = 1.0
-# An import that fills the Raft log, and not the state: its entries have expired.
-EXPIRED = {
+# The time that a node may take to stop serving after it reads corrupt bytes.
+DETECTION_DELAY_S = 1.0
+# Importing this expired entry grows the Raft log without growing the state.
+EXPIRED_ENTRY = {
     "id": "x",
     "timestamp": 1_000_000_000_000,
     "type": "filling",
     "action": "entry",
     "details": {"text": "x" * 30_000},
 }
-FILLING = {"entries": [EXPIRED] * 2}
+FILLER_IMPORT = {"entries": [EXPIRED_ENTRY] * 2}
 
 
 def flip_bit(file, position, bit):
@@ -33,8 +33,8 @@ def flip_bit(file, position, bit):
 
 class CorruptTable(Fault):
     name = "corrupt-table"
-    what = "a bit flips in a table file of a running node, and another node needs a snapshot"
-    lasts_s = (0.0, 0.0)
+    description = "a bit flips in a table file of a running node, and another node needs a snapshot"
+    duration_range_s = (0.0, 0.0)
     # The files from which the one to corrupt is chosen.
     patterns = ("state/**/*.sst", "log/*.sst")
 
@@ -44,22 +44,22 @@ class CorruptTable(Fault):
     async def inject(self):
         for role in ("leader", "follower"):
             node = await self.pick(role)
-            behind = self.random.choice(self.others(node))
-            say(f"  {await self.describe(node)} is damaged while node {behind} is away")
-            await self._play(node, behind)
+            lagging = self.random.choice(self.others(node))
+            say(f"  {await self.describe(node)} is corrupted while node {lagging} is down")
+            await self._corrupt_and_recover(node, lagging)
 
-    async def _play(self, node, behind):
-        self.cluster.kill(behind)
+    async def _corrupt_and_recover(self, node, lagging):
+        self.cluster.kill(lagging)
         if not await self._purge_log(node):
-            raise Failure(f"node {node} does not cut its log")
+            raise Failure(f"node {node} did not purge its log")
         await self.corrupt(node)
-        self.cluster.start(behind)
+        self.cluster.start(lagging)
         await self.cluster.wait_ready(*self.others(node))
-        # Some files are read only at a start, and a hash reads the whole state.
+        # Force the node to read every file: some are read only at startup, the rest by hashing.
         self.cluster.restart(node)
         await self.cluster.wait_readable(node)
         self.repair()
-        await asyncio.sleep(NOTICE_S)
+        await asyncio.sleep(DETECTION_DELAY_S)
         await self.cluster.wait_ready()
         await self.cluster.wait_caught_up()
         if self.cluster.remove_quarantined(node):
@@ -74,15 +74,15 @@ class CorruptTable(Fault):
 
     async def _purge_log(self, node):
         """Writes until the node has purged its current log. Returns false if it stops serving."""
-        wanted = await self.cluster.metric(node, "tallykeep_raft_last_log_index")
+        target_index = await self.cluster.metric(node, "tallykeep_raft_last_log_index")
         deadline = time.monotonic() + FILL_TIMEOUT_S
-        while wanted is not None and time.monotonic() < deadline:
+        while target_index is not None and time.monotonic() < deadline:
             purged = await self.cluster.metric(node, "tallykeep_raft_purged_index")
             if purged is None:
                 break
-            if purged > wanted:
+            if purged > target_index:
                 return True
-            await self.cluster.post(node, "/admin/import", FILLING)
+            await self.cluster.post(node, "/admin/import", FILLER_IMPORT)
         return False
 
     def flip(self, node):
@@ -115,7 +115,7 @@ class CorruptTable(Fault):
 
 class CorruptSnapshot(CorruptTable):
     name = "corrupt-snapshot"
-    what = "a bit flips in the snapshot of a running node, and another node needs a snapshot"
+    description = "a bit flips in the snapshot of a running node, and another node needs a snapshot"
     patterns = ("snapshots/**/*",)
 
     async def corrupt(self, node):
@@ -124,19 +124,21 @@ class CorruptSnapshot(CorruptTable):
 
 class CorruptManifest(CorruptTable):
     name = "corrupt-manifest"
-    what = "a bit flips in a MANIFEST of a running node, and another node needs a snapshot"
+    description = "a bit flips in a MANIFEST of a running node, and another node needs a snapshot"
     patterns = ("state/**/MANIFEST-*", "log/MANIFEST-*")
 
 
 class CorruptCurrent(CorruptTable):
     name = "corrupt-current"
-    what = "a bit flips in a file CURRENT of a running node, and another node needs a snapshot"
+    description = (
+        "a bit flips in a CURRENT file of a running node, and another node needs a snapshot"
+    )
     patterns = ("state/**/CURRENT", "log/CURRENT")
 
 
 class CorruptWal(CorruptTable):
     name = "corrupt-wal"
-    what = (
+    description = (
         "a node starts with a flipped bit in its write-ahead log, and another node needs a snapshot"
     )
 
@@ -147,7 +149,7 @@ class CorruptWal(CorruptTable):
         return range(wal.records(path)[-1].end)
 
     async def corrupt(self, node):
-        # So that the newest file has records.
+        # Write an entry, so that the newest WAL file contains a record to corrupt.
         await self.cluster.post(node, "/log", {"type": "before-damage", "action": "entry"})
         self.cluster.kill(node)
         self.flip(node)

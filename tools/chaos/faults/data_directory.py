@@ -10,11 +10,11 @@ import shutil
 
 from faults.base import Fault
 from net.topology import NODES
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 # The time within which each node reports its log position to all others.
-HEARD_S = 2.0
+POSITION_REPORT_S = 2.0
 
 
 async def fail_all(fault, late):
@@ -26,15 +26,15 @@ async def fail_all(fault, late):
 
 class LostPart(Fault):
     name = "lost-part"
-    what = "a node comes back without its log or its state: it refuses, and rejoins on an empty directory"
-    lasts_s = (0.5, 2.0)
+    description = "a node restarts without its log or its state: it refuses to start, and rejoins on an empty directory"
+    duration_range_s = (0.5, 2.0)
 
     async def inject(self):
         self.node, late, self.last = self.shuffle_nodes()
         await fail_all(self, late)
-        why = self.corrupt()
+        message = self.corrupt()
         self.cluster.start(late)
-        await self.cluster.expect_startup_error(self.node, why)
+        await self.cluster.expect_startup_error(self.node, message)
         self.cluster.wipe(self.node)
         self.cluster.start(self.node)
 
@@ -49,9 +49,9 @@ class LostPart(Fault):
         self.cluster.start(self.last)
 
 
-class CopiedFolder(LostPart):
+class CopiedDirectory(LostPart):
     name = "copied-directory"
-    what = "a node comes back with another one's directory: it refuses, and rejoins on an empty directory"
+    description = "a node restarts with another node's directory: it refuses to start, and rejoins on an empty directory"
 
     def corrupt(self):
         say(f"  node {self.node} has the directory of node {self.last}")
@@ -61,8 +61,8 @@ class CopiedFolder(LostPart):
 
 class OldDisk(Fault):
     name = "old-disk"
-    what = "a node comes back with an old copy of its directory: it catches up before it votes"
-    lasts_s = (0.5, 2.0)
+    description = "a node restarts with an old copy of its directory: it catches up before it votes"
+    duration_range_s = (0.5, 2.0)
 
     async def prepare(self):
         self.node, self.late, self.last = self.shuffle_nodes()
@@ -70,7 +70,7 @@ class OldDisk(Fault):
         self.old = self.cluster.copy_data(self.node)
         self.cluster.start(self.node)
         await self.cluster.wait_ready()
-        await asyncio.sleep(HEARD_S)
+        await asyncio.sleep(POSITION_REPORT_S)
 
     async def inject(self):
         say(f"  node {self.node} has an old copy of its directory")
@@ -84,13 +84,16 @@ class OldDisk(Fault):
 
 class OnlyHolderOff(Fault):
     name = "only-holder-off"
-    what = "an old copy of a directory, while the only other node with the newest entries is off: one history is served"
-    lasts_s = (2.0, 4.0)
+    description = "an old copy of a directory, while the only other node with the newest entries is down: one history is served"
+    duration_range_s = (2.0, 4.0)
     loses_entries = True
     entries = 20
 
     async def prepare(self):
-        """The node `late` cannot know that the copy is old. So the two go on without the entries."""
+        """Forms a majority that lacks acknowledged entries.
+
+        The node `late` was down when they were written, so it cannot detect that the restored copy
+        is stale."""
         self.node, late, self.holder = self.shuffle_nodes()
         self.type = f"held-{self.random.getrandbits(32)}"
         await self.cluster.stop(late)
@@ -101,15 +104,15 @@ class OnlyHolderOff(Fault):
         entry = {"type": self.type, "action": "entry"}
         for _ in range(self.entries):
             if not await self.cluster.post(self.holder, "/log", entry):
-                raise Failure("two nodes take no entry")
-        await asyncio.sleep(HEARD_S)
+                raise Failure("the two running nodes did not accept an entry")
+        await asyncio.sleep(POSITION_REPORT_S)
         self.cluster.kill()
         self.cluster.replace_data(self.node, old)
         self.cluster.start(self.node, late)
         await self.cluster.wait_ready(self.node, late)
 
     async def inject(self):
-        say(f"  node {self.node} has an old copy of its directory, and node {self.holder} is off")
+        say(f"  node {self.node} has an old copy of its directory, and node {self.holder} is down")
 
     async def heal(self):
         self.cluster.start(self.holder)
@@ -118,9 +121,9 @@ class OnlyHolderOff(Fault):
         if len(counts) > 1:
             self.fail(f"ready nodes have different numbers of the entries: {counts}")
         elif counts != {self.entries}:
-            await self._export()
+            await self._verify_salvage()
 
-    async def _export(self):
+    async def _verify_salvage(self):
         """Verifies that the entries which the cluster lost can be salvaged from quarantine."""
         copies = self.cluster.quarantined(self.holder)
         if not copies:
@@ -130,7 +133,9 @@ class OnlyHolderOff(Fault):
         await self.cluster.command("salvage", copies[-1], output, *options)
         lines = [line for file in output.iterdir() for line in file.read_text().splitlines()]
         if sum(self.type in line for line in lines) == self.entries:
-            self.note("the holder has rebuilt itself, and `salvage` has exported what only it had")
+            self.note(
+                "the holder has rebuilt itself, and `salvage` has exported the entries that only it stored"
+            )
         else:
             self.fail(
                 f"`salvage` exports {len(lines)} entries, and not the {self.entries} that the cluster lacks"
@@ -140,14 +145,14 @@ class OnlyHolderOff(Fault):
 
 class NewAddress(Fault):
     name = "new-address"
-    what = "a node comes back at another address, which its own configuration alone says"
-    lasts_s = (0.1, 1.0)
+    description = "a node restarts at another address, which only its own configuration contains"
+    duration_range_s = (0.1, 1.0)
     # The number of nodes that move.
     moving = 1
 
     async def inject(self):
         self.nodes = self.random.sample(NODES, self.moving)
-        say(f"  new addresses: of {self.nodes}")
+        say(f"  nodes {self.nodes} get new addresses")
         self.cluster.kill(*self.nodes)
 
     async def heal(self):
@@ -157,27 +162,27 @@ class NewAddress(Fault):
 
 class NewAddresses(NewAddress):
     name = "new-addresses"
-    what = "all nodes come back at other addresses"
+    description = "all nodes restart at other addresses"
     moving = len(NODES)
 
 
 class OldCluster(Fault):
     name = "old-cluster"
-    what = "one node goes on alone, two new ones join it, and one of the old ones comes back"
+    description = "one node is recovered as a single-node cluster, two new ones join it, and one of the old ones restarts"
     loses_entries = True
-    lasts_s = (0.5, 2.0)
+    duration_range_s = (0.5, 2.0)
 
     async def inject(self):
         self.cluster.kill()
         positions = {node: await self._log_position(node) for node in NODES}
         survivor = max(NODES, key=positions.get)
         others = self.others(survivor)
-        say(f"  node {survivor} goes on alone")
+        say(f"  node {survivor} is recovered as a single-node cluster")
         await self.cluster.command(
             "recover", "--config", self.cluster.config_file(survivor), "--unsafe-forget-others"
         )
-        back = self.random.choice(others)
-        old = self.cluster.copy_data(back)
+        stale_node = self.random.choice(others)
+        old = self.cluster.copy_data(stale_node)
         self.cluster.start(survivor)
         await self.cluster.wait_ready(survivor)
         for node in others:
@@ -186,20 +191,20 @@ class OldCluster(Fault):
             await self.cluster.add(survivor, node)
         await self.cluster.wait_ready()
 
-        say(f"  node {back} comes back with its old directory, and node {survivor} is killed")
-        self.cluster.kill(back, survivor)
-        self.cluster.replace_data(back, old)
-        self.cluster.start(back)
-        self.back, self.survivor = back, survivor
+        say(f"  node {stale_node} restarts with its old directory, and node {survivor} is killed")
+        self.cluster.kill(stale_node, survivor)
+        self.cluster.replace_data(stale_node, old)
+        self.cluster.start(stale_node)
+        self.stale_node, self.survivor = stale_node, survivor
 
     async def heal(self):
         self.cluster.start(self.survivor)
-        await asyncio.sleep(HEARD_S)
-        if await self.cluster.is_ready(self.back):
-            self.fail(f"node {self.back} takes part with the data of the old cluster")
-        self.cluster.kill(self.back)
-        self.cluster.wipe(self.back)
-        self.cluster.start(self.back)
+        await asyncio.sleep(POSITION_REPORT_S)
+        if await self.cluster.is_ready(self.stale_node):
+            self.fail(f"node {self.stale_node} is ready with the data of the old cluster")
+        self.cluster.kill(self.stale_node)
+        self.cluster.wipe(self.stale_node)
+        self.cluster.start(self.stale_node)
 
     async def _log_position(self, node):
         """Returns the term and the index of the last log entry of a stopped node."""

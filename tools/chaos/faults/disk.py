@@ -1,4 +1,4 @@
-"""Faults of disks: full, slow, and with a corrupt end of the log."""
+"""Disk faults: a full disk, slow syncs, and corruption at the end of the write-ahead log."""
 
 import asyncio
 import os
@@ -8,37 +8,41 @@ from faults import wal
 from faults.base import Fault
 from faults.corruption import flip_bit
 from net import isolation
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 # Free space on the small file system: twice the node's disk reserve.
 FREE_BYTES = 128 * 1024 * 1024
 # The disk fills to below a quarter of the reserve, slowly enough for the node's check twice a
 # second. A disk that fills completely at once makes the node exit (docs/decisions/0012).
-LEFT_BYTES = 8 * 1024 * 1024
+REMAINING_BYTES = 8 * 1024 * 1024
 FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02
-# A node whose disk has room again is given so long to serve again by itself.
+# The time within which a node must resume serving after disk space is freed.
 RECOVERY_TIMEOUT_S = 20
 
 
 class DiskFull(Fault):
     name = "disk-full"
-    what = "one node's disk is full for a while; it has to go on by itself when there is room again"
-    lasts_s = (8.0, 12.0)
+    description = (
+        "one node's disk is full for a while; it must recover by itself when space is freed"
+    )
+    duration_range_s = (8.0, 12.0)
     needs = ("mount",)
 
     async def prepare(self):
-        """The node's data moves to a small file system of its own."""
+        """Moves the node's data to a small, separate file system."""
         self.node = await self.pick("any")
         self.directory = self.cluster.data(self.node)
-        self.aside = self.directory.with_name(f"{self.directory.name}-aside")
+        self.original = self.directory.with_name(f"{self.directory.name}-aside")
         await self.cluster.stop(self.node)
-        self.directory.rename(self.aside)
+        self.directory.rename(self.original)
         self.directory.mkdir()
-        used = sum(path.stat().st_blocks * 512 for path in self.aside.rglob("*") if path.is_file())
+        used = sum(
+            path.stat().st_blocks * 512 for path in self.original.rglob("*") if path.is_file()
+        )
         isolation.mount_memory(self.directory, used + FREE_BYTES)
-        shutil.copytree(self.aside, self.directory, dirs_exist_ok=True)
+        shutil.copytree(self.original, self.directory, dirs_exist_ok=True)
         self.cluster.start(self.node)
         await self.cluster.wait_ready()
         if self.random.random() < 0.5:
@@ -49,19 +53,19 @@ class DiskFull(Fault):
         self.ballast = self.directory / "ballast"
 
     async def sustain(self):
-        """Keeps filling the disk up to `LEFT_BYTES`, because the node may free space."""
-        piece = bytes(FILL_BYTES)
+        """Keeps filling the disk up to `REMAINING_BYTES`, because the node may free space."""
+        chunk = bytes(FILL_BYTES)
         with open(self.ballast, "ab", buffering=0) as file:
             while True:
-                if shutil.disk_usage(self.directory).free > LEFT_BYTES + FILL_BYTES:
-                    file.write(piece)
+                if shutil.disk_usage(self.directory).free > REMAINING_BYTES + FILL_BYTES:
+                    file.write(chunk)
                 await asyncio.sleep(FILL_PAUSE_S)
 
     async def heal(self):
         self.ballast.unlink()
         try:
             await self.cluster.wait_ready(self.node, timeout_s=RECOVERY_TIMEOUT_S)
-            # Ready is not yet taking writes.
+            # A ready node may not be applying writes yet.
             await self.cluster.wait_caught_up(self.node, timeout_s=RECOVERY_TIMEOUT_S)
             self.note("recovered without a restart")
         except Failure as failure:
@@ -74,19 +78,19 @@ class DiskFull(Fault):
             return
         if self.cluster.is_running(self.node):
             await self.cluster.stop(self.node)
-        shutil.rmtree(self.aside)
-        shutil.copytree(self.directory, self.aside)
+        shutil.rmtree(self.original)
+        shutil.copytree(self.directory, self.original)
         isolation.unmount(self.directory)
         self.directory.rmdir()
-        self.aside.rename(self.directory)
+        self.original.rename(self.directory)
         self.cluster.start(self.node)
         await self.cluster.wait_ready()
 
 
 class DiskSlow(Fault):
     name = "disk-slow"
-    what = "each sync of one node's disk takes up to a quarter of a second longer"
-    lasts_s = (4.0, 8.0)
+    description = "each sync of one node's disk takes up to a quarter of a second longer"
+    duration_range_s = (4.0, 8.0)
     needs = ("preload",)
 
     async def inject(self):
@@ -101,38 +105,41 @@ class DiskSlow(Fault):
 
 class LostTail(Fault):
     name = "lost-tail"
-    what = "kill -9 of a node, and its log loses what it synced last; the others hold it all"
-    lasts_s = (0.0, 1.0)
+    description = (
+        "kill -9 of a node, and its log loses the last synced records, which the others still have"
+    )
+    duration_range_s = (0.0, 1.0)
     target = "any"
 
     async def inject(self):
         self.cluster.kill(self.node)
-        # Whatever is corrupted was acknowledged by a majority without this node, or by nobody.
+        # Wait until the other nodes store every acknowledged entry, so that the corruption cannot
+        # destroy the only copy.
         await self.cluster.wait_replicated(*self.others(self.node))
         path = wal.newest(self.cluster.data(self.node) / "log")
-        found = wal.records(path)
-        self.is_corrupt = bool(found)
-        if found:
-            self._corrupt(path, found)
+        records = wal.records(path)
+        self.is_corrupt = bool(records)
+        if records:
+            self._corrupt(path, records)
         else:
             self.note("its log was empty, and nothing was corrupted")
 
-    def _corrupt(self, path, found):
-        """`path` has the records `found`, and behind them what an older log left."""
-        torn = min(len(found), self.random.randint(1, 5))
-        first = found[-torn]
-        # Somewhere within the first of these records: its end was never written, nor those after it.
+    def _corrupt(self, path, records):
+        """Truncates or zeroes the last few `records` of the write-ahead log at `path`."""
+        torn = min(len(records), self.random.randint(1, 5))
+        first = records[-torn]
+        # Cut inside the first of these records, as if nothing after that point had been written.
         keep = self.random.randrange(first.offset, first.end)
-        how = self.random.choice(["cut", "blank"])
-        if how == "cut":
+        method = self.random.choice(["truncated", "zeroed"])
+        if method == "truncated":
             os.truncate(path, keep)
         else:
             with open(path, "r+b") as file:
                 file.seek(keep)
-                file.write(bytes(found[-1].end - keep))
+                file.write(bytes(records[-1].end - keep))
         say(
-            f"  node {self.node}: the last {found[-1].end - keep} bytes of {path.name} are {how},"
-            f" {torn} of {len(found)} records"
+            f"  node {self.node}: the last {records[-1].end - keep} bytes of {path.name} are {method},"
+            f" {torn} of {len(records)} records"
         )
 
     async def heal(self):
@@ -147,12 +154,12 @@ class LostTail(Fault):
 
 class TornTail(LostTail):
     name = "torn-tail"
-    what = "kill -9 of a node in the middle of a write, which nobody has acknowledged"
+    description = "kill -9 of a node in the middle of an unacknowledged write"
 
-    def _corrupt(self, path, found):
-        last, size = found[-1], path.stat().st_size
+    def _corrupt(self, path, records):
+        last, size = records[-1], path.stat().st_size
         content = path.read_bytes()[last.offset : last.end]
-        # A record like the last, of which only the beginning was written.
+        # Simulate a torn write by appending a prefix of the last record.
         written = min(self.random.randint(1, len(content) - 1), max(0, size - last.end))
         with open(path, "r+b") as file:
             file.seek(last.end)
@@ -164,28 +171,28 @@ class TornTail(LostTail):
 
     def _check_recovery(self, has_rebuilt):
         if has_rebuilt:
-            self.fail("a write that was never acknowledged was taken for corruption")
+            self.fail("a write that was never acknowledged was mistaken for corruption")
 
 
 class BitFlip(LostTail):
     name = "bit-flip"
-    what = "kill -9 of a node, and a bit of its log flips; it has to be noticed"
+    description = "kill -9 of a node, and a bit of its log flips; the node must detect it"
 
-    def _corrupt(self, path, found):
-        # Not the very last: that could be a write that was cut short.
-        record = self.random.choice(found[len(found) // 2 : -1] or found)
+    def _corrupt(self, path, records):
+        # Avoid the last record, where corruption is indistinguishable from a torn write.
+        record = self.random.choice(records[len(records) // 2 : -1] or records)
         position = record.offset + record.header_bytes
         position += self.random.randrange(max(1, record.payload_bytes))
         bit = self.random.randrange(8)
         with open(path, "r+b") as file:
             flip_bit(file, position, bit)
-        behind = sum(other.offset > record.offset for other in found)
+        following = sum(other.offset > record.offset for other in records)
         say(
             f"  node {self.node}: bit {bit} of byte {position} of {path.name} is flipped,"
-            f" {behind} of {len(found)} records stand behind it"
+            f" {following} of {len(records)} records follow it"
         )
 
     def _check_recovery(self, has_rebuilt):
         if self.is_corrupt and not has_rebuilt:
             # The node lost acknowledged entries, so it must not count towards a majority.
-            self.fail(f"node {self.node} has not noticed the damage to what it had synced")
+            self.fail(f"node {self.node} did not detect the corruption of synced records")

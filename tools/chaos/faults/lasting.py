@@ -1,19 +1,19 @@
-"""Faults of the network that last, and leave a majority connected. It has to serve meanwhile (liveness.py)."""
+"""Long network faults that leave a majority connected, which must keep serving (liveness.py)."""
 
 from checkers.liveness import WRITE_PAUSE_S_MAX
 from faults.base import IsolatingFault, NetworkFault
 from net import dns
 from net.topology import NODES
-from run import say
+from tallykeep_testing.run import say
 
-# So long that a cluster fails if it only waits for the end.
+# These faults outlast the permitted write pause, so a cluster cannot pass by waiting them out.
 LASTING_S = (WRITE_PAUSE_S_MAX + 8, WRITE_PAUSE_S_MAX + 15)
 
 
 class RejectFollower(IsolatingFault):
     name = "reject-follower"
-    what = "a firewall answers the connections of one follower with a reset, as if the others were dead"
-    lasts_s = LASTING_S
+    description = "a firewall resets the connections of one follower, as if the others were dead"
+    duration_range_s = LASTING_S
     target = "follower"
 
     async def inject(self):
@@ -23,7 +23,7 @@ class RejectFollower(IsolatingFault):
 
 class DropInbound(RejectFollower):
     name = "drop-inbound"
-    what = "a firewall drops all that comes to the leader's peer port; its own connections work"
+    description = "a firewall drops all packets to the leader's peer port; its own connections work"
     target = "leader"
 
     async def inject(self):
@@ -33,13 +33,13 @@ class DropInbound(RejectFollower):
 
 class OneWay(NetworkFault):
     name = "one-way"
-    what = "the packets between the leader and one follower are lost in one direction"
-    lasts_s = LASTING_S
+    description = "the packets between the leader and one follower are lost in one direction"
+    duration_range_s = LASTING_S
 
     async def inject(self):
         pair = [await self.cluster.leader(), await self.pick("follower")]
         self.random.shuffle(pair)
-        # Either of the two makes a majority with the third.
+        # Only the third node must stay available. It can form a majority with either of the pair.
         self.healthy = tuple(node for node in NODES if node not in pair)
         say("  packets from node %d to node %d are lost" % tuple(pair))
         self.network.set([tuple(pair)], loss=1)
@@ -47,7 +47,7 @@ class OneWay(NetworkFault):
 
 class LargePackets(RejectFollower):
     name = "large-packets"
-    what = "the leader's large packets are lost, as with a wrong MTU: heartbeats arrive, entries do not"
+    description = "the leader's large packets are lost, as with a wrong MTU: heartbeats arrive, entries do not"
     target = "leader"
 
     async def inject(self):
@@ -62,8 +62,8 @@ class LargePackets(RejectFollower):
 
 class RoundTrip(NetworkFault):
     name = "round-trip"
-    what = "100 ms of round trip between the nodes, which start anew and have to elect a leader"
-    lasts_s = LASTING_S
+    description = "100 ms of round trip between the nodes, which restart and must elect a leader"
+    duration_range_s = LASTING_S
     healthy = NODES
 
     async def inject(self):
@@ -73,8 +73,10 @@ class RoundTrip(NetworkFault):
 
 class SilentNames(IsolatingFault):
     name = "silent-names"
-    what = "the nodes have host names, the name server falls silent, and the leader is killed"
-    lasts_s = LASTING_S
+    description = (
+        "the nodes have host names, the name server stops responding, and the leader is killed"
+    )
+    duration_range_s = LASTING_S
     needs = ("network", "mount")
     target = "leader"
 
@@ -98,7 +100,7 @@ class SilentNames(IsolatingFault):
     async def heal(self):
         self.server.is_silent = False
         if not self.server.unanswered:
-            self.fail("no node has asked the name server, so its silence shows nothing")
+            self.fail("no node queried the name server, so the fault had no effect")
 
     async def restore(self):
         self.server.is_silent = False

@@ -1,37 +1,38 @@
-"""Faults of the network between the nodes. Clients reach all nodes all the time, those that are cut
-off too: what such a node answers has to be true."""
+"""Network partitions, packet loss and delays.
+
+Clients can still reach a partitioned node, whose responses must remain correct."""
 
 import asyncio
 from itertools import permutations, product
 
 from faults.base import IsolatingFault, NetworkFault
-from net.topology import EVERYBODY, NODES
-from run import say
+from net.topology import ALL_HOSTS, NODES
+from tallykeep_testing.run import say
 
 
-def _between(some, others):
-    """All ways from and to."""
-    return [*product(some, others), *product(others, some)]
+def _links_between(group, others):
+    """Returns the (source, destination) pairs between two groups of nodes, in both directions."""
+    return [*product(group, others), *product(others, group)]
 
 
 class PartitionLeader(IsolatingFault):
     name = "partition-leader"
-    what = "the leader is cut off from the others, both ways"
+    description = "the leader is cut off from the others, both ways"
     target = "leader"
 
     async def inject(self):
-        self.network.set(_between([self.node], self.healthy), loss=1)
+        self.network.set(_links_between([self.node], self.healthy), loss=1)
 
 
 class PartitionFollower(PartitionLeader):
     name = "partition-follower"
-    what = "a follower is cut off from the others, both ways"
+    description = "a follower is cut off from the others, both ways"
     target = "follower"
 
 
 class CutIn(IsolatingFault):
     name = "cut-in"
-    what = "one node no longer hears the others, which hear it"
+    description = "one node can send to the others, but receives nothing from them"
 
     async def inject(self):
         self.network.set(product(self.healthy, [self.node]), loss=1)
@@ -39,7 +40,7 @@ class CutIn(IsolatingFault):
 
 class CutOut(IsolatingFault):
     name = "cut-out"
-    what = "the others no longer hear one node, which hears them"
+    description = "one node receives from the others, but cannot send to them"
 
     async def inject(self):
         self.network.set(product([self.node], self.healthy), loss=1)
@@ -47,12 +48,12 @@ class CutOut(IsolatingFault):
 
 class Flapping(NetworkFault):
     name = "flapping"
-    what = "one node is cut off and back again several times a second or so"
-    lasts_s = (4.0, 8.0)
+    description = "one node is disconnected and reconnected about once a second"
+    duration_range_s = (4.0, 8.0)
     target = "any"
 
     async def sustain(self):
-        pairs = _between([self.node], self.others(self.node))
+        pairs = _links_between([self.node], self.others(self.node))
         while True:
             self.network.set(pairs, loss=1)
             await asyncio.sleep(self.random.uniform(0.1, 1.0))
@@ -62,19 +63,19 @@ class Flapping(NetworkFault):
 
 class Loss(NetworkFault):
     name = "loss"
-    what = "packets are lost on all ways, those of clients too"
-    lasts_s = (4.0, 8.0)
+    description = "packets are lost on all links, including those to clients"
+    duration_range_s = (4.0, 8.0)
 
     async def inject(self):
         share = self.random.uniform(0.02, 0.2)
         say(f"  {share:.0%} of all packets are lost")
-        self.network.set(permutations(EVERYBODY, 2), loss=share)
+        self.network.set(permutations(ALL_HOSTS, 2), loss=share)
 
 
 class Delay(NetworkFault):
     name = "delay"
-    what = "packets are late by random times, and so out of order, between nodes"
-    lasts_s = (4.0, 8.0)
+    description = "packets between nodes are randomly delayed and reordered"
+    duration_range_s = (4.0, 8.0)
 
     async def inject(self):
         delay, jitter = self.random.uniform(1, 40), self.random.uniform(1, 60)

@@ -1,4 +1,4 @@
-"""Faults of processes: killed, frozen, restarted, and with a wrong clock."""
+"""Process faults: kills, pauses, restarts and clock jumps."""
 
 import asyncio
 import signal
@@ -6,16 +6,16 @@ import signal
 from faults.base import Fault
 from harness.clients import CLIENTS
 from net.topology import NODES
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 HOUR_S = 3600
 
 
 class KillFollower(Fault):
     name = "kill-follower"
-    what = "kill -9 of a follower, started again after a while"
-    lasts_s = (1.0, 4.0)
+    description = "kill -9 of a follower, started again after a while"
+    duration_range_s = (1.0, 4.0)
     target = "follower"
 
     async def inject(self):
@@ -27,14 +27,14 @@ class KillFollower(Fault):
 
 class KillLeader(KillFollower):
     name = "kill-leader"
-    what = "kill -9 of the leader, started again after a while"
+    description = "kill -9 of the leader, started again after a while"
     target = "leader"
 
 
 class KillAll(Fault):
     name = "kill-all"
-    what = "kill -9 of all nodes at once, started again after a moment"
-    lasts_s = (0.1, 1.5)
+    description = "kill -9 of all nodes at once, started again after a moment"
+    duration_range_s = (0.1, 1.5)
 
     async def inject(self):
         self.cluster.kill()
@@ -45,8 +45,8 @@ class KillAll(Fault):
 
 class PauseFollower(Fault):
     name = "pause-follower"
-    what = "SIGSTOP of a follower for longer than an election, then SIGCONT"
-    lasts_s = (2.5, 6.0)
+    description = "SIGSTOP of a follower for longer than an election, then SIGCONT"
+    duration_range_s = (2.5, 6.0)
     target = "follower"
 
     async def inject(self):
@@ -58,14 +58,14 @@ class PauseFollower(Fault):
 
 class PauseLeader(PauseFollower):
     name = "pause-leader"
-    what = "SIGSTOP of the leader, which still considers itself the leader when it resumes"
+    description = "SIGSTOP of the leader, which still considers itself the leader when it resumes"
     target = "leader"
 
 
 class Wipe(KillFollower):
     name = "wipe"
-    what = "a node is killed, loses all its data and rejoins"
-    lasts_s = (1.0, 3.0)
+    description = "a node is killed, loses all its data and rejoins"
+    duration_range_s = (1.0, 3.0)
     target = "any"
 
     async def inject(self):
@@ -75,11 +75,12 @@ class Wipe(KillFollower):
 
 class RollingRestart(Fault):
     name = "rolling-restart"
-    what = "SIGTERM of each node in turn; no request may fail"
-    lasts_s = (0.0, 0.0)
+    description = "SIGTERM of each node in turn; no request may fail"
+    duration_range_s = (0.0, 0.0)
     is_graceful = True
-    # Connections that may be closed as a request is sent on them; HTTP/1.1 cannot avoid it.
-    closed_at_most = CLIENTS * len(NODES)
+    # Each restart may close each client's connection just as a request is sent on it. HTTP/1.1
+    # cannot avoid this race.
+    closed_connections_max = CLIENTS * len(NODES)
 
     async def inject(self):
         for node in self.shuffle_nodes():
@@ -95,8 +96,8 @@ class RollingRestart(Fault):
 
 class ClockAhead(Fault):
     name = "clock-ahead"
-    what = "the wall clock of one node jumps hours ahead, and back later"
-    lasts_s = (4.0, 8.0)
+    description = "the wall clock of one node jumps hours ahead, and back later"
+    duration_range_s = (4.0, 8.0)
     needs = ("preload",)
     sign = 1
 
@@ -117,16 +118,16 @@ class ClockAhead(Fault):
 
 class ClockBehind(ClockAhead):
     name = "clock-behind"
-    what = "the wall clock of one node jumps hours back, and ahead later"
+    description = "the wall clock of one node jumps hours back, and ahead later"
     sign = -1
 
 
 class ClocksAhead(ClockAhead):
     name = "clocks-ahead"
-    what = (
+    description = (
         "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
     )
-    lasts_s = (5.0, 20.0)
+    duration_range_s = (5.0, 20.0)
     healthy = NODES
     jump_s = 40 * 24 * HOUR_S
 

@@ -1,11 +1,11 @@
-"""A node whose file differs from those of the others."""
+"""A fault in which one node's configuration file differs from the others."""
 
 import time
 
 from faults.base import Fault
 from net.topology import NODES
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 ENTRIES = 20
 AGE_MS = 20 * 24 * 3_600_000
@@ -17,8 +17,10 @@ quotas = [{ binding = "RATE_LIMITER", objects_max = 1 }]
 
 class OtherSettings(Fault):
     name = "other-settings"
-    what = "a node leads whose file has a shorter retention and a tiny quota: neither may apply"
-    lasts_s = (4.0, 8.0)
+    description = (
+        "the leader's configuration has a shorter retention and a tiny quota: neither may apply"
+    )
+    duration_range_s = (4.0, 8.0)
     healthy = NODES
 
     async def prepare(self):
@@ -38,16 +40,16 @@ class OtherSettings(Fault):
         await self.cluster.wait_ready()
 
     async def inject(self):
-        say(f"  node {self.node} gets other settings, and leads")
+        say(f"  node {self.node} restarts with different settings, and becomes the leader")
         await self._restart(OTHER_SETTINGS)
         await self.cluster.transfer_leadership(self.node)
 
     async def heal(self):
         if (left := await self.cluster.count(self.node, self.type)) != ENTRIES:
-            self.fail(f"{left} of {ENTRIES} entries are left that the cluster's retention keeps")
+            self.fail(f"only {left} of {ENTRIES} unexpired entries remain")
         check = {"identifier": self.type, "config": {"requests": 100, "windowMs": 1000}}
         if await self.cluster.post(self.node, "/check", check) is None:
-            self.fail("a new identifier is refused")
+            self.fail("a new identifier was rejected")
 
     async def restore(self):
         await self._restart()

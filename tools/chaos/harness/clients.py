@@ -13,13 +13,13 @@ from checkers import reservations
 from checkers.history import NOT_CONNECTED, UNCHANGED, Call, Limiter, Outcome
 from harness import wire
 from net.topology import NODES
-from processes import Failure
+from tallykeep_testing import Failure
 
 CLIENTS = 24
 # Mean pause between two calls of one client.
-THINK_S = 0.03
+THINK_TIME_S = 0.03
 # How long a client avoids its node after a failed call.
-AWAY_S = 1.0
+AVOID_NODE_S = 1.0
 # How long an identifier is in use.
 GENERATION_S = 1.5
 
@@ -35,7 +35,7 @@ LIMITERS = (
 )
 # Percentages of all calls. The rest are checks.
 RESETS, LOGS, QUERIES, RESERVATIONS = 2, 30, 3, 10
-OWN_IDS = re.compile(rb'"details":\{"own":"([^"]*)"')
+CLIENT_IDS = re.compile(rb'"details":\{"own":"([^"]*)"')
 # The field of a response that the history records, by the kind of call.
 RESULT_FIELDS = {"reserve": "reservation", "commit": "state", "log": "id", "reset": "success"}
 # The page size of a query, far more than one generation logs.
@@ -49,7 +49,7 @@ class Clients:
         self.network = network
         self.name = name
         self.calls = []
-        # By identifier.
+        # The configuration of each limiter that was used, by identifier.
         self.limiters = {}
         self.began = time.monotonic()
         self.stopping = False
@@ -68,18 +68,18 @@ class Clients:
         for task in self.tasks:
             if task.done():
                 task.result()
-                raise Failure("a client has ended")
+                raise Failure("a client exited unexpectedly")
 
-    async def _run(self, number, randomness):
+    async def _run(self, number, rng):
         home = NODES[number % len(NODES)]
-        node, back_at = home, 0.0
+        node, avoid_until = home, 0.0
         count = 0
-        # The call that made a reservation that is not known to be committed.
+        # The last reserve call, until its commit is acknowledged.
         reserved = None
         with wire.Client(self.network) as client:
             while not self.stopping:
-                await asyncio.sleep(randomness.uniform(0, 2 * THINK_S))
-                if time.monotonic() >= back_at:
+                await asyncio.sleep(rng.uniform(0, 2 * THINK_TIME_S))
+                if time.monotonic() >= avoid_until:
                     node = home
                 count += 1
                 if reserved:
@@ -87,52 +87,52 @@ class Clients:
                     body = {"cost": reservations.COST}
                     chosen = "commit", reserved.key, path, body, reserved.response
                 else:
-                    chosen = self._choose(randomness, f"{number}-{count}")
-                call = await self._call_somewhere(client, node, *chosen)
+                    chosen = self._choose(rng, f"{number}-{count}")
+                call = await self._call_with_failover(client, node, *chosen)
                 self.calls.append(call)
                 if call.outcome is Outcome.DONE and call.kind in ("reserve", "commit"):
                     reserved = call if call.kind == "reserve" else None
                 if call.outcome is not Outcome.DONE:
-                    node, back_at = _next(call.node), time.monotonic() + AWAY_S
+                    node, avoid_until = _next_node(call.node), time.monotonic() + AVOID_NODE_S
 
-    def _choose(self, randomness, own_id):
+    def _choose(self, rng, client_id):
         generation = int((time.monotonic() - self.began) / GENERATION_S)
-        number = randomness.randrange(100)
+        number = rng.randrange(100)
         if number < LOGS:
             user = f"{self.name}-{generation}"
             body = {
                 "type": self.name,
                 "action": "entry",
                 "userId": user,
-                "details": {"own": own_id},
+                "details": {"own": client_id},
             }
-            return "log", user, "/log", body, own_id
+            return "log", user, "/log", body, client_id
         if number < LOGS + QUERIES:
-            user = f"{self.name}-{max(0, generation - randomness.randrange(2))}"
+            user = f"{self.name}-{max(0, generation - rng.randrange(2))}"
             body = {"type": self.name, "userId": user, "order": "asc", "limit": QUERY_LIMIT}
             return "query", user, "/query", body, ""
         if number < LOGS + QUERIES + RESERVATIONS:
             identifier = f"{self.name}-reserved-{generation}"
             return "reserve", identifier, "/reserve", reservations.body(identifier), ""
-        slot = randomness.randrange(len(LIMITERS))
+        slot = rng.randrange(len(LIMITERS))
         identifier = f"{self.name}-{slot}-{generation}"
         self.limiters[identifier] = LIMITERS[slot]
         if number < LOGS + QUERIES + RESERVATIONS + RESETS:
             return "reset", identifier, "/reset", {"identifier": identifier, "type": "chaos"}, ""
         return "check", identifier, "/check", LIMITERS[slot].check_body(identifier), ""
 
-    async def _call_somewhere(self, client, node, kind, key, path, body, own_id):
+    async def _call_with_failover(self, client, node, kind, key, path, body, client_id):
         """Calls `node` or, if the connection fails before anything is sent, the next node."""
         for _ in NODES:
-            call = await send_call(client, node, kind, key, path, body, own_id)
-            if call.why != NOT_CONNECTED:
+            call = await send_call(client, node, kind, key, path, body, client_id)
+            if call.reason != NOT_CONNECTED:
                 return call
-            node = _next(node)
+            node = _next_node(node)
         return call
 
     async def reservations_violations(self):
         """Waits until all reservations are committed or expired, and returns the violations."""
-        found, until = {}, time.monotonic() + reservations.ENDED_S
+        problems, deadline = {}, time.monotonic() + reservations.EXPIRY_TIMEOUT_S
         with wire.Client(self.network) as client:
             for position, (key, bounds) in enumerate(reservations.expected(self.calls).items()):
                 node = NODES[position % len(NODES)]
@@ -141,11 +141,15 @@ class Clients:
                     call = await send_call(client, node, "check", key, "/check", body)
                     if call.outcome is Outcome.DONE:
                         counted = reservations.LIMITER.requests - call.response[1]
-                        found[key] = reservations.violation(*bounds, counted)
-                        if not found[key] or time.monotonic() > until:
+                        problems[key] = reservations.violation(*bounds, counted)
+                        if not problems[key] or time.monotonic() > deadline:
                             break
                     await asyncio.sleep(0.1)
-        return [f"reservations of {key}: {wrong}" for key, wrong in found.items() if wrong]
+        return [
+            f"reservations of {key}: {violation}"
+            for key, violation in problems.items()
+            if violation
+        ]
 
     async def recheck_limiters(self):
         """Checks each limiter once more, to reveal unknown outcomes and calls applied twice."""
@@ -157,30 +161,30 @@ class Clients:
                 self.calls.append(call)
 
 
-def _next(node):
+def _next_node(node):
     return NODES[node % len(NODES)]
 
 
-async def send_call(client, node, kind, key, path, body, own_id=""):
+async def send_call(client, node, kind, key, path, body, client_id=""):
     """Sends one request, and returns its record. The call ends when the response is read."""
     began = time.monotonic()
     status, response = await client.request("POST", node, path, body)
-    call = Call(kind, key, node, began, time.monotonic(), Outcome.DONE, own_id=own_id)
+    call = Call(kind, key, node, began, time.monotonic(), Outcome.DONE, client_id=client_id)
     # A 429 is a denied check.
     if status in (200, 429):
-        call.response = _read(kind, response)
+        call.response = _parse_response(kind, response)
     elif status is not None and 400 <= status < 500:
         # The clients send only valid requests.
-        raise Failure(f"node {node} answers {path} with {status}: {response[:300]}")
+        raise Failure(f"node {node} responded to {path} with {status}: {response[:300]}")
     else:
-        call.why = response if status is None else wire.error_code(response) or str(status)
-        call.outcome = Outcome.FAILED if (status, call.why) in UNCHANGED else Outcome.UNKNOWN
+        call.reason = response if status is None else wire.error_code(response) or str(status)
+        call.outcome = Outcome.FAILED if (status, call.reason) in UNCHANGED else Outcome.UNKNOWN
     return call
 
 
-def _read(kind, response):
+def _parse_response(kind, response):
     if kind == "query":
-        return tuple(own_id.decode() for own_id in OWN_IDS.findall(response))
+        return tuple(client_id.decode() for client_id in CLIENT_IDS.findall(response))
     content = json.loads(response)
     if kind == "check":
         return content["allowed"], content["remaining"], content["resetTime"]

@@ -9,13 +9,16 @@ import time
 
 from harness.wire import Client
 from net.topology import NODES
-from processes import POLL_S, Failure, Servers, free_port, run_program
+from tallykeep_testing import Failure
+from tallykeep_testing.ports import free_port
+from tallykeep_testing.processes import Servers, run_program
+from tallykeep_testing.wait import POLL_S
 
 READY_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 15
 EQUAL_TIMEOUT_S = 30
 CAUGHT_UP_TIMEOUT_S = 15
-# Long: a hash reads all the state, an export all entries.
+# This timeout is long, because a hash reads the whole state and an export reads all entries.
 READ_TIMEOUT_S = 120
 
 # The limits are small, so that within a minute the log is purged and a lagging node needs a
@@ -52,11 +55,11 @@ async def polling(timeout_s):
         yield
 
 
-class LeftBehind(Failure):
+class NodeLagging(Failure):
     """A node is ready, but does not catch up with the others."""
 
-    def __init__(self, node, why):
-        super().__init__(why)
+    def __init__(self, node, reason):
+        super().__init__(reason)
         self.node = node
 
 
@@ -67,11 +70,11 @@ class Cluster(Servers):
         super().__init__(directory)
         self.binary = binary
         self.network = network
-        # By node. Empty if the machine has no C compiler.
+        # Each node's LD_PRELOAD libraries. Empty if the machine has no C compiler.
         self.preloads = preloads
         self.client = Client(network)
         self.peer_ports = {node: free_port() for node in NODES}
-        # By node: its name for its peers, if it has one.
+        # The host name by which peers reach each node. Nodes without one use their IP address.
         self.hosts = {}
         for node in NODES:
             self.configure(node)
@@ -142,9 +145,9 @@ class Cluster(Servers):
         shutil.copytree(source, self.data(node), dirs_exist_ok=True)
 
     def wipe(self, node):
-        """Removes the data of a node that does not run."""
+        """Removes the data of a stopped node."""
         for path in self.data(node).iterdir():
-            # The directory itself may be where something is mounted.
+            # Keep the directory itself, which may be a mount point.
             if path.is_dir():
                 shutil.rmtree(path)
             else:
@@ -155,8 +158,7 @@ class Cluster(Servers):
         return sorted(self.data(node).glob("quarantine/*"))
 
     def remove_quarantined(self, node):
-        """Deletes the quarantined directories, since a node keeps few. Returns true if any
-        existed."""
+        """Deletes a node's quarantined directories, and returns true if there were any."""
         copies = self.quarantined(node)
         for copy in copies:
             shutil.rmtree(copy)
@@ -239,7 +241,7 @@ class Cluster(Servers):
         return await self.get(node, "/readyz", 1.0) is not None
 
     async def wait_ready(self, *nodes, timeout_s=READY_TIMEOUT_S):
-        """Waits until these nodes, or all, can serve; fails at once when one of them ends."""
+        """Waits until the given nodes (by default, all) are ready. Fails as soon as one exits."""
         waiting = list(nodes or NODES)
         async for _ in polling(timeout_s):
             waiting = [node for node in waiting if not await self.is_ready(node)]
@@ -253,34 +255,35 @@ class Cluster(Servers):
         return await self.get(node, "/admin/cluster", 2.0)
 
     async def leader(self):
-        """Waits for a node that reports itself as leader, and returns the one of the highest
-        term."""
+        """Waits for a leader, and returns it. Of several, the one with the highest term wins."""
         async for _ in polling(READY_TIMEOUT_S):
             reports = await self._reports()
             leading = [report for report in reports if report["leader"] == report["id"]]
             if leading:
                 return max(leading, key=lambda report: report["term"])["id"]
-        raise Failure(f"no node leads after {READY_TIMEOUT_S} s")
+        raise Failure(f"there is no leader after {READY_TIMEOUT_S} s")
 
     async def wait_replicated(self, *nodes):
-        """Waits until these nodes, a majority, have applied all entries that may be
-        acknowledged."""
-        wanted = None
+        """Waits until this majority has applied every entry that may have been acknowledged."""
+        target_index = None
         async for _ in polling(READY_TIMEOUT_S):
             reports = [await self.report(node) for node in nodes]
             if all(reports) and (leader := reports[0]["leader"]) in nodes:
-                own = {
+                self_reports = {
                     node["id"]: node
                     for report in reports
                     for node in report["nodes"]
                     if node["id"] == report["id"]
                 }
-                # The leader has applied an entry of its own term when it serves, so its log holds all.
-                if wanted is None and own[leader]["ready"]:
-                    wanted = own[leader]["lastLog"]
-                if wanted is not None and all(own[n]["applied"] >= wanted for n in nodes):
+                # A ready leader has applied an entry of its own term, so its log contains every
+                # acknowledged entry.
+                if target_index is None and self_reports[leader]["ready"]:
+                    target_index = self_reports[leader]["lastLog"]
+                if target_index is not None and all(
+                    self_reports[n]["applied"] >= target_index for n in nodes
+                ):
                     return
-        raise Failure(f"nodes {nodes} do not hold the same after {READY_TIMEOUT_S} s")
+        raise Failure(f"nodes {nodes} have not applied the leader's log after {READY_TIMEOUT_S} s")
 
     async def wait_caught_up(self, *nodes, timeout_s=CAUGHT_UP_TIMEOUT_S):
         """Waits until the nodes have applied every entry that is now in any node's log."""
@@ -296,7 +299,7 @@ class Cluster(Servers):
             if not lagging:
                 return
         node, applied = lagging.popitem()
-        raise LeftBehind(node, f"node {node} is ready, but has applied only {applied} of {last}")
+        raise NodeLagging(node, f"node {node} is ready, but has applied only {applied} of {last}")
 
     async def compare_states(self):
         """Compares the nodes' state hashes at a common index, and returns the violations.
@@ -328,5 +331,5 @@ class Cluster(Servers):
         path = f"/export?format=ndjson&order=asc&type={type_}"
         status, body = await self.client.request("GET", node, path, None, READ_TIMEOUT_S)
         if status != 200:
-            raise Failure(f"node {node} does not export: {status} {body[:200]}")
+            raise Failure(f"node {node} failed to export: {status} {body[:200]}")
         return body

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from fakeclock import FakeClock, build_shim
+from tallykeep_testing.fakeclock import FakeClock, build_shim
 
 SOURCE = Path(__file__).with_name("slowdisk.c")
 

@@ -2,7 +2,7 @@
 
 import re
 
-import report
+from tallykeep_testing import tables
 
 # Maximum number of violations shown per round. The JSON file contains all.
 REPORTED_MAX = 3
@@ -23,10 +23,10 @@ def table(rounds, skipped, failed):
     """Returns a table with one row per fault and a total, followed by notes."""
     names = list(dict.fromkeys(result.fault for result in rounds))
     rows = [_row(name, [result for result in rounds if result.fault == name]) for name in names]
-    rows += [[name, f"skipped: {why}", *[""] * 7] for name, why in skipped.items()]
+    rows += [[name, f"skipped: {reason}", *[""] * 7] for name, reason in skipped.items()]
     if len(names) > 1:
         rows.append(_row("all", rounds))
-    parts = [report.table(HEADER, rows, left=2)]
+    parts = [tables.table(HEADER, rows, left=2)]
     notes = []
     for result in rounds:
         notes += [f"{result.fault}: {note}" for note in result.notes]
@@ -39,9 +39,9 @@ def table(rounds, skipped, failed):
             "Undecided": result.undecided,
         }
         for kind, texts in problems.items():
-            where = f"{kind} in round {result.number}, {result.fault}"
-            notes += [f"{where}: {_first_line(text)}" for text in texts]
-    notes += [f"FAILED: {_first_line(why)}" for why in failed]
+            heading = f"{kind} in round {result.number}, {result.fault}"
+            notes += [f"{heading}: {_first_line(text)}" for text in texts]
+    notes += [f"FAILED: {_first_line(reason)}" for reason in failed]
     if notes:
         parts.append("\n".join(_group_notes(notes)))
     return "\n\n".join(parts)
@@ -49,19 +49,19 @@ def table(rounds, skipped, failed):
 
 def _group_notes(notes):
     """Yields one list item for each group of notes that differ only in their numbers."""
-    alike = {}
+    groups = {}
     for note in notes:
-        alike.setdefault(re.sub(r"\d+", "0", note), []).append(note)
-    for first, *others in alike.values():
+        groups.setdefault(re.sub(r"\d+", "0", note), []).append(note)
+    for first, *others in groups.values():
         more = f" (and {len(others)} similar)" if others else ""
         yield f"- {first}{more}"
 
 
 def _row(name, rounds):
-    bad = sum(not result.is_good for result in rounds)
+    failed_count = sum(not result.passed for result in rounds)
     return [
         name,
-        "held" if not bad else f"FAILED {bad} of {len(rounds)}",
+        "held" if not failed_count else f"FAILED {failed_count} of {len(rounds)}",
         str(len(rounds)),
         f"{sum(result.operations for result in rounds):,}",
         f"{max(result.pause_s for result in rounds):.2f} s",

@@ -14,10 +14,10 @@ from checkers.auditlog import Entry
 from checkers.history import CLOSED, Outcome
 from checkers.usage import Customers
 from harness.clients import Clients
-from harness.cluster import LeftBehind
+from harness.cluster import NodeLagging
 from net.topology import NODES
-from processes import Failure
-from run import say
+from tallykeep_testing import Failure
+from tallykeep_testing.run import say
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,10 +27,10 @@ class Timing:
     before_s: float = 2.0
     after_s: float = 2.0
     # An upper bound on the fault's own duration.
-    lasts_s: float = 3600.0
+    fault_max_s: float = 3600.0
 
 
-QUICK = Timing(before_s=0.5, after_s=1.0, lasts_s=2.0)
+QUICK = Timing(before_s=0.5, after_s=1.0, fault_max_s=2.0)
 
 
 @dataclasses.dataclass
@@ -48,7 +48,7 @@ class Round:
     # The longest gaps between successful responses, and between successful writes.
     pause_s: float = 0.0
     write_pause_s: float = 0.0
-    # How many terms began.
+    # Number of Raft terms that began during the round.
     terms: int = 0
     # Violated guarantees.
     violations: list = dataclasses.field(default_factory=list)
@@ -58,7 +58,7 @@ class Round:
     notes: list = dataclasses.field(default_factory=list)
     # Number of unsuccessful calls, by error.
     reasons: dict = dataclasses.field(default_factory=dict)
-    # The log of this round, to be compared once more at the end: entries, and their hash.
+    # The size and hash of this round's audit log, which are verified again at the end of the run.
     entries: int = 0
     log_hash: str = ""
 
@@ -67,7 +67,7 @@ class Round:
         say(f"  FAILED: {text}")
 
     @property
-    def is_good(self):
+    def passed(self):
         # An undecided history is not proven correct.
         return not self.violations and not self.failures and not self.undecided
 
@@ -84,21 +84,21 @@ class Rounds:
         self.done = []
 
     async def run(self, fault_type):
-        """One round of a fault."""
+        """Runs one round with the given fault, and records its result."""
         number = len(self.done) + 1
         # The name seeds the random generator, so that other faults do not affect this one.
-        times = sum(result.fault == fault_type.name for result in self.done)
-        name = f"{fault_type.name}-{times + 1}"
-        randomness = random.Random(f"{self.seed}/{name}")
+        earlier_rounds = sum(result.fault == fault_type.name for result in self.done)
+        name = f"{fault_type.name}-{earlier_rounds + 1}"
+        rng = random.Random(f"{self.seed}/{name}")
         result = Round(number, name, fault_type.name)
-        say(f"round {number}: {fault_type.name}: {fault_type.what}")
+        say(f"round {number}: {fault_type.name}: {fault_type.description}")
         log_sizes = self.cluster.log_sizes()
-        fault = fault_type(self.cluster, randomness, result)
+        fault = fault_type(self.cluster, rng, result)
         is_over = asyncio.Event()
         reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.loses_entries))
         try:
-            calls, limiters = await self._play(fault, result)
-            _count(calls, result)
+            calls, limiters = await self._run_workload(fault, result)
+            _count_outcomes(calls, result)
             is_over.set()
             await self._check(fault, calls, limiters, await reader, result)
         except Failure as failure:
@@ -120,7 +120,7 @@ class Rounds:
         self.cluster.restart()
         await self.cluster.wait_ready()
 
-    async def _play(self, fault, result):
+    async def _run_workload(self, fault, result):
         """Runs the clients and the fault. Returns the calls, and the limiters that they used."""
         await self.cluster.wait_ready()
         await fault.prepare()
@@ -137,10 +137,10 @@ class Rounds:
             await fault.pick_victim()
             await fault.inject()
             injected = time.monotonic()
-            longest = min(fault.lasts_s[1], self.timing.lasts_s)
-            lasts_s = fault.random.uniform(min(fault.lasts_s[0], longest), longest)
+            longest = min(fault.duration_range_s[1], self.timing.fault_max_s)
+            duration_s = fault.random.uniform(min(fault.duration_range_s[0], longest), longest)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(fault.sustain(), lasts_s)
+                await asyncio.wait_for(fault.sustain(), duration_s)
             healed = time.monotonic()
             say(f"  healed after {healed - began:.1f} s")
             await fault.heal()
@@ -171,48 +171,48 @@ class Rounds:
             try:
                 await self.cluster.wait_ready()
                 return await self.cluster.wait_caught_up()
-            except LeftBehind as failure:
+            except NodeLagging as failure:
                 result.fail(f"{failure}; it is {'wiped' if attempt else 'restarted'}")
                 self.cluster.kill(failure.node)
                 if attempt:
                     self.cluster.wipe(failure.node)
                 self.cluster.start(failure.node)
             except Failure as failure:
-                result.fail(f"a node did not return: {failure}")
+                result.fail(f"a node did not recover: {failure}")
                 for node in NODES:
                     if not self.cluster.is_running(node):
                         self.cluster.start(node)
-        raise Failure("the nodes do not return, whatever is done")
+        raise Failure("the nodes did not recover despite repeated restarts")
 
-    async def _check(self, fault, calls, limiters, fed, result):
+    async def _check(self, fault, calls, limiters, feed_ids, result):
         result.violations += await self.cluster.compare_states()
         exports = {}
         for node in NODES:
             text = await self.cluster.export(node, result.name)
-            exports[node] = [_entry(line) for line in text.splitlines()]
+            exports[node] = [_parse_entry(line) for line in text.splitlines()]
             if node == NODES[0]:
                 result.entries = len(exports[node])
                 result.log_hash = hashlib.sha256(text).hexdigest()
         result.violations += auditlog.violations(calls, exports, fault.is_graceful)
-        result.violations += feed.violations(fed, exports[NODES[0]])
+        result.violations += feed.violations(feed_ids, exports[NODES[0]])
         histories = {identifier: [] for identifier in limiters}
         for call in calls:
             if call.kind in ("check", "reset"):
                 histories[call.key].append(call)
         for identifier, history in histories.items():
             try:
-                found = limiter.violation(history, limiters[identifier])
+                violation = limiter.violation(history, limiters[identifier])
             except limiter.Undecided as undecided:
                 result.undecided.append(f"limiter {identifier}: {undecided}")
                 continue
-            if found:
-                result.violations.append(f"limiter {identifier}: {found}")
+            if violation:
+                result.violations.append(f"limiter {identifier}: {violation}")
         if fault.is_graceful:
-            bad = result.failed + result.unknown - result.closed
-            if bad or result.closed > fault.closed_at_most:
+            unexpected = result.failed + result.unknown - result.closed
+            if unexpected or result.closed > fault.closed_connections_max:
                 result.failures.append(
-                    f"requests failed in a graceful fault: {result.reasons}, of which closed"
-                    f" connections may be {fault.closed_at_most}"
+                    f"requests failed in a graceful fault: {result.reasons}; the limit for closed"
+                    f" connections is {fault.closed_connections_max}"
                 )
 
     def _scan_logs(self, log_sizes, result):
@@ -238,7 +238,7 @@ class Rounds:
 
     async def recheck_logs(self):
         """Verifies at the end that every node still has the same entries of each round."""
-        # A round that could not be played has no hash.
+        # An aborted round has no hash.
         for result in filter(lambda result: result.log_hash, self.done):
             for node in NODES:
                 text = await self.cluster.export(node, result.name)
@@ -250,17 +250,17 @@ class Rounds:
                     say(f"VIOLATION: round {result.number}: {result.violations[-1]}")
 
 
-def _entry(line):
+def _parse_entry(line):
     content = json.loads(line)
-    own_id = content.get("details", {}).get("own", "")
-    return Entry(content["id"], content["timestamp"], own_id, content.get("userId", ""))
+    client_id = content.get("details", {}).get("own", "")
+    return Entry(content["id"], content["timestamp"], client_id, content.get("userId", ""))
 
 
-def _count(calls, result):
+def _count_outcomes(calls, result):
     result.operations = len(calls)
     for call in calls:
         if call.outcome is not Outcome.DONE:
-            result.reasons[call.why] = result.reasons.get(call.why, 0) + 1
+            result.reasons[call.reason] = result.reasons.get(call.reason, 0) + 1
             result.failed += call.outcome is Outcome.FAILED
             result.unknown += call.outcome is Outcome.UNKNOWN
-            result.closed += call.why == CLOSED
+            result.closed += call.reason == CLOSED

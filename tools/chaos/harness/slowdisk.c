@@ -1,8 +1,8 @@
-// A disk that takes its time, for a process that this is loaded into by LD_PRELOAD.
+// An LD_PRELOAD library that simulates a slow disk.
 //
-// Every fsync and fdatasync first waits for the nanoseconds that the file CHAOS_DISK holds, a 64-bit
-// integer, which may change at any time. What is written and not synced costs nothing, as on a disk
-// behind a page cache.
+// CHAOS_DISK names a file that contains a delay in nanoseconds, as a 64-bit integer that may change
+// at any time. Every fsync and fdatasync first sleeps for that delay. Unsynced writes are not
+// delayed, as with a page cache.
 
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -15,14 +15,14 @@
 #include <unistd.h>
 
 static const int64_t NANOS_PER_S = 1000000000;
-static _Atomic int64_t none;
-static _Atomic int64_t *delay_ns = &none;
+static _Atomic int64_t no_delay;
+static _Atomic int64_t *delay_ns = &no_delay;
 
 __attribute__((constructor)) static void map_delay(void) {
   const char *path = getenv("CHAOS_DISK");
   int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
-  void *map = file < 0 ? MAP_FAILED : mmap(NULL, sizeof none, PROT_READ, MAP_SHARED, file, 0);
-  // A process on a quick disk instead would pass a test that never was.
+  void *map = file < 0 ? MAP_FAILED : mmap(NULL, sizeof no_delay, PROT_READ, MAP_SHARED, file, 0);
+  // Abort, because without the delay the test would pass without testing anything.
   if (map == MAP_FAILED) abort();
   close(file);
   delay_ns = map;
@@ -31,8 +31,8 @@ __attribute__((constructor)) static void map_delay(void) {
 static void wait(void) {
   int64_t delay = atomic_load(delay_ns);
   if (delay <= 0) return;
-  struct timespec left = {delay / NANOS_PER_S, delay % NANOS_PER_S};
-  while (nanosleep(&left, &left) != 0) {
+  struct timespec remaining = {delay / NANOS_PER_S, delay % NANOS_PER_S};
+  while (nanosleep(&remaining, &remaining) != 0) {
   }
 }
 

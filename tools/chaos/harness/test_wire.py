@@ -1,4 +1,4 @@
-"""A client knows of each request what can be known of it."""
+"""Tests that the HTTP client parses responses and classifies connection failures."""
 
 import asyncio
 import unittest
@@ -17,42 +17,44 @@ class Network:
 
 class Responses(unittest.IsolatedAsyncioTestCase):
     async def serve(self, *responses):
-        """A client of a server that gives these answers, one a request, and closes when one is None."""
-        left = list(responses)
+        """Starts a server that sends one of `responses` per request, and returns a client for it.
 
-        async def talk(reader, writer):
+        A response of None closes the connection."""
+        pending = list(responses)
+
+        async def handle_connection(reader, writer):
             try:
                 while True:
                     head = await reader.readuntil(b"\r\n\r\n")
                     await reader.readexactly(
                         int(head.rpartition(b"content-length: ")[2].split()[0])
                     )
-                    response = left.pop(0)
+                    response = pending.pop(0)
                     if response is None:
                         break
                     writer.write(response)
-                    if not left:
+                    if not pending:
                         break
             except asyncio.IncompleteReadError:
                 pass
             writer.close()
 
-        server = await asyncio.start_server(talk, "127.0.0.1", 0)
+        server = await asyncio.start_server(handle_connection, "127.0.0.1", 0)
         client = wire.Client(Network(server.sockets[0].getsockname()[1]))
 
-        async def end():
+        async def clean_up():
             client.close()
             server.close()
             await server.wait_closed()
 
-        self.addAsyncCleanup(end)
+        self.addAsyncCleanup(clean_up)
         return client
 
-    async def test_a_response(self):
+    async def test_http_client_returns_status_and_body(self):
         client = await self.serve(b"HTTP/1.1 429 No\r\nContent-Length: 2\r\n\r\n{}")
         self.assertEqual(await client.request("POST", 1, "/", {"a": 1}), (429, b"{}"))
 
-    async def test_a_response_in_chunks_and_one_after_it(self):
+    async def test_connection_is_reusable_after_a_chunked_response(self):
         client = await self.serve(
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n",
             b"HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\nx",
@@ -60,27 +62,27 @@ class Responses(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await client.request("GET", 1, "/"), (200, b"abcde"))
         self.assertEqual(await client.request("GET", 1, "/"), (200, b"x"))
 
-    async def test_a_connection_that_ends_with_its_response_is_not_used_again(self):
+    async def test_connection_close_header_prevents_reuse(self):
         response = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
         client = await self.serve(response, response)
         await client.request("GET", 1, "/")
         self.assertEqual(client.connections, {})
 
-    async def test_a_connection_that_is_closed_instead_of_a_response(self):
+    async def test_eof_before_a_response_is_reported_as_closed(self):
         client = await self.serve(None)
         self.assertEqual(await client.request("POST", 1, "/"), (None, history.CLOSED))
 
-    async def test_a_response_that_is_cut(self):
-        for cut in (b"HTTP/1.1 2", b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc"):
-            client = await self.serve(cut)
+    async def test_truncated_response_is_reported_as_broken(self):
+        for truncated in (b"HTTP/1.1 2", b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc"):
+            client = await self.serve(truncated)
             self.assertEqual(await client.request("POST", 1, "/"), (None, history.BROKEN))
 
-    async def test_nobody_listens(self):
+    async def test_refused_connection_is_reported_as_not_connected(self):
         client = await self.serve()
         client.network.port = 1
         self.assertEqual(await client.request("POST", 1, "/"), (None, history.NOT_CONNECTED))
 
-    async def test_no_response_in_time(self):
+    async def test_missing_response_is_reported_as_timed_out(self):
         client = await self.serve(b"", b"")
         response = await client.request("GET", 1, "/", timeout_s=0.05)
         self.assertEqual(response, (None, history.TIMED_OUT))

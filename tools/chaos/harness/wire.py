@@ -36,11 +36,11 @@ class Client:
         head += f"idempotency-key: {key}\r\n" if key else ""
         head += "content-type: application/json\r\n\r\n" if body else "\r\n"
         # Only a complete response leaves the connection usable.
-        is_last = True
+        should_close = True
         try:
             async with asyncio.timeout(timeout_s):
                 writer.write(head.encode() + body)
-                status, text, is_last = await _read_response(reader)
+                status, text, should_close = await _read_response(reader)
         except TimeoutError:
             return None, history.TIMED_OUT
         except asyncio.IncompleteReadError as error:
@@ -48,7 +48,7 @@ class Client:
         except (OSError, ValueError, asyncio.LimitOverrunError):
             return None, history.BROKEN
         finally:
-            if is_last:
+            if should_close:
                 self.close(node)
         return status, text
 
@@ -75,23 +75,23 @@ async def _read_response(reader):
         headers[name.lower()] = value.strip()
     try:
         if "chunked" in headers.get("transfer-encoding", ""):
-            body = await _chunks(reader)
+            body = await _read_chunks(reader)
         else:
             body = await reader.readexactly(int(headers.get("content-length", "0")))
     except asyncio.IncompleteReadError as error:
-        # The head was there: not the clean end of a connection between two answers.
-        raise ConnectionResetError("the response is cut") from error
+        # The headers have arrived, so this is not a clean close between two responses.
+        raise ConnectionResetError("the response is truncated") from error
     return int(status_line.split(" ")[1]), body, headers.get("connection") == "close"
 
 
-async def _chunks(reader):
-    pieces = []
+async def _read_chunks(reader):
+    chunks = []
     while True:
         size = int((await reader.readuntil(b"\r\n")).split(b";")[0], 16)
-        piece = await reader.readexactly(size + 2)
+        chunk = await reader.readexactly(size + 2)
         if size == 0:
-            return b"".join(pieces)
-        pieces.append(piece[:-2])
+            return b"".join(chunks)
+        chunks.append(chunk[:-2])
 
 
 def error_code(body):

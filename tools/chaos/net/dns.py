@@ -1,4 +1,4 @@
-"""A name server for the nodes (RFC 1035), which can fall silent."""
+"""A name server for the nodes (RFC 1035), which can be told to stop responding."""
 
 import asyncio
 import re
@@ -11,10 +11,10 @@ from net.topology import CLIENTS
 RESOLVER = "/etc/resolv.conf"
 HEADER_BYTES = 12
 TYPE_A = 1
-# A response, by a server that resolves recursively, without an error.
-ANSWER = 0x8180
-# In place of a name: the one of the question.
-SAME_NAME = 0xC000 | HEADER_BYTES
+# The header flags for a successful response from a recursive resolver.
+RESPONSE_FLAGS = 0x8180
+# A compression pointer to the name in the question section.
+QUESTION_NAME_POINTER = 0xC000 | HEADER_BYTES
 
 
 def name(node):
@@ -45,11 +45,11 @@ class NameServer(asyncio.DatagramProtocol):
         if self.is_silent:
             self.unanswered += 1
             return
-        # A name, its type and its class.
+        # The question is a zero-terminated name, followed by a 2-byte type and a 2-byte class.
         question = data[HEADER_BYTES : data.index(0, HEADER_BYTES) + 5]
         node, record = re.match(rb".node(\d)\x04test\x00", question), b""
         if node and int.from_bytes(question[-4:-2]) == TYPE_A:
-            record = struct.pack("!HHHIH", SAME_NAME, TYPE_A, 1, 0, 4)
+            record = struct.pack("!HHHIH", QUESTION_NAME_POINTER, TYPE_A, 1, 0, 4)
             record += socket.inet_aton(isolation.address(int(node[1])))
-        header = data[:2] + struct.pack("!5H", ANSWER, 1, bool(record), 0, 0)
+        header = data[:2] + struct.pack("!5H", RESPONSE_FLAGS, 1, bool(record), 0, 0)
         self.transport.sendto(header + question + record, addr)

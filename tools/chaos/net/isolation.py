@@ -1,12 +1,12 @@
-"""Network namespaces and mounts that nobody else sees, and that end with this process.
+"""Creates private network namespaces and mounts, which disappear with this process.
 
-All of it is made by system calls on this process alone: no names in the system, no ip command, no
-iptables. Each node has a namespace with one device, a TUN, whose packets a program of ours reads and
-writes (switch.py); so have the clients, which are this process. The namespaces have no names: they
-are gone with the last process in them, the devices and mounts with them, however this process ends.
+Only system calls are used, so neither `ip` nor iptables is needed. Each node has a namespace with
+one TUN device, whose packets switch.py forwards. So does this process, which runs the clients. The
+namespaces are anonymous, so the kernel removes them, with their devices and mounts, when their last
+process exits.
 
-Sources: namespaces(7), user_namespaces(7), the kernel's Documentation/networking/tuntap.rst, netdevice(7).
-"""
+Sources: namespaces(7), user_namespaces(7), netdevice(7), and the kernel's
+Documentation/networking/tuntap.rst."""
 
 import ctypes
 import fcntl
@@ -16,7 +16,7 @@ import socket
 import struct
 from pathlib import Path
 
-from processes import Failure
+from tallykeep_testing import Failure
 
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000
@@ -36,7 +36,7 @@ SIOCSIFMTU = 0x8922
 SIOCSIFTXQLEN = 0x8943
 IFF_UP = 0x1
 MTU_BYTES = 1500
-# A switch that is scheduled late must not lose what waits: that would be a fault nobody asked for.
+# The queue is long, so that a delay in scheduling the switch causes no unintended packet loss.
 QUEUE_PACKETS = 10_000
 
 NETWORK = "10.77.0."
@@ -52,14 +52,14 @@ def _call(name, *arguments):
 
 
 def address(host):
-    """The address of a host, 1 to 254, in a namespace of `attach`."""
+    """Returns the IP address that `attach` assigns to a host number from 1 to 254."""
     return f"{NETWORK}{host}"
 
 
 def enter():
     """Moves this process into new namespaces. Returns None, or the reason why it cannot."""
     # A partial failure cannot be undone, so a child process tries first.
-    reason, writer = os.pipe()
+    reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
         try:
@@ -72,10 +72,10 @@ def enter():
             os._exit(0)
     os.close(writer)
     os.waitpid(child, 0)
-    with os.fdopen(reason, "rb") as file:
-        why = file.read().decode(errors="replace")
-    if why != "+":
-        return why or "the attempt failed without a word"
+    with os.fdopen(reader, "rb") as file:
+        reason = file.read().decode(errors="replace")
+    if reason != "+":
+        return reason or "the attempt failed without an error message"
     _enter()
     return None
 
@@ -103,15 +103,15 @@ def attach(host):
     fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE, IFF_TUN | IFF_NO_PI))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
 
-        def configure(name, request, form, *values):
-            fcntl.ioctl(control, request, struct.pack(f"16s{form}", name, *values))
+        def configure(name, request, layout, *values):
+            fcntl.ioctl(control, request, struct.pack(f"16s{layout}", name, *values))
 
-        def internet(text):
+        def pack_address(text):
             return struct.pack("=HH4s8x", socket.AF_INET, 0, socket.inet_aton(text))
 
         configure(b"lo", SIOCSIFFLAGS, "H22x", IFF_UP)
-        configure(DEVICE, SIOCSIFADDR, "16s8x", internet(address(host)))
-        configure(DEVICE, SIOCSIFNETMASK, "16s8x", internet("255.255.255.0"))
+        configure(DEVICE, SIOCSIFADDR, "16s8x", pack_address(address(host)))
+        configure(DEVICE, SIOCSIFNETMASK, "16s8x", pack_address("255.255.255.0"))
         configure(DEVICE, SIOCSIFMTU, "i20x", MTU_BYTES)
         configure(DEVICE, SIOCSIFTXQLEN, "i20x", QUEUE_PACKETS)
         configure(DEVICE, SIOCSIFFLAGS, "H22x", IFF_UP)
@@ -131,7 +131,7 @@ def mount_memory(directory, size_bytes):
 
 
 def mount_over(path, file):
-    """Shows `file` at `path`, to this process and its children."""
+    """Bind-mounts `file` at `path`, for this process and its children."""
     _mount(file, path, None, MS_BIND, None)
 
 

@@ -1,8 +1,8 @@
-"""What the switch knows of IPv4 (RFC 791) and TCP (RFC 9293)."""
+"""Parses and builds the parts of IPv4 (RFC 791) and TCP (RFC 9293) that the switch needs."""
 
 import struct
 
-# Of the IP header: the protocol, and the last byte of the destination.
+# Offsets in the IP header of the protocol, and of the last byte of the destination address.
 PROTOCOL = 9
 DESTINATION = 19
 TCP = 6
@@ -14,12 +14,12 @@ def _segment(packet):
 
 
 def port(packet):
-    """The TCP port that a packet is for; None if it is not TCP."""
+    """Returns a packet's destination port, or None if it is not a TCP packet."""
     return int.from_bytes(_segment(packet)[2:4]) if packet[PROTOCOL] == TCP else None
 
 
 def checksum(content):
-    """Of an even number of bytes (RFC 1071). It is 0 if they contain their checksum."""
+    """Returns the RFC 1071 checksum of an even number of bytes: 0 if they include a valid one."""
     total = sum(struct.unpack(f"!{len(content) // 2}H", content))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
@@ -27,7 +27,7 @@ def checksum(content):
 
 
 def reset(packet):
-    """What a closed port answers to a TCP packet; None if that is a reset itself."""
+    """Returns the RST that a closed port would send, or None if the packet is itself an RST."""
     segment = _segment(packet)
     source, destination, sequence, acknowledged, offset, flags = struct.unpack_from(
         "!HHIIBB", segment

@@ -1,13 +1,14 @@
-"""The network: carries packets from host to host, or does not, as it is told.
+"""A software switch that forwards, drops or delays packets according to rules.
 
-`control` is the file descriptor of a socket, and `devices` has that of each host's TUN, by the last
-byte of its address. A line on the socket is a JSON list of rules, [source, destination, rule],
-which takes the place of all rules before and is answered with a line. A rule is {"loss": 0 to 1,
-"delay_ms": n, "jitter_ms": n}, all of them 0 by default: a loss of 1 is a cut. Jitter, at random up
-to its bound, also changes the order of packets. With "reset": true, packets are answered as by a
-closed TCP port. With "port": n or "above_bytes": n, the rule is only for packets to that TCP port,
-or for larger ones. The switch ends when the socket is closed.
-"""
+`control` is the file descriptor of a socket. `devices` maps the last byte of each host's address to
+the file descriptor of its TUN device. Each line on the socket is a JSON list of [source,
+destination, rule], which replaces all earlier rules and is acknowledged with a line. The switch
+exits when the socket is closed.
+
+A rule is {"loss": 0 to 1, "delay_ms": n, "jitter_ms": n}, where each field defaults to 0. A loss of
+1 blocks the link. Jitter adds a random delay, which also reorders packets. With "reset": true, the
+switch responds like a closed TCP port. "port": n restricts the rule to that destination port, and
+"above_bytes": n restricts it to larger packets."""
 
 import contextlib
 import json
@@ -20,19 +21,19 @@ from net import packets
 from net.packets import DESTINATION
 
 PACKET_BYTES_MAX = 65_536
-# Of one device at a time, so that the others get their turn.
+# The maximum number of packets read from one device in a row, so that no device starves.
 PACKETS_AT_ONCE = 64
 
 
 class Switch:
-    """Reads from all devices, and writes to the one that a packet is for."""
+    """Reads packets from all devices, and writes each to its destination's device."""
 
     def __init__(self, control, seed, devices):
         self.control = control
         self.devices = devices
         self.random = random.Random(seed)
         self.rules = {}
-        # The deliveries of delayed packets. It must not sleep between them.
+        # Schedules delayed packets. The scheduler must not sleep, because `run` waits in epoll.
         self.delayed = sched.scheduler(delayfunc=lambda _: None)
 
     def run(self):
@@ -53,7 +54,7 @@ class Switch:
         with open(self.control, "rb", closefd=False) as file:
             if not (text := file.readline()):
                 return False
-        self.rules = {(source, to): rule for source, to, rule in json.loads(text)}
+        self.rules = {(source, destination): rule for source, destination, rule in json.loads(text)}
         os.write(self.control, b"done\n")
         return True
 
@@ -63,23 +64,23 @@ class Switch:
                 packet = os.read(file, PACKET_BYTES_MAX)
             except BlockingIOError:
                 return
-            # What is not IPv4 is the kernel looking for IPv6 routers.
+            # Ignore packets other than IPv4, such as the kernel's IPv6 router solicitations.
             if len(packet) <= DESTINATION or packet[0] >> 4 != 4:
                 continue
-            to = packet[DESTINATION]
-            device = self.devices.get(to)
+            destination = packet[DESTINATION]
+            device = self.devices.get(destination)
             if device is None:
                 continue
-            rule = self.rules.get((source, to))
+            rule = self.rules.get((source, destination))
             if rule is None or not _matches(rule, packet):
                 self._write(device, packet)
             elif rule.get("reset"):
                 if packets.port(packet) is not None and (response := packets.reset(packet)):
                     self._write(file, response)
             elif self.random.random() >= rule.get("loss", 0):
-                late_ms = rule.get("delay_ms", 0) + self.random.random() * rule.get("jitter_ms", 0)
-                if late_ms:
-                    self.delayed.enter(late_ms / 1000, 0, self._write, (device, packet))
+                delay_ms = rule.get("delay_ms", 0) + self.random.random() * rule.get("jitter_ms", 0)
+                if delay_ms:
+                    self.delayed.enter(delay_ms / 1000, 0, self._write, (device, packet))
                 else:
                     self._write(device, packet)
 

@@ -8,40 +8,41 @@ import socket
 
 from net import isolation
 from net.switch import Switch
-from processes import Failure, free_port
+from tallykeep_testing import Failure
+from tallykeep_testing.ports import free_port
 
 NODES = (1, 2, 3)
-# This process, which is all clients.
+# The host number of this process, which runs all clients.
 CLIENTS = 9
-EVERYBODY = (*NODES, CLIENTS)
+ALL_HOSTS = (*NODES, CLIENTS)
 # The switch carries all traffic, so it gets a higher scheduling priority.
 SWITCH_NICENESS = -10
 
 
 class Namespaces:
-    """A namespace for each node, and a switch between them and the clients, which are here."""
+    """A network with one namespace per node and one for the clients, connected by a switch."""
 
     name = "each node in its own network namespace"
 
     def __init__(self, seed):
         self.namespaces, devices = {}, {}
         # This process stays in the last namespace, which is that of the clients.
-        for host in EVERYBODY:
+        for host in ALL_HOSTS:
             self.namespaces[host], devices[host] = isolation.attach(host)
-        self.control, theirs = socket.socketpair()
+        self.control, switch_end = socket.socketpair()
 
         def run_switch():
             isolation.bind_child()
-            # Ctrl-C must not end it before the clients.
+            # Start a new session, so that Ctrl-C does not stop the switch before the clients.
             os.setsid()
             with contextlib.suppress(PermissionError):
                 os.setpriority(os.PRIO_PROCESS, 0, SWITCH_NICENESS)
-            Switch(theirs.fileno(), seed, devices).run()
+            Switch(switch_end.fileno(), seed, devices).run()
 
         self.switch = multiprocessing.get_context("fork").Process(target=run_switch, daemon=True)
         self.switch.start()
-        # The switch alone reads and writes from now on.
-        theirs.close()
+        # Only the switch process uses these descriptors from now on.
+        switch_end.close()
         for device in devices.values():
             os.close(device)
         self.control.settimeout(10)
@@ -65,13 +66,13 @@ class Namespaces:
         self._send_rules()
 
     def _send_rules(self):
-        rules = [[source, to, rule] for (source, to), rule in self.rules.items()]
+        rules = [[source, destination, rule] for (source, destination), rule in self.rules.items()]
         try:
             self.control.sendall(json.dumps(rules).encode() + b"\n")
             if self.control.recv(64) != b"done\n":
-                raise Failure("the switch has ended")
+                raise Failure("the switch has exited")
         except OSError as error:
-            raise Failure(f"the switch does not answer: {error}") from error
+            raise Failure(f"the switch does not respond: {error}") from error
 
     def close(self):
         self.control.close()
@@ -80,7 +81,7 @@ class Namespaces:
 
 
 class Loopback:
-    """All nodes on 127.0.0.1, where they cannot be kept apart."""
+    """A network with all nodes on 127.0.0.1, which does not support network faults."""
 
     name = "all nodes on loopback"
 
@@ -94,7 +95,7 @@ class Loopback:
         isolation.bind_child()
 
     def heal(self):
-        """There are no rules."""
+        """Does nothing, because loopback has no rules to remove."""
 
     def close(self):
-        """There is nothing to close."""
+        """Does nothing, because loopback owns no resources."""

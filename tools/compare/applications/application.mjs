@@ -1,8 +1,9 @@
 // A Node application that does nothing but check limits or spend credits, for tools/compare.sh:
 // node application.mjs CLIENT ADDRESS...
 //
-// It stays warm between its turns. For each line {"callers", "seconds", "identifiers"} that it reads, it prints a line
-// of figures. It ends with an error if a check is refused, or if anything but the server has decided it.
+// The process keeps running between rounds, so that it stays warm. For each input line {"callers",
+// "seconds", "identifiers"}, it prints one line of results. It exits with an error if a check is
+// denied, or is not decided by the server.
 
 import { readFileSync } from "node:fs";
 import { connect } from "node:http2";
@@ -25,7 +26,8 @@ const STATEMENTS = {
     update wallet set balance = balance + h.amount - $2 from h where wallet.id = h.wallet returning wallet.id`,
 };
 
-// Each gives a function that makes a caller: a function that resolves with whether the server has admitted an identifier.
+// Each method returns a factory for callers. A caller takes an identifier, and resolves with
+// whether the server allowed the request.
 const CLIENTS = {
   tallykeep() {
     const tallykeep = new Client({ endpoints: addresses, token: process.env.TALLYKEEP_TOKEN });
@@ -86,15 +88,16 @@ const CLIENTS = {
     grpc(
       "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
       (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))],
-      // The code is OK. A descriptor that no policy has counted gets that too, but no limit, and so a shorter answer.
-      (answer) => answer[0] === 0x08 && answer[1] === 1 && answer.length > 12,
+      // Require the code OK. A descriptor without a policy is also OK, but its response has no
+      // limit and is therefore shorter.
+      (response) => response[0] === 0x08 && response[1] === 1 && response.length > 12,
     ),
 
   etcd: () =>
     grpc(
       "/etcdserverpb.KV/Put",
       (key) => [field(1, key), field(2, "1")],
-      (answer) => answer.length > 0,
+      (response) => response.length > 0,
     ),
 };
 
@@ -110,17 +113,17 @@ function connectToPostgres() {
   return async (name, ...values) => (await pool.query({ name, text: STATEMENTS[name], values })).rows[0]?.id;
 }
 
-/** A field of Protocol Buffers with a text or a message of less than 128 bytes. */
+/** Encodes a Protocol Buffers field that contains a string or a message of less than 128 bytes. */
 function field(number, content) {
   return Buffer.concat([Buffer.of((number << 3) | 2, content.length), Buffer.from(content)]);
 }
 
-/** Callers of a gRPC method, on one connection to each address. */
+/** Returns a factory for callers of a gRPC method, which share one connection per address. */
 function grpc(path, fieldsOf, isAdmitted) {
   const headers = { ":method": "POST", ":path": path, "content-type": "application/grpc", te: "trailers" };
   const sessions = [];
   const session = (node) => {
-    // A node closes a connection that is idle between turns.
+    // A node closes a connection that is idle between rounds.
     if (sessions[node]?.destroyed !== false) sessions[node] = connect(addresses[node]);
     return sessions[node];
   };
@@ -148,10 +151,10 @@ async function measure(callers, seconds, identifiers) {
   const repeat = async (check) => {
     for (let sent = performance.now(); sent < end; ) {
       const identifier = IDENTIFIERS[Math.floor(Math.random() * identifiers)];
-      if (!(await check(identifier))) throw new Error("a check was refused, or not decided by the server");
-      const answered = performance.now();
-      latenciesMs.push(answered - sent);
-      sent = answered;
+      if (!(await check(identifier))) throw new Error("a check was denied, or not decided by the server");
+      const received = performance.now();
+      latenciesMs.push(received - sent);
+      sent = received;
     }
   };
   await Promise.all(callers.map(repeat));
@@ -169,10 +172,10 @@ async function measure(callers, seconds, identifiers) {
 }
 
 const makeCaller = await CLIENTS[client]();
-const made = [];
+const callerPool = [];
 for await (const line of createInterface({ input: process.stdin })) {
   const { callers, seconds, identifiers } = JSON.parse(line);
-  while (made.length < callers) made.push(makeCaller(made.length));
-  console.log(JSON.stringify(await measure(made.slice(0, callers), seconds, identifiers)));
+  while (callerPool.length < callers) callerPool.push(makeCaller(callerPool.length));
+  console.log(JSON.stringify(await measure(callerPool.slice(0, callers), seconds, identifiers)));
 }
 process.exit();

@@ -1,6 +1,6 @@
 """A Python application that does nothing but check limits, for tools/compare.sh.
 
-`application.py CLIENT ADDRESS...` reads and prints what application.mjs does."""
+`application.py CLIENT ADDRESS...` has the same input and output format as application.mjs."""
 
 import asyncio
 import json
@@ -21,8 +21,8 @@ SCRIPT = Path(__file__).with_name("fixed_window.lua").read_text(encoding="utf-8"
 CONNECTIONS_MAX = 256
 
 
-# Each of these gives a function that returns whether the server has admitted an identifier. Those
-# of blocking clients never suspend, so the event loop has no part in their figures.
+# Each factory below returns a function that reports whether the server allowed an identifier. The
+# blocking variants never suspend, so the event loop does not affect their results.
 def tallykeep_blocking():
     client = tallykeep.Client(ADDRESSES)
 
@@ -93,10 +93,10 @@ async def measure(check, callers, seconds, identifiers):
         sent = time.perf_counter()
         while sent < end:
             if not await check(random.choice(names)):
-                raise RuntimeError("a check was refused, or not decided by the server")
-            answered = time.perf_counter()
-            latencies_s.append(answered - sent)
-            sent = answered
+                raise RuntimeError("a check was denied, or not decided by the server")
+            received = time.perf_counter()
+            latencies_s.append(received - sent)
+            sent = received
 
     await asyncio.gather(*(repeat() for _ in range(callers)))
     cpu_s = time.process_time() - cpu_before_s
@@ -113,7 +113,7 @@ async def measure(check, callers, seconds, identifiers):
 
 async def main():
     check = CLIENTS[CLIENT]()
-    # The loop runs between turns too, so that a client notices what becomes of its connections.
+    # Keep the event loop running between rounds, so that clients notice closed connections.
     while line := await asyncio.to_thread(sys.stdin.readline):
         print(json.dumps(await measure(check, **json.loads(line))), flush=True)
 

@@ -1,8 +1,9 @@
--- The guide's limiter, as one takes it to Redis: a window starts at its first admitted request, and
--- the key lives as long as the window. A refused request writes nothing.
+-- A fixed-window limiter for Redis. A window starts at its first allowed request, and the key
+-- expires with the window. A denied request writes nothing.
 --
 -- KEYS[1]: the limiter. ARGV: requests, the window in ms.
--- Returns whether it is admitted (1 or 0), how many more are, and the rest of the window in ms.
+-- Returns whether the request is allowed (1 or 0), the remaining requests, and the time until the
+-- window ends in ms.
 local limit = tonumber(ARGV[1])
 local count = tonumber(redis.call('GET', KEYS[1]) or '0')
 if count >= limit then

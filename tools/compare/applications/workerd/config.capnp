@@ -1,5 +1,5 @@
-# workerd as one runs it by oneself: a front worker and its Durable Objects in one process, the
-# objects on disk. tools/compare/peers.py names the address and the directory.
+# A self-hosted workerd: a front worker and its Durable Objects run in one process, and the objects
+# are stored on disk. tools/compare/peers.py sets the address and the directory.
 
 using Workerd = import "/workerd/workerd.capnp";
 

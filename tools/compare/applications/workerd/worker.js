@@ -1,8 +1,7 @@
-// The rate limiter of the Durable Objects Guide (docs/reference/compatibility.md), written from the guide alone: what it says of
-// endpoints, names, storage and alarms, and nothing beyond.
+// A minimal Durable Object rate limiter, with the API described in docs/reference/compatibility.md.
 
 export default {
-  // "Naming Strategies": one object for each type and identifier.
+  // Each pair of type and identifier has its own object.
   async fetch(request, env) {
     const body = await request.text();
     const { identifier, type } = JSON.parse(body);
@@ -24,7 +23,7 @@ export class RateLimiter {
   async fetch(request) {
     const { pathname } = new URL(request.url);
     const { identifier, config } = await request.json();
-    // "Storage Structure".
+    // The window's start and count are stored under one key.
     const key = `ratelimit:${identifier}`;
     if (pathname === "/check") return this.check(key, config);
     if (pathname === "/reset") {
@@ -43,24 +42,25 @@ export class RateLimiter {
 
     if (window.count >= requests) {
       const retryAfter = Math.max(1, Math.ceil((resetTime - now) / 1000));
-      return answer(429, { allowed: false, remaining: 0, resetTime, retryAfter });
+      return makeResponse(429, { allowed: false, remaining: 0, resetTime, retryAfter });
     }
     window.count += 1;
-    // Not awaited: the runtime holds the answer back until the write is on disk, and writes both
-    // at once.
+    // The write is not awaited: the runtime delays the response until it is on disk, and stores it
+    // together with the alarm.
     this.storage.put(key, window);
-    // "Automatic cleanup with alarms": once a window, so that other requests write one key alone.
+    // Set the cleanup alarm once per window, so that later requests write only one key.
     if (isNew) this.storage.setAlarm(resetTime);
-    return answer(200, { allowed: true, remaining: requests - window.count, resetTime });
+    return makeResponse(200, { allowed: true, remaining: requests - window.count, resetTime });
   }
 
-  // The window is over: an object holds one limiter.
+  // Runs when the window ends. The object contains only one limiter, so all its data can be
+  // deleted.
   async alarm() {
     await this.storage.deleteAll();
   }
 }
 
-function answer(status, body) {
+function makeResponse(status, body) {
   return Response.json(body, {
     status,
     headers: {
