@@ -318,8 +318,8 @@ impl Settings {
     /// # Errors
     /// If a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
-        let (http_listen, peer_listen) =
-            (Some(self.http_address().to_owned()), Some(self.peer_address().to_owned()));
+        let http_listen = Some(self.http_address().to_owned());
+        let peer_listen = Some(self.peer_address().to_owned());
         toml::to_string(&Self { http_listen, peer_listen, ..self.clone() })
     }
 

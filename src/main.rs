@@ -216,7 +216,8 @@ async fn run(command: Command) -> ExitCode {
         Command::Dev { data, listen, insecure, wrangler, environment } => {
             telemetry::init(LogFormat::Text);
             let mut settings = Settings::for_development(data, listen).with_insecure(insecure);
-            (settings.wrangler, settings.environment) = (wrangler, environment);
+            settings.wrangler = wrangler;
+            settings.environment = environment;
             serve(settings).await
         }
         Command::Certs { command } => exit_code(certs::run(command)),
@@ -369,8 +370,8 @@ mod tests {
                 let name = argument.get_long().unwrap_or(argument.get_id().as_str());
                 assert!(names.insert(name), "{path} --{name}");
                 if !argument.is_positional() {
-                    let value =
-                        argument.get_value_names().filter(|_| argument.get_action().takes_values());
+                    let takes_values = argument.get_action().takes_values();
+                    let value = if takes_values { argument.get_value_names() } else { None };
                     let first =
                         value_names.entry(name.to_owned()).or_insert(value.map(<[_]>::to_vec));
                     assert_eq!(value, first.as_deref(), "{path} --{name}");

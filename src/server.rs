@@ -167,7 +167,8 @@ async fn run_node(
         listen("clients", &names, settings.http_address()),
         listen("peers", &names, settings.peer_address())
     );
-    let (clients, peers) = (clients?, peers?);
+    let clients = clients?;
+    let peers = peers?;
 
     let clock = Arc::new(SystemClock::new());
     let node = start_raft_node(settings, clock.clone(), certificates.dialer(&names)).await?;
@@ -175,7 +176,8 @@ async fn run_node(
 
     let mut background = node.essential_tasks().new_task_set();
     background.spawn("addresses", addresses::persist_changes(names, settings.data.clone()));
-    let (proposer, interval_ms) = (proposals.proposer, settings.ledger.interval.0);
+    let proposer = proposals.proposer;
+    let interval_ms = settings.ledger.interval.0;
     let cosign = Cosign::start(
         &node,
         proposer.clone(),
@@ -232,12 +234,15 @@ async fn run_node(
         tracing::warn!("the wrangler file also binds {binding}, which tallykeep does not serve");
     }
     // Warn about aliases, because a token may have been created before the second binding existed.
-    for binding in bindings.iter().filter(|_| auth.is_some()) {
-        if let Some(alias) = bindings.aliases(binding).find(|alias| alias.name > binding.name) {
-            let (one, other) = (&binding.name, &alias.name);
-            tracing::warn!(
-                "the bindings {one} and {other} share their objects, so a token for either one can access them"
-            );
+    if auth.is_some() {
+        for binding in bindings.iter() {
+            if let Some(alias) = bindings.aliases(binding).find(|alias| alias.name > binding.name) {
+                let one = &binding.name;
+                let other = &alias.name;
+                tracing::warn!(
+                    "the bindings {one} and {other} share their objects, so a token for either one can access them"
+                );
+            }
         }
     }
     let hosts =
@@ -246,11 +251,13 @@ async fn run_node(
     let budgets = memory::plan(settings).budgets;
     let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
     if let Some(backups) = backups {
-        let (node, guard) = (node.clone(), api.guard.clone());
+        let node = node.clone();
+        let guard = api.guard.clone();
         let run = async move { backups.run(&node, |entry| guard.record_node_event(entry)).await };
         background.spawn("backups", run);
     }
-    let (guard, running) = (api.guard.clone(), api.guard.clone());
+    let guard = api.guard.clone();
+    let running = api.guard.clone();
     background.spawn("tokens", async move { running.run().await });
     let (tracer, exporter) = traces.unzip();
     let tracer = tracer.unwrap_or_default();
@@ -274,7 +281,8 @@ async fn run_node(
         "serving"
     );
 
-    let (mut is_announced, mut standing_down) = (false, pin!(node.wait_until_safe_to_stop()));
+    let mut is_announced = false;
+    let mut standing_down = pin!(node.wait_until_safe_to_stop());
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,
@@ -320,7 +328,7 @@ async fn run_node(
     background.shutdown().await;
     let flushed = node.shutdown().await;
     let finding = node.corruption_monitor().fault();
-    if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
+    if !is_announced && let Some(finding) = &finding {
         untrusted::report_fault(settings, finding);
     }
     match (failure, finding) {
@@ -465,7 +473,8 @@ async fn start_raft_node(
 ) -> Result<Node, ServeError> {
     let stores = open_stores(settings).await;
     let (log, state, snapshots) = stores.map_err(|error| startup_error(settings, error, None))?;
-    let (raft, monitor) = (raft_settings(settings), state.corruption_monitor().clone());
+    let raft = raft_settings(settings);
+    let monitor = state.corruption_monitor().clone();
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
     // Pass the finding separately, because openraft converts errors to text.
     node.map_err(|error| startup_error(settings, error, monitor.fault()))

@@ -103,7 +103,8 @@ impl<'de, const MAX: usize> Visitor<'de> for ItemsVisitor<MAX> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let (mut items, mut count) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut count = 0;
         while let Some(item) = elements.next_element()? {
             count += 1;
             if count <= MAX {

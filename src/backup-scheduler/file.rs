@@ -122,7 +122,8 @@ pub(crate) fn hash(
     mut on_chunk: impl FnMut(u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<String> {
     let mut reader = BufReader::with_capacity(BACKUP_CHUNK_BYTES, reader);
-    let (mut hash, mut offset) = (Sha256::new(), 0);
+    let mut hash = Sha256::new();
+    let mut offset = 0;
     while !reader.fill_buf()?.is_empty() {
         let chunk = reader.buffer();
         hash.update(chunk);

@@ -65,8 +65,10 @@ mod tests {
             std::fs::write(&path, "").unwrap();
             (path.display().to_string(), time_ms)
         };
-        let (first, wrong_clock) = (create("a", 2, 300, 10), create("a", 2, 400, 9000));
-        let (newest, later) = (create("a", 2, 500, 20), create("a", 1, 510, 30));
+        let first = create("a", 2, 300, 10);
+        let wrong_clock = create("a", 2, 400, 9000);
+        let newest = create("a", 2, 500, 20);
+        let later = create("a", 1, 510, 30);
         let other = create("b", 3, 7, 5);
         let describe = |series: Series| {
             Vec::from_iter(series.into_iter().map(|(file, time_ms)| (file.to_string(), time_ms)))

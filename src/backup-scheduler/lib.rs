@@ -112,7 +112,8 @@ impl Backups {
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
         let Status { newest_ms, error, deleted_for_space, broken, .. } = self.status.lock().clone();
-        let (url, interval_ms) = (self.store.url.clone(), self.schedule.interval_ms);
+        let url = self.store.url.clone();
+        let interval_ms = self.schedule.interval_ms;
         tallykeep_api_types::Backups {
             url,
             newest_time: newest_ms,
@@ -145,7 +146,8 @@ impl Backups {
             [self.store.url_of(&name), format!("{url}/files/{:032x}_*", name.incarnation)]
         });
         let others: Vec<_> = others.map(|url| (url, None)).collect();
-        let (broken, mut newer) = (self.status.lock().broken.clone(), 0);
+        let broken = self.status.lock().broken.clone();
+        let mut newer = 0;
         let rotations = own.verified.iter().rev().map(|name| {
             let fault = broken.get(&name.to_string());
             let due_ms = self.schedule.rotation_ms(&own, newer, node.now_ms());
@@ -343,7 +345,8 @@ impl Backups {
             // A backup that cannot be removed matters only if the new one does not fit.
             let _ = self.make_room(node, left, &contents.files).await;
             let target = self.store.file(name).locate(copy);
-            let (stored, sha256) = (target.clone(), copy.sha256.clone());
+            let stored = target.clone();
+            let sha256 = copy.sha256.clone();
             let verify = move || stored.verify(&sha256, |_, _| Ok(()));
             // A corrupt copy keeps its name, which repairs the older backups too.
             if background::run("backup", verify).await.is_err() {
@@ -371,7 +374,8 @@ impl Backups {
         // This contacts the leader first, so a partitioned or lagging node never writes an old state under a new name.
         let backup = Arc::new(node.backup().await.map_err(io::Error::other)?);
         let contents = backup.manifest().clone();
-        let (applied, bytes) = (contents.applied, contents.tar_size());
+        let applied = contents.applied;
+        let bytes = contents.tar_size();
         if let Some(newest) = newest.filter(|newest| newest.applied > applied) {
             return Err(io::Error::other(format!(
                 "{newest} is ahead of the cluster, which is at entry {applied}: the nodes may run on old copies of \

@@ -78,7 +78,8 @@ pub(crate) fn parse_copy_time_ms(copy: &str, incarnation: u128) -> Option<u64> {
     let rest = copy.strip_prefix(&format!("{incarnation:032x}_node"))?;
     let rest = rest.strip_suffix(tallykeep_runtime::partial::SUFFIX).unwrap_or(rest);
     let [_, time_ms, sha256] = rest.split('_').collect::<Vec<_>>()[..] else { return None };
-    time_ms.parse().ok().filter(|_| hex::decode_to_slice(sha256, &mut [0; 32]).is_ok())
+    hex::decode_to_slice(sha256, &mut [0; 32]).ok()?;
+    time_ms.parse().ok()
 }
 
 /// Converts a cluster name for use in a file name: replaces special characters with `-`, and truncates it.

@@ -43,8 +43,12 @@ impl Backups {
         let stored: HashSet<_> =
             copies.iter().filter_map(|it| Some((it.location.filename()?, it.size))).collect();
         let pending = pending.iter().filter_map(|file| Some(file.shared.clone()?.name));
-        let (mut needed, mut broken) = (HashSet::<_>::from_iter(pending), BTreeMap::new());
-        let (mut intact, mut unread_ms, mut is_final, mut result) = (0, None, true, Ok(()));
+        let mut needed = HashSet::<_>::from_iter(pending);
+        let mut broken = BTreeMap::new();
+        let mut intact = 0;
+        let mut unread_ms = None;
+        let mut is_final = true;
+        let mut result = Ok(());
         for name in listing.verified.clone().iter().rev() {
             let manifest = match self.store.read_manifest(name).await {
                 Ok(manifest) => manifest,

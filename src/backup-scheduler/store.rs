@@ -75,7 +75,8 @@ impl Store {
     pub async fn list(&self, filter: impl Fn(&Name) -> bool) -> io::Result<Listing> {
         let Location { store, prefix, .. } = &self.location;
         let objects = store.list_with_delimiter(Some(prefix)).await?.objects;
-        let (mut verified, mut partial) = (Vec::new(), Vec::new());
+        let mut verified = Vec::new();
+        let mut partial = Vec::new();
         for file in objects.iter().filter_map(|object| object.location.filename()) {
             match file.strip_suffix(partial::SUFFIX) {
                 Some(file) => partial.extend(Name::parse(file).filter(&filter)),
@@ -156,7 +157,8 @@ impl Store {
     pub async fn finish(&self, name: &Name, contents: &BackupManifest) -> io::Result<String> {
         let mut tar = Vec::new();
         backup::write(contents, |_| Ok(io::empty()), &mut tar)?;
-        let (id, sha256) = (backup::verify(&tar[..])?.1, hash(&tar[..], |_, _| Ok(()))?);
+        let id = backup::verify(&tar[..])?.1;
+        let sha256 = hash(&tar[..], |_, _| Ok(()))?;
         // If another node has considered the backup abandoned, its copies may be gone.
         self.location.store.head(&self.partial_key(name)).await?;
         write_file(self.file(name), Cursor::new(tar), contents.tar_size(), sha256).await?;

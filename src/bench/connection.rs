@@ -143,7 +143,8 @@ fn parse_head(received: &[u8]) -> Result<Option<Head>, ConnectionError> {
         Ok(Status::Partial) => return Err(ConnectionError::Malformed("the headers are too long")),
         Err(_) => return Err(ConnectionError::Malformed("invalid status line or header")),
     };
-    let (mut body_len, mut is_last) = (None, response.version == Some(0));
+    let mut body_len = None;
+    let mut is_last = response.version == Some(0);
     for header in response.headers.iter() {
         if header.name.eq_ignore_ascii_case("content-length") {
             let length = std::str::from_utf8(header.value).ok().and_then(|text| text.parse().ok());

@@ -67,8 +67,8 @@ mod tests {
     use super::*;
 
     fn sample(distribution: Distribution, count: u64, samples: usize) -> Vec<u64> {
-        let (mut rng, mut keys) =
-            (StdRng::seed_from_u64(7), KeyGenerator::new(distribution, count));
+        let mut rng = StdRng::seed_from_u64(7);
+        let mut keys = KeyGenerator::new(distribution, count);
         (0..samples).map(|_| keys.next_key(&mut rng)).collect()
     }
 

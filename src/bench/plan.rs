@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_timed_benchmark_ends_after_its_warm_up_and_duration() {
-        let (warm_up, duration) = (Duration::from_millis(500), Duration::from_secs(2));
+        let warm_up = Duration::from_millis(500);
+        let duration = Duration::from_secs(2);
         let plan = open(10, warm_up, End::After(duration));
         // Requests are due at 0, 100, … 2,400 ms.
         assert_eq!(plan.total_requests(), 25);

@@ -57,7 +57,8 @@ impl<'a> RequestGenerator<'a> {
         }
         .expect("writing to a Vec cannot fail");
         request.clear();
-        let (route, length) = (operation.name(), self.body.len());
+        let route = operation.name();
+        let length = self.body.len();
         write!(
             request,
             "POST /{route} HTTP/1.1\r\n{headers}\
@@ -71,7 +72,8 @@ impl<'a> RequestGenerator<'a> {
     fn write_check(&mut self) -> io::Result<()> {
         let Self { args, keys, prefix, rng, body, .. } = self;
         let number = keys.next_key(rng);
-        let (requests, window_ms) = (args.limit.requests, args.limit.window_ms);
+        let requests = args.limit.requests;
+        let window_ms = args.limit.window_ms;
         write!(
             body,
             "{{\"identifier\":\"{prefix}{number}\",\"type\":\"bench\",\

@@ -81,7 +81,8 @@ impl Recorder {
         if let Completion::Invalid(reason) = completion {
             self.invalid += 1;
             if self.invalid <= PRINTED_ERRORS_MAX {
-                let (name, reason) = (operation.name(), sanitize(reason));
+                let name = operation.name();
+                let reason = sanitize(reason);
                 self.progress.suspend(|| errln!("invalid response from /{name}: {reason}"));
             }
         }

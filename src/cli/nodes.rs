@@ -147,14 +147,18 @@ impl Endpoints {
             None => urls.iter().map(Url::to_string).collect(),
         };
         let mut connection = ConnectionString { endpoints, token: secret, ca_pem: None };
-        let own_token =
-            local.filter(|_| token.is_none()).and_then(|local| local.token_file.as_ref());
+        let own_token = match local {
+            Some(local) if token.is_none() => local.token_file.as_ref(),
+            _ => None,
+        };
         if let Some(path) = token_file.as_ref().or(own_token) {
             let text = read_file(path)?;
             connection.token = Some(text.lines().next().unwrap_or_default().trim().to_owned());
         }
         let ca = ca.as_deref().or_else(|| local?.ca.as_deref());
-        connection.ca_pem = ca.filter(|_| connection.has_tls()).map(read_file).transpose()?;
+        if connection.has_tls() {
+            connection.ca_pem = ca.map(read_file).transpose()?;
+        }
         Ok(connection)
     }
 }

@@ -53,7 +53,8 @@ pub(super) fn truncate(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.into_owned();
     }
-    let (mut shown, mut used) = (String::new(), 1);
+    let mut shown = String::new();
+    let mut used = 1;
     for character in text.chars() {
         used += character.width().unwrap_or(0);
         if used > width {

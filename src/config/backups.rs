@@ -57,7 +57,8 @@ impl Settings {
     /// Returns the settings that protect data and that a restore takes from the configuration, by name. A backup
     /// records them, so that a restore can report each change. They contain no secret.
     pub fn list_safeguards(&self) -> BTreeMap<String, serde_json::Value> {
-        let (auth, ledger) = (self.auth.as_ref(), &self.ledger);
+        let auth = self.auth.as_ref();
+        let ledger = &self.ledger;
         let operators = auth.map(|it| Vec::from_iter(it.operator_sha256.iter().map(hex::encode)));
         let ca = self.ca_files().and_then(|files| Authority::load(&files, 0).ok());
         let all = [

@@ -61,7 +61,8 @@ impl LedgerSettings {
     /// # Errors
     /// If a witness is listed twice, or a key or URL is invalid.
     pub fn build_witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
-        let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut keys = BTreeSet::new();
         let witness = |WitnessSettings { url, key }: &WitnessSettings| {
             let key = parse_cosigner_key(key).map_err(|why| format!("key: {why}"))?;
             // Verifiers distinguish nodes from outside witnesses by name.

@@ -12,7 +12,8 @@ pub fn render_reference() -> String {
         if field.item_schema().fields().any(|(_, field)| type_name(field).is_some()) {
             let about = field.description.replace('\n', " ");
             let count = field.describe_bounds().map(|bounds| format!(" The list has {bounds}."));
-            let (count, rows) = (count.unwrap_or_default(), render_table(field.item_schema()));
+            let count = count.unwrap_or_default();
+            let rows = render_table(field.item_schema());
             sections.push(format!("## `[{head}]`\n\n{about}{count}\n\n{rows}"));
         }
     }
@@ -27,10 +28,9 @@ fn render_table(table: &Schema) -> String {
         let default = match &setting.default {
             _ if table.required.contains(name) => "required".to_owned(),
             serde_json::Value::Null => String::new(),
-            value => match value.as_u64().filter(|_| name.contains("_bytes")).and_then(format_size)
-            {
-                Some(size) => format!("`{value}` ({size})"),
-                None => format!("`{value}`"),
+            value => match value.as_u64().and_then(format_size) {
+                Some(size) if name.contains("_bytes") => format!("`{value}` ({size})"),
+                _ => format!("`{value}`"),
             },
         };
         let bounds = setting.describe_bounds().unwrap_or_default();

@@ -21,8 +21,8 @@ impl Settings {
     /// If a path is not UTF-8.
     pub fn shared_files(&self) -> Result<SharedFiles, toml::ser::Error> {
         let tls = TlsSettings { ca: self.tls.ca.clone(), peers: None, clients: None };
-        let (mut shared, mut paths) =
-            (Self { tls, bootstrap: false, ..self.clone() }, BTreeMap::new());
+        let mut shared = Self { tls, bootstrap: false, ..self.clone() };
+        let mut paths = BTreeMap::new();
         let mut rename = |path: &mut PathBuf, name: &str| {
             paths.insert(name.to_owned(), std::mem::replace(path, name.into()));
         };

@@ -93,7 +93,8 @@ impl Settings {
         }
         let parsed = serde_path_to_error::deserialize(Deserializer::from(file));
         let mut settings: Self = parsed.map_err(|error| {
-            let (at, error) = (error.path().to_string(), error.into_inner());
+            let at = error.path().to_string();
+            let error = error.into_inner();
             // A table that was created only by overrides may lack a required setting.
             let is_made = error.span() == Some(NO_SPAN);
             let is_cause = |one: &&Override| {

@@ -115,12 +115,14 @@ impl Settings {
 
     pub(super) fn ca_files(&self) -> Option<Files> {
         let CaFiles { certificate, key, lifetime: Millis(lifetime_ms) } = self.tls.ca.clone()?;
-        let (advertised, bound) = (&self.own_node().http, self.http_address());
+        let advertised = &self.own_node().http;
+        let bound = self.http_address();
         let own = [host_part(advertised), host_part(bound), "localhost", "127.0.0.1"];
         let is_wildcard = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
         let own = own.into_iter().filter(|host| !is_wildcard(host));
         let hosts: BTreeSet<_> = own.map(str::to_owned).chain(self.allowed_hosts.clone()).collect();
-        let (cluster, hosts) = (self.cluster.clone(), hosts.into_iter().collect());
+        let cluster = self.cluster.clone();
+        let hosts = hosts.into_iter().collect();
         let issuance = Some(Issuance { cluster, id: self.id, hosts, lifetime_ms });
         Some(Files { ca: None, certificate, key, issuance })
     }

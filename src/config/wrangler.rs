@@ -21,7 +21,8 @@ use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 /// bindings, a binding appears twice, or a binding names a class that its script does not define.
 pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, String> {
     let script = WranglerFile::parse(text)?.into_script(environment)?;
-    let (declared, classes) = (&script.durable_objects.bindings, script.list_classes());
+    let declared = &script.durable_objects.bindings;
+    let classes = script.list_classes();
     let table = match environment {
         Some(name) => format!("env.{name}.durable_objects.bindings"),
         None => "durable_objects.bindings".to_owned(),
@@ -70,7 +71,8 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
         }
     }
     if list.is_empty() {
-        let (left_out, served) = (left_out.join(", "), Class::ALL_NAMES);
+        let left_out = left_out.join(", ");
+        let served = Class::ALL_NAMES;
         return Err(format!("{table}: there is only {left_out}, and tallykeep serves {served}"));
     }
     Ok(Bindings::new(list, left_out))
@@ -163,7 +165,8 @@ impl WranglerFile {
             format!("there is no env.{environment}; there are: {known}")
         })?;
         if own.exports.is_none() && own.migrations.is_none() {
-            (own.exports, own.migrations) = (self.top.exports, self.top.migrations);
+            own.exports = self.top.exports;
+            own.migrations = self.top.migrations;
         }
         own.name = own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?)));
         Ok(own)
@@ -425,7 +428,8 @@ mod tests {
     #[test]
     fn a_script_with_only_ratelimits_gets_the_default_bindings() {
         let defaults = |script: &str| {
-            let (limiter, log) = (format!("{script}-RateLimiter"), format!("{script}-AuditLogger"));
+            let limiter = format!("{script}-RateLimiter");
+            let log = format!("{script}-AuditLogger");
             pairs([("RATE_LIMITER", limiter.as_str()), ("AUDIT_LOGGER", log.as_str())])
         };
         let staging = RATELIMITS.replace("[[", "[[env.staging.");

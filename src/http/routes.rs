@@ -86,10 +86,13 @@ pub(crate) fn documented_routes() -> impl Iterator<Item = (&'static Route, &'sta
 pub(crate) fn dispatch(route: &Route, request: Request, api: Arc<Api>) -> ResponseFuture {
     let entry = &TABLE[route.index];
     // An ignored `?dryRun=true` or `?cost=500` would do something other than the caller meant.
-    match request.uri().query().filter(|_| !entry.accepts_query).map(parse_query::<NoParameters>) {
-        Some(Err(error)) => Box::pin(async { Problem(error).into_response() }),
-        _ => (entry.handler)(request, api),
+    if !entry.accepts_query
+        && let Some(query) = request.uri().query()
+        && let Err(error) = parse_query::<NoParameters>(query)
+    {
+        return Box::pin(async { Problem(error).into_response() });
     }
+    (entry.handler)(request, api)
 }
 
 /// Builds the route table. `{object}` in a path stands for `{binding}/name/{name}` and for `{binding}/id/{id}`.

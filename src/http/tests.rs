@@ -206,7 +206,8 @@ async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecoda
             let path = path.replace("{binding}", binding).replace(['{', '}'], "");
             let send = async |query: &str| rejection(&api, &route.method, &path, query).await;
             for parameter in &parameters {
-                let (name, schema) = (parameter["name"].as_str().unwrap(), &parameter["schema"]);
+                let name = parameter["name"].as_str().unwrap();
+                let schema = &parameter["schema"];
                 assert!(parameter["description"].is_string(), "{path} {parameter}");
                 assert!(
                     schema["type"].is_string() && !schema.to_string().contains("null"),

@@ -26,7 +26,8 @@ const EXAMPLES: &str = include_str!("examples.txt");
 pub fn extend(program: Command) -> Command {
     // clap has only one heading for subcommands. A template replaces its list without hiding the commands from manual
     // pages and completions.
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
     for (heading, names) in GROUPS {
         lines.push(format!("\n{header}{heading}:{header:#}"));

@@ -43,7 +43,7 @@ pub fn check_owner(data: &Path) -> io::Result<()> {
     let user = rustix::process::geteuid().as_raw();
     let owner = |path: &Path| path.metadata().ok().map(|found| found.uid());
     // A Kubernetes volume belongs to root, while the node runs as another user. Only the data files reveal that user.
-    let owner = owner(&data.join("log")).or_else(|| owner(data).filter(|_| user == 0));
+    let owner = owner(&data.join("log")).or_else(|| if user == 0 { owner(data) } else { None });
     let Some(owner) = owner.filter(|owner| *owner != user) else { return Ok(()) };
     let message = format!(
         "{} is owned by user {owner}, so the node could not read files written by user {user}: run this \

@@ -138,7 +138,9 @@ impl Router {
         F: Future<Output = io::Result<R>> + Send,
     {
         let options @ Options { name, kind, request_bytes_max, .. } = call.options;
-        let (state, request_format, reply_format) = (state.clone(), call.request, call.reply);
+        let state = state.clone();
+        let request_format = call.request;
+        let reply_format = call.reply;
         let handler = move |from, payload: Bytes| -> ReplyFuture {
             let state = state.clone();
             // Decoded in the future, so that a large request does not hold up its connection.

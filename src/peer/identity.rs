@@ -182,7 +182,8 @@ impl Identity {
             let before = (known.incarnation, known.start);
             known.incarnation = incarnation;
             if known.start.map(|start| start.count) != start {
-                (known.start, known.superseded) = (start.map(Start::new), None);
+                known.start = start.map(Start::new);
+                known.superseded = None;
             }
             before != (known.incarnation, known.start)
         });
@@ -341,7 +342,8 @@ impl Identity {
         }
         if hello.start.is_some_and(|start| !self.record_peer_start(hello.from, start)) {
             self.record_replaced_process(hello, true);
-            let (id, from) = (self.id, hello.from);
+            let id = self.id;
+            let from = hello.from;
             let heard = self.known.borrow().heard.get(&from).copied();
             let is_running = heard.is_some_and(|at| at.elapsed() < CALL_INTERVAL_MAX);
             let what = match is_running {
@@ -383,7 +385,8 @@ impl Identity {
             Ok(start) => Ok(start),
             Err(rejection) => {
                 // If the hello was sent without this process's start, the rejection was not about this process.
-                if let Some(later) = rejection.later.filter(|_| self.process_start() == hello.start)
+                if let Some(later) = rejection.later
+                    && self.process_start() == hello.start
                 {
                     self.known.send_modify(|known| {
                         known.superseded = Some((later, rejection.why.clone()))
@@ -453,7 +456,8 @@ mod tests {
 
     #[test]
     fn a_node_of_another_incarnation_is_rejected_and_a_new_one_is_not() {
-        let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
+        let old = Some(Incarnation::random());
+        let new = Some(Incarnation::random());
         let node = Identity::new("c", 1, new);
         let greeted_by = |id, incarnation| {
             node.accept_hello(&Identity::new("c", id, incarnation).build_hello(1))
@@ -471,12 +475,15 @@ mod tests {
 
     #[tokio::test]
     async fn learning_the_incarnation_invalidates_connections_to_other_incarnations() {
-        let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
+        let old = Some(Incarnation::random());
+        let new = Some(Incarnation::random());
         let node = Identity::new("c", 1, None);
-        let (stranger, own) = (Identity::new("c", 2, old).build_hello(1), node.build_hello(2));
+        let stranger = Identity::new("c", 2, old).build_hello(1);
+        let own = node.build_hello(2);
         assert_eq!(node.accept_hello(&stranger), Ok(None));
         let waiting = tokio::spawn({
-            let (node, own) = (node.clone(), own.clone());
+            let node = node.clone();
+            let own = own.clone();
             async move {
                 let outdated = node.wait_until_link_stale(&own, None);
                 tokio::join!(node.wait_until_caller_invalid(&stranger), outdated)
@@ -489,8 +496,10 @@ mod tests {
     #[tokio::test]
     async fn only_the_later_of_two_processes_with_the_same_node_id_is_accepted() {
         let node = started(1, 1);
-        let (earlier, later) = (started(2, 7), started(2, 8));
-        let (greeting, own) = (earlier.build_hello(1), node.build_hello(2));
+        let earlier = started(2, 7);
+        let later = started(2, 8);
+        let greeting = earlier.build_hello(1);
+        let own = node.build_hello(2);
         assert_eq!(node.accept_hello(&greeting), Ok(node.process_start()));
 
         // If a copy has the same count, the random tie breaker decides, and all nodes decide alike.
@@ -517,8 +526,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_removed_node_is_rejected_in_both_directions_and_learns_why() {
-        let (node, removed) = (started(1, 1), started(2, 1));
-        let (hello, own) = (removed.build_hello(1), node.build_hello(2));
+        let node = started(1, 1);
+        let removed = started(2, 1);
+        let hello = removed.build_hello(1);
+        let own = node.build_hello(2);
         let stale = || timeout(CALL_INTERVAL_MAX, node.wait_until_link_stale(&own, None));
         stale().await.unwrap_err();
         node.set_removed([2].into());
@@ -578,7 +589,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_replaced_process_is_presumed_dead_unless_it_reconnects() {
         let node = started(1, 1);
-        let (earlier, later) = (started(2, 7), started(2, 8));
+        let earlier = started(2, 7);
+        let later = started(2, 8);
         node.accept_hello(&earlier.build_hello(1)).unwrap();
         node.accept_hello(&later.build_hello(1)).unwrap();
         // The earlier process may have exited, leaving only its connection open.

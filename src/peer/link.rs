@@ -258,7 +258,8 @@ async fn run_connection(
             if frame.len() < 9 {
                 return Err(reset_error("the peer sent a frame without a header"));
             }
-            let (id, kind) = (frame.get_u64(), frame.get_u8());
+            let id = frame.get_u64();
+            let kind = frame.get_u8();
             let result = match kind {
                 REPLY_DONE => Ok(frame.freeze()),
                 _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),

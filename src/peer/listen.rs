@@ -84,7 +84,8 @@ async fn make_room(connections: &mut JoinSet<()>, newcomers: &mut Newcomers) {
 pub async fn listen(mut listener: impl Accept, identity: Identity, router: Router) {
     let router = Arc::new(router);
     let throttle = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
-    let (mut connections, mut newcomers) = (JoinSet::new(), Newcomers::new());
+    let mut connections = JoinSet::new();
+    let mut newcomers = Newcomers::new();
     loop {
         make_room(&mut connections, &mut newcomers).await;
         let (handshake, from) = match listener.accept().await {
@@ -96,9 +97,13 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
                 continue;
             }
         };
-        let (identity, router, throttle) = (identity.clone(), router.clone(), throttle.clone());
-        let (accepted, has_called) = (Instant::now(), Arc::new(AtomicBool::new(false)));
-        let (deadline, called) = (accepted + HELLO_TIMEOUT, has_called.clone());
+        let identity = identity.clone();
+        let router = router.clone();
+        let throttle = throttle.clone();
+        let accepted = Instant::now();
+        let has_called = Arc::new(AtomicBool::new(false));
+        let deadline = accepted + HELLO_TIMEOUT;
+        let called = has_called.clone();
         let task = connections.spawn(async move {
             match timeout_at(deadline, handshake).await {
                 Ok(Ok((connection, caller))) => {
@@ -176,7 +181,8 @@ async fn serve_connection(
                 let message = "received a frame without a header";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
-            let (id, kind) = (frame.get_u64(), frame.get_u8());
+            let id = frame.get_u64();
+            let kind = frame.get_u8();
             while tasks.try_join_next().is_some() {}
             let options = router.options(kind);
             let reply = router.dispatch(hello.from, kind, frame.freeze());
@@ -278,7 +284,8 @@ mod tests {
 
     /// Starts node 1. Returns its identity, and a function that connects to it from an address.
     fn start() -> (Identity, impl Fn(&str) -> Client + Clone) {
-        let (identity, mut router) = (Identity::new("c", 1, None), Router::default());
+        let identity = Identity::new("c", 1, None);
+        let mut router = Router::default();
         router.register(SLEEP, &(), async |(), _, ms| {
             sleep(Duration::from_millis(ms)).await;
             Ok(())
@@ -350,7 +357,8 @@ mod tests {
                 });
             }
             sleep(4 * NEWCOMER_AGE_MIN).await;
-            let (mut peer, began) = (connect(address), Instant::now());
+            let mut peer = connect(address);
+            let began = Instant::now();
             sleep(Duration::from_millis(handshake_ms)).await;
             greet(&mut peer, 2).await.expect(address);
             for client in [&mut peer, &mut established] {

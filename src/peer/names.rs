@@ -45,7 +45,8 @@ pub struct SystemLookup;
 
 impl Lookup for SystemLookup {
     fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        let (name, (done, found)) = (name.to_owned(), oneshot::channel());
+        let name = name.to_owned();
+        let (done, found) = oneshot::channel();
         // Uses a dedicated thread, because disk I/O needs tokio's blocking threads, and process exit would wait for
         // them.
         let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
@@ -189,7 +190,9 @@ pub struct ResolvingDial {
 
 impl Dial for ResolvingDial {
     fn dial(&self, to: u64, name: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
-        let (names, dial, name) = (self.names.clone(), self.dial.clone(), name.to_owned());
+        let names = self.names.clone();
+        let dial = self.dial.clone();
+        let name = name.to_owned();
         Box::pin(async move {
             let mut failure = io::ErrorKind::AddrNotAvailable.into();
             for address in names.resolve_cached(&name).await? {

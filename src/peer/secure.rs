@@ -16,7 +16,8 @@ pub struct TlsDial(pub Arc<PeerTls>);
 
 impl Dial for TlsDial {
     fn dial(&self, to: u64, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
-        let (peers, address) = (self.0.clone(), address.to_owned());
+        let peers = self.0.clone();
+        let address = address.to_owned();
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;

@@ -87,8 +87,8 @@ const YEARS_S: Range<i64> = 1_767_225_600..2_840_140_800;
 impl TimeZone {
     fn from_tzif(name: &str, file: &[u8]) -> Option<Self> {
         let rule = tzif_footer(file)?;
-        let (whole, usual) =
-            (tz::TimeZone::tzif(name, file).ok()?, tz::TimeZone::posix(rule).ok()?);
+        let whole = tz::TimeZone::tzif(name, file).ok()?;
+        let usual = tz::TimeZone::posix(rule).ok()?;
         let first = Timestamp::from_second(YEARS_S.start).ok()?;
         let changes = [&whole, &usual].into_iter().flat_map(|zone| {
             let changes = zone.following(first).map(|change| change.timestamp());
@@ -96,12 +96,14 @@ impl TimeZone {
         });
         let changes = Vec::from_iter(changes.chain([first]).collect::<BTreeSet<_>>());
         let deviations = changes.windows(2).filter_map(|times| {
-            let (offset, during_s) =
-                (whole.to_offset(times[0]), times[0].as_second()..times[1].as_second());
+            let offset = whole.to_offset(times[0]);
+            let during_s = times[0].as_second()..times[1].as_second();
             (offset != usual.to_offset(times[0]))
                 .then(|| Deviation { during_s, offset_s: offset.seconds() })
         });
-        let (name, rule, deviations) = (name.to_owned(), rule.to_owned(), deviations.collect());
+        let name = name.to_owned();
+        let rule = rule.to_owned();
+        let deviations = deviations.collect();
         Some(Self(Arc::new(Zone { name, rule, deviations })))
     }
 

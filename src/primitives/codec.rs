@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn an_encoded_value_starts_with_its_version_byte() {
-        let (value, bytes) = ((7, Some("a".to_owned())), [1, 7, 1, 1, b'a']);
+        let value = (7, Some("a".to_owned()));
+        let bytes = [1, 7, 1, 1, b'a'];
         assert_eq!(SAMPLE.encode(&value), bytes);
         assert_eq!(encoded_len(&value), bytes.len());
         assert_eq!(SAMPLE.decode(&bytes).unwrap(), value);

@@ -143,7 +143,8 @@ impl<'de> Visitor<'de> for NumberOrObject {
 }
 
 fn cost_schema(generator: &mut SchemaGenerator) -> Schema {
-    let (requests, name) = (Requests::json_schema(generator), LimitName::json_schema(generator));
+    let requests = Requests::json_schema(generator);
+    let name = LimitName::json_schema(generator);
     json_schema!({"anyOf": [
         requests,
         {"type": "object", "minProperties": 1, "maxProperties": CHECK_LIMITS_MAX, "propertyNames": name,

@@ -11,9 +11,10 @@ pub const DAY_MS: u64 = 24 * HOUR_MS;
 /// A message that says what is wrong.
 pub fn parse_ms(text: &str) -> Result<u64, String> {
     let span = humantime::parse_duration(text).map_err(|error| format!("{text:?}: {error}"))?;
-    let ms = u64::try_from(span.as_millis()).ok();
-    ms.filter(|_| span.subsec_nanos() % 1_000_000 == 0)
-        .ok_or_else(|| format!("{text:?} is not a whole number of milliseconds"))
+    match u64::try_from(span.as_millis()) {
+        Ok(ms) if span.subsec_nanos() % 1_000_000 == 0 => Ok(ms),
+        _ => Err(format!("{text:?} is not a whole number of milliseconds")),
+    }
 }
 
 /// Formats `ms` in the largest unit of which it is a whole number: `31days`, `90m`.

@@ -389,7 +389,9 @@ impl FromStr for Limit {
         let requests = requests.parse::<Requests>().map_err(|why| format!("requests: {why}"))?;
         let mut limit = Self { name, ..Self::new(requests.get(), 0) };
         limit.period = window.and_then(Period::from_name);
-        if let Some(window) = window.filter(|_| limit.period.is_none()) {
+        if let Some(window) = window
+            && limit.period.is_none()
+        {
             let window_ms = WindowMs::new(duration::parse_ms(window)?);
             let wrong =
                 |_| format!("{window}: a window must be 1ms to 400days, day, week, month or year");
@@ -621,7 +623,9 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
     fn read(map: A) -> Result<Limit, A::Error> {
         let mut members = Self { map, unknown: None, window: None };
         let mut limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
-        if let Some(window) = members.window.filter(|_| limit.window_ms == 0) {
+        if let Some(window) = members.window
+            && limit.window_ms == 0
+        {
             let wrong = |error| A::Error::custom(format!("window: {error}"));
             limit.window_ms = WindowMs::deserialize_opt(window).map_err(wrong)?.unwrap_or(0);
         }

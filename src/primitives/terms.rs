@@ -311,7 +311,8 @@ impl TermsChange {
             period.time_zone = time_zone.or(period.time_zone.take());
         }
         if let Some(NewPendingPlan { plan, time }) = self.pending_plan.clone() {
-            let (plan, at_period_end) = (plan.map(String::from), time.is_none());
+            let plan = plan.map(String::from);
+            let at_period_end = time.is_none();
             let time = time.map_or(u64::MAX, TimeMs::get);
             terms.pending_plan = Some(PendingPlan { plan, time, at_period_end });
         }

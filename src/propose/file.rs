@@ -40,10 +40,14 @@ impl NodeFile {
     /// Returns the command that submits this node's configured settings as the cluster's initial settings. Returns
     /// `None` if the command would not change this node's replica of the state.
     pub(super) fn seed_command(&self, node: &Node) -> Option<Command> {
-        let incarnation = node.identity().incarnation().filter(|_| node.has_joined())?.into();
+        let incarnation = node.identity().incarnation()?.into();
+        if !node.has_joined() {
+            return None;
+        }
         // If the state cannot be read, apply stops the node.
         let record = SettingsRecord::load(node.state()).ok()?;
-        let (voters, mut file) = (node.voters(), self.settings.clone());
+        let voters = node.voters();
+        let mut file = self.settings.clone();
         if !record.is_initializing() {
             // The policies would be ignored, and may need a newer version than the other nodes support.
             file.policies.clear();
@@ -159,12 +163,14 @@ pub(super) fn has_initial_settings(node: &Node) -> bool {
 /// Proposes this node's configured settings whenever they would change the replicated state. Logs each mismatch between
 /// the configured settings and the cluster's settings once. Runs until dropped.
 pub(super) async fn sync_settings(proposer: Proposer) {
-    let (node, file) = (&proposer.node, &proposer.file);
+    let node = &proposer.node;
+    let file = &proposer.file;
     let mut logged = Vec::new();
     loop {
         sleep(RETRY_INTERVAL).await;
         let Ok(record) = SettingsRecord::load(node.state()) else { continue };
-        let (outvoted, is_ready) = (file.binding_conflict(&record), node.ready().is_ok());
+        let outvoted = file.binding_conflict(&record);
+        let is_ready = node.ready().is_ok();
         // The state of a node that is not ready may be old.
         proposer.bindings_agree.store(is_ready && outvoted.is_none(), Ordering::Relaxed);
         if !is_ready {

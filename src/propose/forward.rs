@@ -191,8 +191,8 @@ impl Forwarder {
             let was = self.node.leadership();
             // Seeding first ensures that this node's configured policies and quotas apply to the first write of its
             // clients.
-            let (seed, version) =
-                (self.file.seed_command(&self.node), self.node.progress().borrow().version);
+            let seed = self.file.seed_command(&self.node);
+            let version = self.node.progress().borrow().version;
             seed.iter().try_for_each(|seed| super::check_version(seed.min_version(), version))?;
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.

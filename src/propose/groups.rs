@@ -115,7 +115,8 @@ pub(super) async fn send_groups(node: Node, forwarder: Arc<Forwarder>, mut queue
 impl Queue {
     /// Creates a queue whose groups have at most `group_bytes_max` bytes, unless they contain only one command.
     pub(super) fn new(group_bytes_max: usize) -> (QueueSender, Self) {
-        let ((sender, arriving), backlog) = (mpsc::unbounded_channel(), Arc::default());
+        let (sender, arriving) = mpsc::unbounded_channel();
+        let backlog = Arc::default();
         let sender = QueueSender { sender, backlog: Arc::clone(&backlog) };
         (sender, Self { arriving, waiting: VecDeque::new(), backlog, group_bytes_max })
     }
@@ -143,7 +144,8 @@ impl Queue {
             group.push(next);
         }
         self.backlog.release(group.len(), bytes);
-        let (now, quorum) = (Instant::now(), check_quorum());
+        let now = Instant::now();
+        let quorum = check_quorum();
         Some(
             group
                 .into_iter()
@@ -159,7 +161,8 @@ impl Queue {
             while let Ok(pending) = self.arriving.try_recv() {
                 self.waiting.push_back(pending);
             }
-            let (now, quorum) = (Instant::now(), check_quorum());
+            let now = Instant::now();
+            let quorum = check_quorum();
             if self.waiting.iter().all(|pending| check_sendable(pending, now, &quorum).is_ok()) {
                 continue;
             }
@@ -239,8 +242,10 @@ mod tests {
         let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let error = Error::unavailable("no majority");
         for timeout in [Duration::from_secs(3), Duration::ZERO] {
-            let ((reply, receiver), since) = (oneshot::channel(), Instant::now());
-            let (command, deadline) = (Command::Raise { version: 1 }, since + timeout);
+            let (reply, receiver) = oneshot::channel();
+            let since = Instant::now();
+            let command = Command::Raise { version: 1 };
+            let deadline = since + timeout;
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
             sender.try_send(pending).unwrap();
             assert!(queue.next_group(|| Err(error.clone())).await.unwrap().is_empty());

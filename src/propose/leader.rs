@@ -80,7 +80,8 @@ impl LeaderQueue {
 /// Proposes the queued groups to Raft in batches. Groups that arrive while the limit of batches in flight is reached
 /// form the next batch.
 async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
-    let (mut window, mut expected) = (Window::new(BATCH_BYTES_MAX), ExpectedGroups::default());
+    let mut window = Window::new(BATCH_BYTES_MAX);
+    let mut expected = ExpectedGroups::default();
     let mut deferred = None;
     loop {
         let next = async {

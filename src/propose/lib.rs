@@ -242,7 +242,8 @@ impl Proposer {
         }
         let queue = if is_bulk(&command) { &self.bulk_queue } else { &self.queue };
         let (reply, outcome) = oneshot::channel();
-        let (since, traced) = (Instant::now(), tallykeep_trace::current());
+        let since = Instant::now();
+        let traced = tallykeep_trace::current();
         let deadline = deadline::current() - DEADLINE_MARGIN;
         queue.try_send(Pending { command, bytes, reply, since, deadline, traced })?;
         // No timer is needed here, because the queue or the group replies by the deadline.
@@ -317,7 +318,8 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
         observe::count_tick_events(events);
         warnings.record_events(now_ms, events);
     });
-    let (node, bindings_agree) = (node.clone(), Arc::default());
+    let node = node.clone();
+    let bindings_agree = Arc::default();
     let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, bulk_queue };
     tasks.spawn("settings", file::sync_settings(proposer.clone()));
     Proposals { proposer, leader, tasks }

@@ -86,7 +86,8 @@ fn log_warning(near: &NearQuota) {
         tracing::warn!(namespace, objects = used, objects_max = max, "{what}");
         return;
     };
-    let (id, name) = (hex::encode(id.0), name.as_deref());
+    let id = hex::encode(id.0);
+    let name = name.as_deref();
     let what = match is_rejected {
         true => "an object has reached its quota: writes that make it larger are rejected",
         false => "an object has nearly reached its quota",

@@ -239,7 +239,8 @@ mod tests {
             let (_, found) = top.most_denied(None, 9, now_ms);
             found.into_iter().map(|one| (one.identifier, one.denied)).collect::<Vec<_>>()
         };
-        let (one, other) = (object("a", "x"), object("b", "x"));
+        let one = object("a", "x");
+        let other = object("b", "x");
         (0..3).for_each(|_| top.record_denial(&one, ("i", false), period));
         (0..2).for_each(|_| top.record_denial(&other, ("j", false), 2 * period));
         let pair = |name: &str, count| (name.to_owned(), count);

@@ -110,7 +110,9 @@ mod tests {
         latency_ms: u64,
         count: usize,
     ) -> Vec<u128> {
-        let (mut window, began, mut sent) = (Window::new(bytes_max), Instant::now(), Vec::new());
+        let mut window = Window::new(bytes_max);
+        let began = Instant::now();
+        let mut sent = Vec::new();
         for _ in 0..count {
             window.wait_for_capacity(round_trip).await;
             sent.push(began.elapsed().as_millis());

@@ -43,7 +43,8 @@ fn pages(
     budget: Budget,
     mut between: impl FnMut(&mut Log),
 ) -> Vec<Vec<u8>> {
-    let (mut all, mut cursor) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut cursor = None;
     loop {
         let page =
             page_with_budget(&log.rows, scope, filter, limit, cursor.as_ref(), budget, &mut |_| {
@@ -171,8 +172,10 @@ proptest! {
             *expected.entry(group).or_insert(0) += 1;
         }
         let grouping = Grouping { interval_ms, by: by.map(|by| GroupBy::parse(by).unwrap()) };
-        let (scope, budget) = (namespace(), count::Budget { groups, bytes, rows });
-        let (mut all, mut cursor) = (BTreeMap::new(), None);
+        let scope = namespace();
+        let budget = count::Budget { groups, bytes, rows };
+        let mut all = BTreeMap::new();
+        let mut cursor = None;
         loop {
             let page = count::count_with_budget(&log.rows, &scope, &filter, &grouping, cursor.as_ref(), budget);
             let page = page.unwrap();
@@ -453,7 +456,8 @@ proptest! {
     #[test]
     fn a_search_by_value_finds_every_matching_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
         // The entries are far apart, so that one rarely makes the search read the block of another.
-        let (mut log, mut found_by) = (Log::default(), BTreeMap::<_, Vec<Vec<u8>>>::new());
+        let mut log = Log::default();
+        let mut found_by = BTreeMap::<_, Vec<Vec<u8>>>::new();
         for (json, scalars) in &entries {
             (0..200).for_each(|_| drop(log.append_with(0, 0, TEXTS, r#""z":1"#)));
             let body = log.append_with(0, 0, TEXTS, json);
@@ -498,7 +502,8 @@ fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let details = [(DetailsPath::parse("order.id").unwrap(), values)].into();
     let filter = Filter { details, ..Filter::default() };
     let rows_read = |log: &Log, filter: &Filter, count| {
-        let (mut walk, mut found) = (Walk::new(&namespace(), filter.clone()), 0);
+        let mut walk = Walk::new(&namespace(), filter.clone());
+        let mut found = 0;
         while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
             found += chunk.len();
         }
@@ -511,8 +516,8 @@ fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     // Every entry has this value at another path.
     assert!(rows_read(&log, &search("order.id", "300"), 1) < scan / 10);
     for order in [Order::Asc, Order::Desc] {
-        let (filter, budget) =
-            (Filter { order, ..filter.clone() }, Budget { rows: 1, ..UNLIMITED });
+        let filter = Filter { order, ..filter.clone() };
+        let budget = Budget { rows: 1, ..UNLIMITED };
         assert_eq!(pages(&mut log, &namespace(), &filter, 1, budget, |_| {}).len(), wanted.len());
     }
 }
@@ -524,7 +529,8 @@ fn a_changed_or_missing_value_filter_is_reported_as_corruption() {
         [(Table::Filter, 256), (Table::Filter, SEGMENT_ENTRIES), (Table::OverflowFilter, 300)]
     {
         for is_missing in [false, true] {
-            let (mut rows, key) = (log.rows.clone(), keys::entry(1, sequence));
+            let mut rows = log.rows.clone();
+            let key = keys::entry(1, sequence);
             let mut row = rows.get(table, &key).unwrap().unwrap();
             row[0] ^= 1;
             if is_missing {

@@ -101,7 +101,9 @@ impl Timekeeper {
         }
         let stamp = Duration::from_millis(progress.steady_ms);
         if progress.clock.moves > self.moves {
-            (self.steady, self.moves, self.is_known) = (stamp, progress.clock.moves, false);
+            self.steady = stamp;
+            self.moves = progress.clock.moves;
+            self.is_known = false;
             self.slew_us = 0;
         }
         self.steady = self.steady.max(stamp);
@@ -130,7 +132,9 @@ impl Timekeeper {
         let best =
             usable.max_by_key(|(is_leader, time)| (time.moves, time.is_known, *is_leader, time.ms));
         if let Some((_, SteadyTime { ms, moves, is_known })) = best {
-            (self.steady, self.moves, self.is_known) = (Duration::from_millis(ms), moves, is_known);
+            self.steady = Duration::from_millis(ms);
+            self.moves = moves;
+            self.is_known = is_known;
         }
     }
 
@@ -229,8 +233,9 @@ impl Node {
             }
         }
         let (keeper, progress) = inner.lock_timekeeper();
-        let (steady_ms, moves, made_at) =
-            (keeper.steady_ms(), progress.clock.moves, keeper.read_at);
+        let steady_ms = keeper.steady_ms();
+        let moves = progress.clock.moves;
+        let made_at = keeper.read_at;
         Some(BatchTime { steady_ms, start_at_ms, term, moves, made_at })
     }
 
@@ -285,7 +290,8 @@ impl Inner {
     }
 
     fn agreed_wall_ms(&self) -> Option<u64> {
-        let (members, peers) = (self.members(), self.peers.clocks());
+        let members = self.members();
+        let peers = self.peers.clocks();
         majority_wall_ms((self.settings.id, self.clock.wall_ms()), &peers, &members)
     }
 
@@ -310,11 +316,13 @@ impl Inner {
     pub(super) async fn synchronize_time(&self) {
         let mut logged = Vec::new();
         loop {
-            let (leadership, report) = (self.leadership(), self.clock_report());
+            let leadership = self.leadership();
+            let report = self.clock_report();
             {
                 let (mut keeper, _) = self.lock_timekeeper();
                 let leads = matches!(leadership, Leadership::Local { .. });
-                keeper.slew_towards(report.time, report.majority_time.filter(|_| leads));
+                let majority_time = if leads { report.majority_time } else { None };
+                keeper.slew_towards(report.time, majority_time);
                 if let Leadership::Remote(leader) = leadership {
                     keeper.adopt_peer_time(&self.peers.clocks(), Some(leader));
                 }
@@ -410,7 +418,8 @@ mod tests {
     /// batches are applied with it.
     #[test]
     fn the_time_that_a_batch_took_to_commit_is_counted_once() {
-        let (start_at_ms, made_at) = (Some(NOW_MS), Duration::ZERO);
+        let start_at_ms = Some(NOW_MS);
+        let made_at = Duration::ZERO;
         let stamp = BatchTime { steady_ms: NOW_MS - 500, start_at_ms, term: 4, moves: 0, made_at };
         for (term, steady_ms, is_known) in [(4, NOW_MS, true), (5, NOW_MS + 3000, false)] {
             let mut progress = Progress { term, steady_ms, ..Progress::default() };

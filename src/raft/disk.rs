@@ -92,10 +92,13 @@ impl Inner {
     }
 
     async fn reclaim_once(&self) -> io::Result<()> {
-        let (dir, reserve) = (self.settings.dir.clone(), self.settings.disk_reserve_bytes);
-        let (state, snapshot) = (self.state.clone(), self.snapshots.newest());
+        let dir = self.settings.dir.clone();
+        let reserve = self.settings.disk_reserve_bytes;
+        let state = self.state.clone();
+        let snapshot = self.snapshots.newest();
         let needs_snapshot = blocking(move || {
-            let (free, live) = (disk_space(&dir)?.free, state.table_files()?.files);
+            let free = disk_space(&dir)?.free;
+            let live = state.table_files()?.files;
             let pinned = snapshot.map_or(0, |it| it.manifest().table_bytes_except(&live));
             // The snapshot comes first, because a compaction only takes space while the snapshot keeps its input.
             if pinned >= RECLAIM_BYTES.min(reserve / 64) {
@@ -114,7 +117,8 @@ impl Inner {
     }
 
     fn update_disk_status(&self, space: DiskSpace) {
-        let (DiskSpace { free, size }, reserve) = (space, self.settings.disk_reserve_bytes);
+        let DiskSpace { free, size } = space;
+        let reserve = self.settings.disk_reserve_bytes;
         let level = disk_level(space, reserve, self.disk_status());
         match (self.disk.send_replace(level), level) {
             (previous, _) if previous == level => {}

@@ -135,7 +135,8 @@ impl Node {
     ) -> BoxFuture<'static, io::Result<Self>> {
         // Boxed, like other futures below, so that openraft is compiled once, and not in each crate that awaits this.
         Box::pin(async move {
-            let (cluster, id) = (settings.cluster.as_str(), settings.id);
+            let cluster = settings.cluster.as_str();
+            let id = settings.id;
             let corruption = state.corruption_monitor().clone();
             let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
             // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
@@ -149,8 +150,10 @@ impl Node {
             let version_max = settings.version_max;
             let (mut machine, progress) =
                 StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
-            let (token_changes, listener) = (machine.token_changes(), machine.listener.clone());
-            let (history, removed) = (machine.history.clone(), machine.removed.subscribe());
+            let token_changes = machine.token_changes();
+            let listener = machine.listener.clone();
+            let history = machine.history.clone();
+            let removed = machine.removed.subscribe();
             let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead.clone());
             reconcile_stores(&mut raft_log, &mut machine).await?;
             let found = startup_watermark(&metadata, &*log, &*state).await?;

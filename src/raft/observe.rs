@@ -53,7 +53,8 @@ impl Node {
 
 impl Inner {
     fn update_raft_gauges(&self) {
-        let (gauges, status) = (gauges(), self.status());
+        let gauges = gauges();
+        let status = self.status();
         let metrics = self.raft.metrics().borrow_watched().clone();
         gauges.ready.set(i64::from(status.ready));
         gauges.raft_term.set(to_gauge(Some(status.term)));

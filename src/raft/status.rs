@@ -59,7 +59,8 @@ impl Inner {
         let applied = self.progress.borrow().applied;
         let ready = self.ready().is_ok();
         let join = self.gate.state().report();
-        let (steady, wall_ms) = (self.steady_time(), self.clock.wall_ms());
+        let steady = self.steady_time();
+        let wall_ms = self.clock.wall_ms();
         let metrics = self.raft.metrics().borrow_watched().clone();
         Status {
             id: self.settings.id,
@@ -111,7 +112,8 @@ impl Inner {
                 true => Some(own.watermark),
                 false => self.peers.watermark_of(*id),
             };
-            let (http, peer) = (node.http.clone(), node.peer.clone());
+            let http = node.http.clone();
+            let peer = node.peer.clone();
             tallykeep_api_types::Node {
                 member: Member { id: *id, voter: members.is_voter(*id), http, peer },
                 role: status.as_ref().map_or(Role::Unreachable, |status| status.role),

@@ -354,7 +354,8 @@ mod tests {
 
     #[test]
     fn append_replies_and_election_messages_round_trip_through_the_wire_format() {
-        let (vote, leader) = (types::Vote::new(4, 2), types::Vote::new_committed(3, 1));
+        let vote = types::Vote::new(4, 2);
+        let leader = types::Vote::new_committed(3, 1);
         let hint = Some(raft::ConflictHint::new(vec![id(1, 2), id(2, 4)]));
         for result in [
             Ok(Some(id(3, 9))),

@@ -150,7 +150,8 @@ pub(crate) async fn restore(
     let contents = reader.manifest().clone();
     check_compatible(settings, &contents, any_cluster)?;
     let restoring = RestoreGuard::begin(&settings.data)?;
-    let (free, needed) = (disk_space(&settings.data)?.free, contents.state_size());
+    let free = disk_space(&settings.data)?.free;
+    let needed = contents.state_size();
     if free < needed {
         let message = format!(
             "not enough disk space: the state needs {}, and {} has {} free",
@@ -165,7 +166,8 @@ pub(crate) async fn restore(
     let unpacked = spawn_blocking(move || unpack(&from, reader, &stores).map(|id| (id, stores)));
     let unpacked = unpacked.await?;
     let (id, stores) = unpacked.map_err(|error| with_context(file, &error))?;
-    let (node, nodes) = (settings.id, configured_members(settings));
+    let node = settings.id;
+    let nodes = configured_members(settings);
     let whose = (settings.cluster.as_str(), node);
     let stored = SettingsRecord::load(&stores.1)?;
     initialize_restored(&stores, id.clone(), &contents, whose, nodes, purpose.drill).await?;
@@ -214,7 +216,8 @@ fn print_settings(stored: &SettingsRecord, purpose: Purpose) {
     if stored.revision == 0 {
         return outln!("settings    from the configuration, because the backup has none");
     }
-    let (logs, usage) = (format_ms(all.retention_ms), format_ms(all.usage_retention_ms));
+    let logs = format_ms(all.retention_ms);
+    let usage = format_ms(all.usage_retention_ms);
     let lock = if all.retention_locked { "locked" } else { "not locked" };
     outln!("retention   {logs}, and {usage} for usage; {lock}");
     match &all.archive {

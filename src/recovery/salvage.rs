@@ -58,7 +58,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let cluster = ClusterLogs::fetch(&args.endpoints).await?;
     let is_expired = cluster.fetch_expiry_predicate().await?;
     fs::create_dir(&args.output).map_err(write_error(&args.output))?;
-    let (mut exported, mut expired) = (0, 0);
+    let mut exported = 0;
+    let mut expired = 0;
     for (log, number) in copy.audit_logs(&mut lost).iter().zip(1..) {
         let title = log.object.title();
         let path = args.output.join(format!("{title:.NAME_CHARS_MAX$}.{number}.ndjson"));
@@ -116,7 +117,8 @@ fn print_load_command(
     let (routes, own): (Vec<_>, Vec<_>) = all
         .filter(|(_, namespace)| namespace.id() == object.namespace)
         .partition(|(name, _)| *name == "/log");
-    let (path, title) = (file.path.display().to_string(), object.title());
+    let path = file.path.display().to_string();
+    let title = object.title();
     out!("{path}: {} entries of the log {title} ", file.entries);
     if object.namespace == usage_log::NAMESPACE {
         outln!("with usage statements\n  keep this file: only the nodes write to this log");
@@ -142,8 +144,8 @@ fn print_load_command(
         Some(name) => format!("--object={}", shell_quote(name)),
         None => format!("--object-id={}", namespace.format_id(object.id)),
     };
-    let (binding, key) =
-        (shell_quote(binding), shell_quote(&format!("{}.{}", file.first_id, file.entries)));
+    let binding = shell_quote(binding);
+    let key = shell_quote(&format!("{}.{}", file.first_id, file.entries));
     outln!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
 }
 

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn only_invalid_stored_data_is_reported_as_corruption() {
-        let (monitor, format) = (CorruptionMonitor::default(), Format::<u64>::new("a number"));
+        let monitor = CorruptionMonitor::default();
+        let format = Format::<u64>::new("a number");
         let truncated = &format.encode(&u64::MAX)[..3];
         for unrelated in [
             io::Error::new(io::ErrorKind::InvalidData, "invalid certificate"),

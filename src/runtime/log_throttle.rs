@@ -33,7 +33,8 @@ impl LogThrottle {
     pub fn try_acquire(&self) -> Option<u64> {
         let mut state = self.state.lock();
         if state.since.is_none_or(|since| since.elapsed() >= self.interval) {
-            (state.since, state.lines) = (Some(Instant::now()), 0);
+            state.since = Some(Instant::now());
+            state.lines = 0;
         }
         if state.lines == self.lines_max {
             state.suppressed += 1;

@@ -185,7 +185,8 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
         commands += &format!("  {command}\n\n");
     }
     machine.finish()?;
-    let (name, address) = (&settings.cluster, &settings.own_node().http);
+    let name = &settings.cluster;
+    let address = &settings.own_node().http;
     outln!("This machine is node 1 of the cluster {name}, at https://{address}.\n");
     if !commands.is_empty() {
         out!(

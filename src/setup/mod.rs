@@ -168,7 +168,7 @@ pub fn local_node(config: &Path) -> Option<Result<LocalNode, String>> {
     Some(settings.map(|settings| {
         let scheme = if settings.client_files().is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", local_address(&settings));
-        let ca = settings.tls.ca.filter(|_| settings.tls.clients.is_none());
+        let ca = if settings.tls.clients.is_none() { settings.tls.ca } else { None };
         let token_file = settings.auth.and_then(|auth| auth.operator_token_file);
         LocalNode { url, ca: ca.map(|ca| ca.certificate), token_file }
     }))

@@ -53,11 +53,11 @@ pub(super) fn has_systemd_unit(config: &Path) -> bool {
 /// unit's environment file from production, because it contains the credentials for reading the backups.
 pub(super) fn check_drill_environment(machine: &Machine) -> Result<(), Error> {
     let text = std::fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default();
-    match find_shared_variable(&text).filter(|_| has_systemd_unit(&machine.config)) {
-        Some(name) => {
+    match find_shared_variable(&text) {
+        Some(name) if has_systemd_unit(&machine.config) => {
             Err(Error::Setting(format!("for a drill, remove {name} from {ENVIRONMENT_FILE}")))
         }
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 

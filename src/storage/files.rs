@@ -146,7 +146,8 @@ pub(super) fn size_and_crc(path: &Path) -> io::Result<(u64, u32)> {
 pub(super) fn copy_as_if_crashed(dir: &Path) -> tempfile::TempDir {
     fn copy(from: &Path, to: &Path) {
         for name in list_names(from).expect("a directory") {
-            let (from, to) = (from.join(&name), to.join(&name));
+            let from = from.join(&name);
+            let to = to.join(&name);
             if from.is_dir() {
                 fs::create_dir(&to).expect("a new name");
                 copy(&from, &to);

@@ -211,8 +211,8 @@ mod tests {
     #[test]
     fn an_interrupted_quarantine_move_resumes_into_one_complete_copy() {
         for moved in 0..=PARTS.len() {
-            let (data, fault) =
-                (TempDir::new().unwrap(), IntegrityFault::Diverged("why".to_owned()));
+            let data = TempDir::new().unwrap();
+            let fault = IntegrityFault::Diverged("why".to_owned());
             let quarantine = create_untrusted_data(data.path(), &fault);
             fs::create_dir_all(quarantine.path_of_copy(1)).unwrap();
             for part in &PARTS[..moved] {

@@ -61,7 +61,8 @@ impl SalvageReader {
         }
         check_format(data_dir)?;
         let lock = states.is_dir().then(|| files::lock_dir(&states)).transpose()?;
-        let (bases, entries) = (Vec::new(), Entries::new());
+        let bases = Vec::new();
+        let entries = Entries::new();
         let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };
         let mut dirs = numbered_dirs(&states, on_loss);
         if dirs.is_empty() {

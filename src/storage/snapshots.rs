@@ -76,7 +76,8 @@ impl Snapshots {
     /// # Errors
     /// If the directories cannot be read or written.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
-        let (complete, incoming) = (data_dir.join(COMPLETE), data_dir.join(INCOMING));
+        let complete = data_dir.join(COMPLETE);
+        let incoming = data_dir.join(INCOMING);
         files::create_dirs(&complete)?;
         files::remove_dir(&incoming)?;
         files::create_dirs(&incoming)?;
@@ -471,12 +472,14 @@ mod tests {
 
     #[test]
     fn a_snapshot_received_in_chunks_equals_the_original() {
-        let (sender_dir, receiver_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let sender_dir = TempDir::new().unwrap();
+        let receiver_dir = TempDir::new().unwrap();
         let sent = build(&Snapshots::open(sender_dir.path()).unwrap(), "some words to send");
         let snapshots = Snapshots::open(receiver_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for file in &sent.manifest().files {
-            let (mut offset, mut from) = (0, open(&sent, &file.name));
+            let mut offset = 0;
+            let mut from = open(&sent, &file.name);
             loop {
                 let piece = from.read_chunk(5).unwrap();
                 if piece.is_empty() {
@@ -494,7 +497,8 @@ mod tests {
 
     #[test]
     fn snapshot_chunks_outside_the_manifest_or_with_wrong_bytes_are_rejected() {
-        let (sender_dir, receiver_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let sender_dir = TempDir::new().unwrap();
+        let receiver_dir = TempDir::new().unwrap();
         let sent = build(&Snapshots::open(sender_dir.path()).unwrap(), "words");
         let snapshots = Snapshots::open(receiver_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();

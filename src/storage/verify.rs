@@ -60,7 +60,8 @@ impl VerifyingReader {
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let error = match opened {
             Ok((bytes, file)) if bytes == entry.bytes => {
-                let (expected, found) = (entry.crc32c, Crc32c::default());
+                let expected = entry.crc32c;
+                let found = Crc32c::default();
                 let monitor = monitor.clone();
                 return Ok(Self { path, file, left: bytes, expected, found, monitor });
             }

@@ -58,7 +58,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let signed = params.self_signed(&key).map_err(creation_error)?;
         let pair = PemPair { certificate: signed.pem(), key: key.serialize_pem() };
-        let (issuer, cluster) = (Issuer::new(params, key), cluster.to_owned());
+        let issuer = Issuer::new(params, key);
+        let cluster = cluster.to_owned();
         let certificate = signed.into();
         Ok((Self { issuer, certificate, cluster, not_before_ms, not_after_ms }, pair))
     }

@@ -101,7 +101,8 @@ async fn another_node_at_the_expected_address_is_rejected() {
 
 #[tokio::test]
 async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
-    let (one, other) = (ca("one"), ca("other"));
+    let one = ca("one");
+    let other = ca("other");
     let (certified, connected) = handshake(&node(1, &one), &node(2, &other)).await;
     assert!(certified.is_err());
     assert!(connected.unwrap_err().to_string().contains("UnknownIssuer"));
@@ -124,7 +125,8 @@ fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> St
 
 #[test]
 fn a_certificate_that_peers_would_reject_is_not_used() {
-    let (one, other) = (ca("one"), ca("other"));
+    let one = ca("one");
+    let other = ca("other");
     let own = node_dns_name("test", 1);
     let error = load_error(params(&[&node_dns_name("test", 2)]), &one, &[&one]);
     assert!(error.contains(&own) && error.contains("node.crt"), "{error}");
@@ -171,7 +173,8 @@ fn a_tls_load_error_names_the_invalid_file() {
 
 #[tokio::test]
 async fn a_ca_is_replaced_without_an_interruption() {
-    let (old, new) = (ca("one"), ca("one"));
+    let old = ca("one");
+    let new = ca("one");
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let put = |id: u64, ca: &Issuer, trusted: &[&Issuer]| {
         let dir = dirs[usize::try_from(id - 1).unwrap()].path();

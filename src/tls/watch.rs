@@ -131,8 +131,8 @@ impl FileWatch {
         }
         self.warn_at_ms = now_ms + CERTIFICATE_WARN_INTERVAL_MS;
         let (urgency, why) = self.watched.expiry().urgency_at(now_ms);
-        let (whom, certificate) =
-            (self.watched.listener_name(), self.watched.files().certificate.display().to_string());
+        let whom = self.watched.listener_name();
+        let certificate = self.watched.files().certificate.display().to_string();
         match urgency {
             Urgency::None => {}
             Urgency::Warn => tracing::warn!(whom, certificate, "{why}"),

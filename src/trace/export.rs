@@ -146,8 +146,8 @@ impl Exporter {
         loop {
             match self.send(body.clone()).await {
                 Ok(Reply { partial_success: Some(partial) }) if partial.rejected_count() > 0 => {
-                    let (count, why) =
-                        (partial.rejected_count(), partial.error_message.escape_debug());
+                    let count = partial.rejected_count();
+                    let why = partial.error_message.escape_debug();
                     self.log_failure(&format!("it rejected {count} of {spans} spans: {why}"));
                     return count.min(spans);
                 }
@@ -188,7 +188,8 @@ impl Exporter {
 
     fn log_failure(&mut self, reason: &str) {
         if self.outage.on_failure() {
-            let (collector, reason) = (self.url.as_str(), truncate_reason(reason));
+            let collector = self.url.as_str();
+            let reason = truncate_reason(reason);
             tracing::warn!(collector, "cannot send spans to the collector: {reason}");
         }
     }

@@ -42,7 +42,8 @@ pub(super) struct ChildSpan {
 impl RequestSpan {
     /// A span that begins now.
     pub(super) fn new(trace: TraceId, parent: Option<SpanId>) -> Self {
-        let (id, began) = (SpanId::generate(), Instant::now());
+        let id = SpanId::generate();
+        let began = Instant::now();
         Self(Arc::new(SpanData { trace, id, parent, began, children: Mutex::default() }))
     }
 

@@ -168,8 +168,9 @@ async fn sampling_follows_the_parent_span_or_else_the_configured_ratio() {
         let value = format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}");
         Context::from_traceparent(value.as_bytes())
     };
-    let ((all, _all), (none, _none), (some, _some)) =
-        (with_ratio(1.0), with_ratio(0.0), with_ratio(0.25));
+    let (all, _all) = with_ratio(1.0);
+    let (none, _none) = with_ratio(0.0);
+    let (some, _some) = with_ratio(0.25);
     assert!(all.start_span(parent("00"), None).is_none());
     let sampled = none.start_span(parent("01"), Some(TraceId::generate())).unwrap();
     assert_eq!(sampled.trace_id(), parent("01").unwrap().trace);
@@ -215,7 +216,8 @@ async fn spans_are_dropped_and_counted_when_the_queue_is_full() {
 
 #[tokio::test]
 async fn only_retryable_span_export_failures_are_retried() {
-    let (unavailable, bad) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_REQUEST);
+    let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+    let bad = StatusCode::BAD_REQUEST;
     let partly = r#"{"partialSuccess":{"rejectedSpans":"1","errorMessage":"too old"}}"#;
     let (collector, url) =
         collector(&[(unavailable, "", ""), (bad, "", ""), (StatusCode::OK, "", partly)]).await;

@@ -28,7 +28,8 @@ impl PendingItem {
     /// Sends a commit or a release, and gives the result to `caller`. After an outage error, it is resent, because the
     /// bill would otherwise be wrong.
     pub(crate) async fn settle(mut self, calls: Arc<Calls>, caller: oneshot::Sender<Result<()>>) {
-        let (mut caller, end) = (Some(caller), Instant::now() + RESEND_TIME);
+        let mut caller = Some(caller);
+        let end = Instant::now() + RESEND_TIME;
         while let Some(item) = self.1.clone() {
             let outcome = calls.send_batched(self.0, item).await;
             let result = outcome.and_then(|outcome| outcome.response.error_for_status());

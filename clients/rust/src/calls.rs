@@ -103,7 +103,8 @@ impl Calls {
         request: &Request,
         node: Option<usize>,
     ) -> Result<Response> {
-        let (session, deadline) = (self.session()?, Instant::now() + self.timeout + request.wait);
+        let session = self.session()?;
+        let deadline = Instant::now() + self.timeout + request.wait;
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
         let Some(node) = node else { return self.send(&session, request, deadline).await };
@@ -129,7 +130,8 @@ impl Calls {
         kind: Kind,
         item: Vec<u8>,
     ) -> Result<Outcome> {
-        let (session, (sender, receiver)) = (self.session()?, oneshot::channel());
+        let session = self.session()?;
+        let (sender, receiver) = oneshot::channel();
         let is_resent = matches!(kind, Kind::BackgroundEntries);
         let deadline = Instant::now() + if is_resent { RESEND_TIME } else { self.timeout };
         if lock(&session.queues[kind as usize]).push((item, sender), deadline)? {
@@ -221,12 +223,14 @@ impl Calls {
     /// During a known outage, returns the outage's error, and probes for recovery in the background by sending `check`
     /// with a cost of 0, which counts nothing and needs no other permissions.
     pub(crate) fn check_outage(self: &Arc<Self>, check: &Check<'_>) -> Result<()> {
-        let (mut outage, now) = (lock(&self.outage), Instant::now());
+        let mut outage = lock(&self.outage);
+        let now = Instant::now();
         let Some(error) = outage.current_error(now).map(Error::to_unsent) else { return Ok(()) };
         let deadline = now + self.timeout;
         if outage.begin_probe(now, deadline) {
             drop(outage);
-            let (calls, session) = (Arc::clone(self), self.session()?);
+            let calls = Arc::clone(self);
+            let session = self.session()?;
             let request = self.api.batch(Kind::Checks, &[json(&check.clone().cost(0))]);
             tokio::spawn(async move {
                 // `send` records the result in `outage`.

@@ -149,11 +149,12 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`]. A rejected request is not an error here: [`Response::json`] returns that error.
     pub async fn call(&self, request: &Request) -> Result<Response> {
-        let keyed = self.key.as_ref().filter(|_| request.has_own_key).map(|key| Request {
-            key: Some(key.clone()),
-            has_own_key: false,
-            ..request.clone()
-        });
+        let keyed = match &self.key {
+            Some(key) if request.has_own_key => {
+                Some(Request { key: Some(key.clone()), has_own_key: false, ..request.clone() })
+            }
+            _ => None,
+        };
         self.calls.send_single(keyed.as_ref().unwrap_or(request), self.node).await
     }
 
@@ -434,7 +435,8 @@ impl Client {
         amount: impl Into<Cost>,
         time_ms: Option<u64>,
     ) -> Result<Refund> {
-        let (type_, amount) = (type_.into(), amount.into());
+        let type_ = type_.into();
+        let amount = amount.into();
         amount.validate("amount")?;
         let body = json!({"type": type_, "amount": amount, "time": time_ms});
         self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
@@ -452,7 +454,8 @@ impl Client {
         limit: Option<&str>,
     ) -> Result<()> {
         self.calls.check_process()?;
-        let (identifier, type_) = (outside::identifier(identifier), type_.into());
+        let identifier = outside::identifier(identifier);
+        let type_ = type_.into();
         self.calls.local.counts().reset(type_, &identifier, limit);
         let body = json!({"type": type_, "limit": limit});
         let response = self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?;
@@ -501,7 +504,8 @@ impl Client {
         cursor: Option<&str>,
         wait: Duration,
     ) -> Result<FeedPage> {
-        let (mut body, wait) = (json!(filter), wait.min(FEED_WAIT_MAX));
+        let mut body = json!(filter);
+        let wait = wait.min(FEED_WAIT_MAX);
         body.as_object_mut().expect("a filter is an object").remove("order");
         body["cursor"] = json!(cursor);
         body["waitMs"] = json!(wait.as_millis() as u64);

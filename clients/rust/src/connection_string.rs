@@ -60,7 +60,10 @@ impl fmt::Display for ConnectionString {
         let token = self.token.as_ref().map(|token| format!("{token}@")).unwrap_or_default();
         let hosts: Vec<_> = self.endpoints.iter().filter_map(|url| url.split('/').nth(2)).collect();
         write!(f, "{scheme}://{token}{}", hosts.join(","))?;
-        let Some(pem) = self.ca_pem.as_ref().filter(|_| self.has_tls()) else { return Ok(()) };
+        if !self.has_tls() {
+            return Ok(());
+        }
+        let Some(pem) = &self.ca_pem else { return Ok(()) };
         let blocks = pem.split(PEM_BEGIN).filter_map(|block| Some(block.split_once(PEM_END)?.0));
         let base64 = blocks.collect::<Vec<_>>().join(",").replace(['\n', '\r', ' ', '='], "");
         write!(f, "?ca={}", base64.replace('+', "-").replace('/', "_"))
@@ -79,7 +82,7 @@ mod tests {
     use crate::Client;
 
     #[test]
-    fn a_string_survives_parsing_and_formatting() {
+    fn connection_string_round_trips() {
         let text = "tallykeep+https://tk_secret@a.example:7001,[::1]:7002?ca=A-_B,CQ";
         let parsed: ConnectionString = text.parse().unwrap();
         assert_eq!(parsed.endpoints, ["https://a.example:7001", "https://[::1]:7002"]);
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_string_is_rejected_without_quoting_the_token() {
+    fn invalid_connection_string_is_rejected_without_revealing_the_token() {
         for text in [
             "https://tk_secret@a:1",
             "tallykeep://tk_secret@a:1?ca=AAAA",

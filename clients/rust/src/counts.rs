@@ -111,7 +111,8 @@ impl Counts {
             for limit in limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits)) {
                 let key = (owner, self.hasher.hash_one((check.type_, &limit.name, limit.window())));
                 let count = self.count(key, limit, window_ms(limit, ttl_ms), now_ms);
-                let (limit, cost) = (limit.clone(), check.cost.for_limit(limit));
+                let cost = check.cost.for_limit(limit);
+                let limit = limit.clone();
                 // Several checks of a group may use the same count.
                 let earlier = charges.iter().filter(|one| one.key == key).map(|one| one.cost);
                 let retry_ms = count.retry_ms(&limit, cost + earlier.sum::<u64>());
@@ -128,7 +129,7 @@ impl Counts {
             charge.count = self.add(charge, count, charge.cost, now_ms);
         }
         let decisions = (0..checks.len()).map(|at| build_decision(&charges, at, now_ms)).collect();
-        if let Some((id, ttl_ms)) = reservation.filter(|_| is_allowed) {
+        if is_allowed && let Some((id, ttl_ms)) = reservation {
             self.reservations.insert(id.to_owned(), (charges, now_ms + ttl_ms, Vec::new()));
         }
         decisions
@@ -290,7 +291,8 @@ fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
 fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Decision {
     let of_limit = |LimitCharge { limit, count, retry_ms, .. }: &LimitCharge| {
         let used = u64::try_from(count.used.div_ceil(count.units(1))).unwrap_or(u64::MAX);
-        let retry_after_ms = retry_ms.filter(|_| limit.capacity() > 0).map(|at_ms| at_ms - now_ms);
+        let retry_after_ms =
+            if limit.capacity() > 0 { retry_ms.map(|at_ms| at_ms - now_ms) } else { None };
         LimitDecision {
             name: limit.name.clone(),
             limit: limit.capacity(),

@@ -101,7 +101,9 @@ impl Nodes {
     ) -> Result<Response> {
         let (first, mut candidates) = self.candidates();
         let mut attempts = FuturesUnordered::new();
-        let (mut hedge_at, mut last_error, mut is_unknown) = (Instant::now(), None, false);
+        let mut hedge_at = Instant::now();
+        let mut last_error = None;
+        let mut is_unknown = false;
         while Instant::now() < deadline {
             let next = next_ready(&candidates).map(|(at, index)| (at.max(hedge_at), index));
             let next = next.filter(|(at, _)| *at < deadline);
@@ -170,7 +172,8 @@ impl Nodes {
 
     /// Returns [`Ranking::first`], and the nodes in the order in which they are tried.
     fn candidates(&self) -> (usize, Vec<Candidate>) {
-        let (ranking, now) = (lock(&self.ranking), Instant::now());
+        let ranking = lock(&self.ranking);
+        let now = Instant::now();
         let candidate = |(position, node)| Candidate {
             node: Arc::clone(node),
             position,
@@ -233,7 +236,8 @@ impl Nodes {
 
 /// Builds the final error of a failed request, including the last error of each node.
 fn final_error(all: Vec<Candidate>, mut last: Option<Error>, request: &Request) -> Error {
-    let (mut errors, mut is_unknown) = (Vec::new(), false);
+    let mut errors = Vec::new();
+    let mut is_unknown = false;
     for mut candidate in all {
         if let Some(asked_at) = candidate.sent_at() {
             is_unknown = true;

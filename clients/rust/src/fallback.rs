@@ -126,7 +126,10 @@ impl FallbackLimiter {
 
     /// Caches the policy, the plans and the terms that a response listed for `check`.
     pub(crate) fn cache_policies(&self, check: &Check<'_>, listed: &Policies) {
-        let Some(type_) = check.type_.filter(|_| check.limits.is_empty()) else { return };
+        if !check.limits.is_empty() {
+            return;
+        }
+        let Some(type_) = check.type_ else { return };
         let [plans, stages] = [None, Some(&*check.identifier)].map(|one| listed.find((type_, one)));
         if plans.is_empty() {
             return;
@@ -157,7 +160,8 @@ impl FallbackLimiter {
         group: &Group<'_>,
         error: Error,
     ) -> Result<(Decision, Option<String>)> {
-        let (mut memory, now_ms) = (lock(&self.memory), self.now_ms());
+        let mut memory = lock(&self.memory);
+        let now_ms = self.now_ms();
         let is_logged = is_log_due(&mut memory.next_fallback_log_ms, now_ms);
         let applied = |check| memory.find_applied_limits(check, now_ms);
         let checks = group.checks.iter();
@@ -182,17 +186,20 @@ impl FallbackLimiter {
             Fallback::Local | Fallback::Deny => deny(),
         };
         let is_allowed = results.iter().all(|result| result.allowed);
-        for (result, check) in results.iter_mut().zip(group.checks).filter(|_| !is_allowed) {
-            match memory.is_hopeless(check, now_ms) {
-                true => *result = Decision::deny_forever(now_ms),
-                false => result.shorten_waits(now_ms),
+        if !is_allowed {
+            for (result, check) in results.iter_mut().zip(group.checks) {
+                match memory.is_hopeless(check, now_ms) {
+                    true => *result = Decision::deny_forever(now_ms),
+                    false => result.shorten_waits(now_ms),
+                }
             }
         }
         drop(memory);
         if is_logged {
             log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
         }
-        Ok((Decision::combine(results, group.is_list), id.filter(|_| is_allowed)))
+        let reservation_id = if is_allowed { id } else { None };
+        Ok((Decision::combine(results, group.is_list), reservation_id))
     }
 
     /// Returns the usage to report for a group that the fallback has allowed. That of a reservation is kept until it is
@@ -213,7 +220,10 @@ impl FallbackLimiter {
 
     /// Returns the bill for a check, unless it is known to be unmetered.
     fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
-        let type_ = check.type_.filter(|_| check.limits.is_empty())?.to_owned();
+        if !check.limits.is_empty() {
+            return None;
+        }
+        let type_ = check.type_?.to_owned();
         let memory = lock(&self.memory);
         let limits = memory.find_plan_limits(check, None);
         if limits.is_some_and(|limits| !limits.iter().any(|one| one.metered)) {

@@ -56,7 +56,9 @@ pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
         entry.set(DETAILS, &details);
     }
     entry.set("altered", &altered);
-    if let Some(mut whole) = whole.filter(|_| json(entry).len() > ENTRY_BYTES_MAX) {
+    if let Some(mut whole) = whole
+        && json(entry).len() > ENTRY_BYTES_MAX
+    {
         altered.retain(|one| !one.path.starts_with("/details/"));
         altered.push(shorten("/details".to_owned(), &mut whole, false));
         entry.set(DETAILS, &serde_json::json!({ "value": whole }));

@@ -125,7 +125,7 @@ impl Limit {
 
     /// Returns the maximum number of requests that are allowed at once.
     pub(crate) fn capacity(&self) -> u64 {
-        self.burst.filter(|_| self.requests > 0).unwrap_or(self.requests)
+        if self.requests == 0 { 0 } else { self.burst.unwrap_or(self.requests) }
     }
 
     /// Returns true if the cluster could not distinguish the two limits within one check.

@@ -34,7 +34,7 @@ impl Outage {
     /// `deadline`.
     pub(crate) fn begin_probe(&mut self, now: Instant, deadline: Instant) -> bool {
         let is_due = self.next_probe_at.is_none_or(|at| at <= now);
-        if let Some((_, until)) = self.known.as_mut().filter(|_| is_due) {
+        if is_due && let Some((_, until)) = &mut self.known {
             *until = deadline.max(*until);
             self.next_probe_at = Some(deadline);
         }

@@ -135,7 +135,8 @@ fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
 
 fn status_failure(endpoint: &str, response: &Response) -> Failure {
     let header = |name| response.header(name);
-    let (status, (detail, code)) = (response.status, response.problem());
+    let status = response.status;
+    let (detail, code) = response.problem();
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
     let message = format!("tallykeep at {endpoint} returned {status}: {detail}{id}");

@@ -108,7 +108,8 @@ mod tests {
     fn secrets_are_masked_anywhere_in_a_text() {
         let [stored, operator] =
             ["00ff00ff00ff00ff", OPERATOR].map(|id| Secret::generate(id).unwrap());
-        let (stored, operator) = (stored.text(), operator.text());
+        let stored = stored.text();
+        let operator = operator.text();
         assert_eq!(
             hide(&format!("{stored}.pin https://{operator}@host {}", &stored[..60])),
             "tk_00ff00ff00ff00ff_hidden.pin https://tk_operator_hidden@host tk_00ff00ff00ff00ff_hidden"

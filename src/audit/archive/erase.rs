@@ -35,7 +35,8 @@ impl Archiver {
         }
         let events = ledger_events(&*snapshot, REDACTED, from, PASS_EVENTS_MAX)?;
         let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
-        let (mut until, has_more) = (end, !ledger_events(&*snapshot, REDACTED, end, 1)?.is_empty());
+        let mut until = end;
+        let has_more = !ledger_events(&*snapshot, REDACTED, end, 1)?.is_empty();
         let mut logs = BTreeMap::<u64, Redactions>::new();
         for (sequence, event) in events {
             let Event::Redacted { shard, entries } = event else { continue };
@@ -50,7 +51,8 @@ impl Archiver {
         // directory is not mounted, which would otherwise look like an archive without the texts.
         self.write_ledger().await?;
         for log in opened {
-            let (redactions, known) = (&logs[&log.shard], self.erase_errors.len());
+            let redactions = &logs[&log.shard];
+            let known = self.erase_errors.len();
             let listed = self.erase_log(&log, redactions).await;
             self.erase_errors.extend(listed.err().map(|error| format!("{}: {error}", log.title)));
             if self.erase_errors.len() > known {
@@ -125,7 +127,8 @@ impl Archiver {
         redactions: &Redactions,
     ) -> Result<bool, ReadError> {
         upload.write(&[download.header().to_bytes()]).await?;
-        let (mut events, mut receipts) = (BTreeSet::new(), Vec::new());
+        let mut events = BTreeSet::new();
+        let mut receipts = Vec::new();
         while let Some(chunk) = download.next().await? {
             let lines = chunk.items.into_iter().map(|Item { index, leaf, entry }| {
                 let Some(mut entry) = entry else { return Line::Expired(leaf).to_bytes() };

@@ -119,7 +119,9 @@ impl Archiver {
         let mut files =
             self.archive.list_files(&log_dir(&self.home, &shard.title, shard.number)?).await?;
         files.retain(|file| file.entries.start < entries.end && entries.start < file.entries.end);
-        let (mut covered, mut from, mut corrupt) = (entries.start, None::<u64>, Vec::new());
+        let mut covered = entries.start;
+        let mut from = None::<u64>;
+        let mut corrupt = Vec::new();
         for file in files {
             match self.verify_file_cached(object, shard, policy, &file).await? {
                 Some(Verdict::Intact) if file.entries.start <= covered => {

@@ -82,10 +82,12 @@ pub async fn run(
     open: impl Fn(&str) -> Result<Archive, String> + Sync,
     failure: watch::Sender<Option<Failure>>,
 ) {
-    let (mut archiver, mut has_failed) = (None, false);
+    let mut archiver = None;
+    let mut has_failed = false;
     loop {
         sleep(POLL_INTERVAL).await;
-        let (leadership, started) = (cosign.node().leadership(), Instant::now());
+        let leadership = cosign.node().leadership();
+        let started = Instant::now();
         if !matches!(leadership, Leadership::Local { .. }) {
             archiver = None;
         } else if let Err(error) = run_as_leader(&mut archiver, &cosign, &proposer, &open).await
@@ -116,7 +118,8 @@ async fn run_as_leader(
     proposer: &Proposer,
     open: &(impl Fn(&str) -> Result<Archive, String> + Sync),
 ) -> io::Result<()> {
-    let (node, leadership) = (cosign.node(), cosign.node().leadership());
+    let node = cosign.node();
+    let leadership = cosign.node().leadership();
     if Settings::load(node.state())?.archive.is_none() {
         *archiver = None;
         return Ok(());
@@ -252,7 +255,8 @@ impl Archiver {
         self.is_sweep_clean |= self.position.is_none();
         self.ledger_files.checked = 0;
         let mut tasks = self.next_tasks().await?;
-        let (mut is_last, mut result) = (tasks.len() < PASS_LOGS_MAX, Ok(()));
+        let mut is_last = tasks.len() < PASS_LOGS_MAX;
+        let mut result = Ok(());
         // All are written first, so that one segment of the ledger covers them.
         for phase in [Phase::Write, Phase::Expire] {
             let deadline = Instant::now() + PHASE_TIME_MAX;
@@ -266,7 +270,8 @@ impl Archiver {
                 };
                 if let Err(error) = done {
                     let error = io::Error::other(format!("{}: {error}", task.shard.title));
-                    (result, task.expire_until) = (result.and(Err(error)), None);
+                    result = result.and(Err(error));
+                    task.expire_until = None;
                 } else if Instant::now() < deadline {
                     continue;
                 }
@@ -275,7 +280,7 @@ impl Archiver {
                 break;
             }
         }
-        self.position = tasks.last().filter(|_| !is_last).map(ArchiveTask::sweep_key);
+        self.position = if is_last { None } else { tasks.last().map(ArchiveTask::sweep_key) };
         self.next_sweep = Instant::now() + SWEEP_INTERVAL;
         result
     }
@@ -285,7 +290,8 @@ impl Archiver {
         let state = self.node().state();
         let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
         let cutoffs = Cutoffs::load(state, clock.to_confirmed_ms(steady_ms))?;
-        let (after, now_ms) = (self.position.as_deref(), clock.to_unix_ms(steady_ms));
+        let after = self.position.as_deref();
+        let now_ms = clock.to_unix_ms(steady_ms);
         run_blocking("archive", || {
             tallykeep_query::archive_tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoffs)
         })

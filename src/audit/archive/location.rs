@@ -50,7 +50,7 @@ impl Location {
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
-        let dir = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
+        let dir = if parsed.scheme() == "file" { parsed.to_file_path().ok() } else { None };
         Ok(Self { store, prefix, dir })
     }
 }

@@ -112,7 +112,10 @@ impl Search {
             }
         }
         let mut found = self.search_files(shard, files).await;
-        let Some(log) = log.filter(|_| !found.is_empty()) else {
+        if found.is_empty() {
+            return Ok(Some(Default::default()));
+        }
+        let Some(log) = log else {
             return Ok(Some(Default::default()));
         };
         let ClusterView { snapshot, .. } = deadline::scope(ClusterView::read(&self.node)).await?;
@@ -132,7 +135,8 @@ impl Search {
     /// and advances the position. Each file is paired with whether a restore has lost its log.
     async fn search_files(&mut self, shard: u64, mut files: Vec<(File, bool)>) -> Matches {
         let mut range = self.position.max((shard, 0)).1..u64::MAX;
-        let (mut found, end) = (Matches::new(), Instant::now() + STEP_TIME_MAX);
+        let mut found = Matches::new();
+        let end = Instant::now() + STEP_TIME_MAX;
         files.retain(|(it, _)| self.criteria.index.is_none_or(|index| it.entries.contains(&index)));
         files.retain(|(it, _)| it.entries.end > range.start);
         files.sort_by_key(|(it, _)| it.entries.start);
@@ -176,7 +180,8 @@ impl Search {
     ) -> Result<(Matches, bool), ReadError> {
         let Criteria { filter, id, .. } = &self.criteria;
         let times_ms = filter.start_ms.unwrap_or(0)..=filter.end_ms.unwrap_or(u64::MAX);
-        let (mut found, mut is_affected) = (Matches::new(), false);
+        let mut found = Matches::new();
+        let mut is_affected = false;
         self.archive.refresh(file).await?;
         let mut download = self.archive.download(file).await?;
         while let Some(chunk) = download.next().await? {
@@ -185,8 +190,12 @@ impl Search {
                     let is_candidate = range.contains(&index)
                         && times_ms.contains(&leaf.at_ms)
                         && id.as_ref().is_none_or(|id| *id == leaf.id);
-                    let Some(entry) = entry.filter(|_| is_candidate) else { continue };
-                    let (event, is_match) = (entry.redaction_event(), filter.accepts(&entry)?);
+                    if !is_candidate {
+                        continue;
+                    }
+                    let Some(entry) = entry else { continue };
+                    let event = entry.redaction_event();
+                    let is_match = filter.accepts(&entry)?;
                     // An interrupted run of this search may have redacted the entry.
                     is_affected |= is_match || event.is_some();
                     if is_match {

@@ -55,7 +55,8 @@ impl File {
     fn parse(meta: ObjectMeta) -> Option<Self> {
         let (entries, root) = meta.location.filename()?.strip_suffix(EXTENSION)?.split_once('.')?;
         let (start, end) = entries.split_once('-')?;
-        let (entries, root) = (start.parse().ok()?..end.parse().ok()?, hex::decode(root).ok()?);
+        let entries = start.parse().ok()?..end.parse().ok()?;
+        let root = hex::decode(root).ok()?;
         Some(Self { entries, root: root.try_into().ok()?, meta })
             .filter(|it| !it.entries.is_empty())
     }
@@ -120,7 +121,10 @@ impl Archive {
     /// # Errors
     /// If the directory is missing.
     pub fn check_dir(&self) -> Result<(), String> {
-        let Some(dir) = self.dir.as_ref().filter(|_| !self.creates_dir) else {
+        if self.creates_dir {
+            return Ok(());
+        }
+        let Some(dir) = &self.dir else {
             return Ok(());
         };
         match run_blocking("archive", || dir.is_dir()) {

@@ -35,7 +35,8 @@ impl Archiver {
         let bundle = bundle.filter(|bundle| bundle.shard.first_sequence <= from);
         let mut bundle =
             bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
-        let (shard, signed) = (bundle.shard.clone(), bundle.header.signed.clone());
+        let shard = bundle.shard.clone();
+        let signed = bundle.header.signed.clone();
         let Checkpoint { size, root, .. } = signed.checkpoint;
         let dir = log_dir(&self.home, &shard.title, shard.number)?;
         self.archive.remove_unfinished(&dir)?;

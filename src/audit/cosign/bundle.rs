@@ -65,9 +65,10 @@ impl Cosign {
         };
         // This snapshot is taken after the checkpoint, so it contains all signed entries that have not expired since.
         let current = self.read_shard(object).await?.filter(|(_, shard)| shard.number == number);
-        let Some((snapshot, shard)) = current.filter(|_| from <= signed.checkpoint.size) else {
+        let Some((snapshot, shard)) = current else { return Ok(None) };
+        if from > signed.checkpoint.size {
             return Ok(None);
-        };
+        }
         let mut events = BTreeSet::new();
         if from < shard.first_sequence.min(signed.checkpoint.size) {
             let Some(head) = self.ensure_head(object, &shard).await? else { return Ok(None) };

@@ -160,7 +160,8 @@ impl Inner {
         }
         let signing = self.signing.get(number);
         let _signing = signing.lock().await;
-        let (meta, name) = (SignedTree::meta_key(node, &shard), origin(node, &shard));
+        let meta = SignedTree::meta_key(node, &shard);
+        let name = origin(node, &shard);
         let last = SignedTree::load(node, &shard)?;
         if last.as_ref().is_some_and(|last| last.size > shard.next_sequence) {
             // After a crash, this node may not yet have reapplied everything that it signed.
@@ -172,7 +173,8 @@ impl Inner {
         if origin(node, &shard) != name || Origin::parse(&name).is_none() {
             return Err(io::Error::other("the name of the audit log is invalid, or has changed"));
         }
-        let (known, title) = (last.clone(), shard.title.clone());
+        let known = last.clone();
+        let title = shard.title.clone();
         let read = blocking(move || {
             let signed = SignedTree { size, root: tree::open(&*snapshot, &shard, size).root()? };
             known.map_or(Ok(()), |known| known.check_against(&signed, &*snapshot, &shard))?;
@@ -191,8 +193,9 @@ impl Inner {
                 .map(|head| head.at_ms),
             _ => Some(node.now_ms()),
         };
-        let Some(at_ms) = at_ms.filter(|_| !has_new_key) else {
-            return Ok(CosignReply { root: Some(root), signature: None });
+        let at_ms = match at_ms {
+            Some(at_ms) if !has_new_key => at_ms,
+            _ => return Ok(CosignReply { root: Some(root), signature: None }),
         };
         if last.is_none_or(|last| last.size < size) {
             // On disk before the signature leaves this node.
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn consistency_check_detects_a_forged_subtree_hash() {
-        let (mut real, mut forged) = (MemoryTree::default(), MemoryTree::default());
+        let mut real = MemoryTree::default();
+        let mut forged = MemoryTree::default();
         for index in 0..512u64 {
             real.push(leaf_hash(&index.to_be_bytes()));
             forged.push(leaf_hash(&if index == 280 { 0 } else { index }.to_be_bytes()));

@@ -38,7 +38,8 @@ pub(super) async fn run(cosign: Cosign) {
 }
 
 async fn endorse_keys(inner: &Inner) -> io::Result<()> {
-    let (node, voters) = (&inner.node, inner.node.voters());
+    let node = &inner.node;
+    let voters = inner.node.voters();
     let Ok(record) = inner.signers() else { return Ok(()) };
     let Some(signers) = record.select(voters.iter().copied()) else { return Ok(()) };
     if record.announced.as_ref() != Some(&signers) {
@@ -63,7 +64,8 @@ async fn propose_endorsement(
     signed: &SignedCheckpoint,
     is_by_recovery_key: bool,
 ) -> Result<()> {
-    let (size, checkpoint) = (signed.checkpoint.size, signed.to_text());
+    let size = signed.checkpoint.size;
+    let checkpoint = signed.to_text();
     let endorsement = Endorsement { size, checkpoint, is_by_recovery_key };
     inner.proposer.execute(None, Operation::Endorse(endorsement)).await.map(drop)
 }

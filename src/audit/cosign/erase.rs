@@ -54,7 +54,8 @@ pub(super) async fn run(node: Node) {
 }
 
 async fn erase_redacted(node: &Node) -> Result<(), EraseError> {
-    let (state, erased) = (node.state().generation(), load_progress(node)?);
+    let state = node.state().generation();
+    let erased = load_progress(node)?;
     // Read this before the ledger, so that the ledger contains all redactions of this erasure.
     let erasure = redaction::newest_erasure(node.state())?;
     if erased.erasure >= erasure {
@@ -81,7 +82,8 @@ fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     let mut spans = BTreeMap::new();
     for &Redaction { shard, index } in redactions {
         let (first, last) = spans.entry(shard).or_insert((index, index));
-        (*first, *last) = (index.min(*first), index.max(*last));
+        *first = index.min(*first);
+        *last = index.max(*last);
     }
     let ranges = spans.into_iter().flat_map(|(shard, (first, last))| {
         let (from, to) = keys::entry_range(shard);

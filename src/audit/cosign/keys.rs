@@ -136,8 +136,9 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
     // Without one, this node has not joined its cluster yet.
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
     // The keys of another cluster, whose backup was restored here, are of no use.
-    let log = log.filter(|_| known == incarnation);
-    let (id, key) = (node.id(), keys.node.public());
+    let log = if known == incarnation { log } else { None };
+    let id = node.id();
+    let key = keys.node.public();
     let is_announced = nodes.get(&id) == Some(&key) && known == incarnation;
     if let Some(accepted) = log.and_then(|public| keys.find_signing_key(public)) {
         // Discard the other candidates.

@@ -260,7 +260,8 @@ impl Cosign {
         let origin = origin(&self.inner.node, shard);
         // A verifier can follow later endorsements only from keys that the ledger announces.
         let announced = || {
-            let (signers, record) = (self.inner.current_signers()?, self.inner.signers()?);
+            let signers = self.inner.current_signers()?;
+            let record = self.inner.signers()?;
             let found = record.announced.filter(|announced| *announced == signers);
             found.ok_or_else(|| io::Error::other("the ledger does not have the current keys yet"))
         };
@@ -327,7 +328,8 @@ impl Inner {
         let size = signed.checkpoint.size;
         if newest.as_ref().is_none_or(|newest| newest.signed.checkpoint.size <= size) {
             let policy = self.trust_policy(&signed.checkpoint.origin).ok();
-            let (signed, made) = (signed.clone(), Instant::now());
+            let signed = signed.clone();
+            let made = Instant::now();
             *newest = policy.map(|policy| CachedCheckpoint { signed, policy, made });
         }
         Ok(signed)
@@ -367,7 +369,8 @@ impl Inner {
             return Err(io::Error::other("the leader has fewer entries"));
         }
         let (size, root) = if request.is_exact {
-            let (size, shard) = (request.size, shard.clone());
+            let size = request.size;
+            let shard = shard.clone();
             (size, blocking(move || tree::open(&*snapshot, &shard, size).root()).await?)
         } else {
             drop(snapshot);
@@ -420,7 +423,8 @@ impl Inner {
         let mut replies: FuturesUnordered<_> =
             voters.into_iter().map(|id| self.call_cosign(id, &request)).collect();
         let mut deadline = Instant::now() + COSIGN_TIMEOUT;
-        let (mut same, mut others) = (Vec::new(), Vec::new());
+        let mut same = Vec::new();
+        let mut others = Vec::new();
         while let Ok(Some((id, reply))) = timeout_at(deadline, replies.next()).await {
             match reply {
                 Ok(cosigned) if cosigned.root == Some(root) => same.push((id, cosigned)),

@@ -74,7 +74,8 @@ pub(super) async fn run(cosign: Cosign) {
         while node.reads().barrier(Instant::now() + REQUEST_TIMEOUT).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        let (mut pass, differences) = (Pass::default(), metrics().audit_differences.get());
+        let mut pass = Pass::default();
+        let differences = metrics().audit_differences.get();
         match scrub_all(&cosign, &mut pass).await {
             Ok(()) if pass.is_incomplete => {}
             Ok(()) => cosign.inner.resolved_differences.store(differences, Ordering::Relaxed),
@@ -180,7 +181,8 @@ async fn verify_entries(
     shard: &Shard,
     pause_factor: u32,
 ) -> io::Result<Option<u64>> {
-    let (number, size) = (shard.number, shard.next_sequence);
+    let number = shard.number;
+    let size = shard.next_sequence;
     if let Some(signed) = SignedTree::load(node, shard)? {
         let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
         blocking(move || signed.check_prefix_of(&*snapshot, &shard)).await?;

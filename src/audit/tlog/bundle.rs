@@ -98,7 +98,8 @@ impl Line {
             Self::Event(proof) => field("ledger", proof.to_text()),
             Self::Entry(Entry { salt, text, imported_ms }) => {
                 let imported = imported_ms.map(|at_ms| format!(r#","imported":{at_ms}"#));
-                let (salt, imported) = (to_base64(salt), imported.unwrap_or_default());
+                let salt = to_base64(salt);
+                let imported = imported.unwrap_or_default();
                 [format!(r#"{{"salt":"{salt}"{imported},"entry":"#).as_bytes(), text, b"}"].concat()
             }
         }
@@ -162,7 +163,8 @@ impl<R: BufRead> Reader<R> {
         let header = read_line(&mut file, 1)?.and_then(|line| Header::parse(&line));
         let header =
             header.ok_or_else(|| invalid_line_error(1, "this is not the beginning of a bundle"))?;
-        let (index, tree) = (header.from, header.before.clone());
+        let index = header.from;
+        let tree = header.before.clone();
         Ok(Self { file, line: 1, header, index, tree, has_text: false })
     }
 
@@ -186,7 +188,8 @@ impl<R: BufRead> Reader<R> {
     /// # Errors
     /// If a line is malformed or missing, or the root hash differs from the checkpoint's.
     pub fn next_entry(&mut self) -> io::Result<Option<Item>> {
-        let (index, size) = (self.index, self.header.signed.checkpoint.size);
+        let index = self.index;
+        let size = self.header.signed.checkpoint.size;
         if index == size {
             if self.root() != self.header.signed.checkpoint.root {
                 let why = "these are not the entries of the log, or one of them was changed";

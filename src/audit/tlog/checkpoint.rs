@@ -32,7 +32,8 @@ impl Checkpoint {
             .next()
             .filter(|origin| !origin.is_empty() && !origin.contains(char::is_control))?
             .to_owned();
-        let (size, root) = (parse_decimal(lines.next()?)?, hash_from_base64(lines.next()?)?);
+        let size = parse_decimal(lines.next()?)?;
+        let root = hash_from_base64(lines.next()?)?;
         lines.next().is_none().then_some(Self { origin, size, root })
     }
 }
@@ -51,7 +52,8 @@ impl SignedCheckpoint {
     /// key.
     pub fn parse(text: &str) -> Option<Self> {
         let end = text.find("\n\n")? + 1;
-        let (text, signatures) = (&text[..end], text[end + 1..].strip_suffix('\n')?);
+        let signatures = text[end + 1..].strip_suffix('\n')?;
+        let text = &text[..end];
         let signatures: Vec<_> =
             signatures.split('\n').map(Signature::parse).collect::<Option<_>>()?;
         let keys: BTreeSet<_> = signatures.iter().map(|one| (&one.name, &one.bytes[..4])).collect();

@@ -170,7 +170,8 @@ pub fn parse_redacted(text: &[u8]) -> Option<(u64, Hash)> {
     let (id, at_ms, members) = Entry::split_json(text)?;
     let (ledger, payload) = members.strip_suffix("\"}")?.rsplit_once(r#","payload":""#)?;
     let ledger = ledger.rsplit_once(r#""ledger":"#)?.1;
-    let (ledger, payload) = (parse_decimal(ledger)?, hash_from_base64(payload)?);
+    let ledger = parse_decimal(ledger)?;
+    let payload = hash_from_base64(payload)?;
     (text == redacted_text(id, at_ms, ledger, &payload).as_bytes()).then_some((ledger, payload))
 }
 

@@ -92,5 +92,5 @@ fn hash_from_base64(text: &str) -> Option<Hash> {
 fn parse_decimal(text: &str) -> Option<u64> {
     let is_plain =
         text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-    text.parse().ok().filter(|_| is_plain)
+    if is_plain { text.parse().ok() } else { None }
 }

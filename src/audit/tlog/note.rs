@@ -30,7 +30,9 @@ impl VerifierKey {
     /// Parses `name+id+key`, as [`Self::to_text`] writes it.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '+');
-        let (name, _, key) = (parts.next()?, parts.next()?, from_base64(parts.next()?)?);
+        let name = parts.next()?;
+        let _id = parts.next()?;
+        let key = from_base64(parts.next()?)?;
         let (kind, public) = key.split_first()?;
         let kind =
             [KeyKind::Log, KeyKind::Cosigner].into_iter().find(|known| *known as u8 == *kind)?;
@@ -58,9 +60,10 @@ impl VerifierKey {
 
     /// Returns true if `signature` is a valid signature of `text` by this key.
     pub fn verify(&self, text: &str, signature: &Signature) -> bool {
-        let Some(signed) = signature.bytes.get(4..).filter(|_| self.matches_id(signature)) else {
+        let Some(signed) = signature.bytes.get(4..) else { return false };
+        if !self.matches_id(signature) {
             return false;
-        };
+        }
         let key = UnparsedPublicKey::new(&ED25519, self.public);
         match self.kind {
             KeyKind::Log => key.verify(text.as_bytes(), signed).is_ok(),
@@ -157,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_signature_verifies_only_with_its_own_key_and_text() {
-        let (key, other) = (SecretKey::new(&[1; 32]), SecretKey::new(&[2; 32]));
+        let key = SecretKey::new(&[1; 32]);
+        let other = SecretKey::new(&[2; 32]);
         let name = || "example.org/log".to_owned();
         for (kind, signature) in [
             (KeyKind::Log, key.sign(name(), "text\n")),

@@ -73,7 +73,9 @@ impl Proof {
         let (ReceiptPayload { entry, redaction }, _) = self.verify_entry()?;
         let is_ledger =
             Origin::parse(&self.signed.checkpoint.origin).is_some_and(|log| log.is_ledger());
-        let event = Event::parse(&entry.text).filter(|_| is_ledger && redaction.is_none());
-        event.map(|(_, event)| event).ok_or("unknown event")
+        match Event::parse(&entry.text) {
+            Some((_, event)) if is_ledger && redaction.is_none() => Ok(event),
+            _ => Err("unknown event"),
+        }
     }
 }

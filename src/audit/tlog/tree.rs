@@ -215,14 +215,16 @@ impl<H: HashReader> Tree<H> {
             return self.subtree_root(size.ilog2(), from / size);
         }
         let middle = from + split_point(size);
-        let (left, right) = (self.range_root(from, middle)?, self.range_root(middle, to)?);
+        let left = self.range_root(from, middle)?;
+        let right = self.range_root(middle, to)?;
         Ok(node_hash(&left, &right))
     }
 
     /// Computes the root hash of the `index`-th complete subtree of `2^height` leaves.
     fn subtree_root(&mut self, height: u32, index: u64) -> io::Result<Hash> {
         let (level, height) = (height / TILE_HEIGHT, height % TILE_HEIGHT);
-        let (first, count) = (index << height, 1usize << height);
+        let first = index << height;
+        let count = 1usize << height;
         let (tile, within) = (first / TILE_WIDTH, first % TILE_WIDTH);
         let level = u8::try_from(level).expect("at most 64 / 8");
         let hashes = self.load_tile(level, tile)?;
@@ -272,7 +274,8 @@ pub fn verify_inclusion(
 /// Returns true if `proof` shows that the tree `old` is a prefix of the tree `new`. Each is given as a size and a root
 /// hash. RFC 9162, section 2.1.4.2.
 pub fn verify_consistency(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
-    let ((old_size, old_root), (new_size, new_root)) = (old, new);
+    let (old_size, old_root) = old;
+    let (new_size, new_root) = new;
     if old_size == 0 || old_size == new_size {
         return proof.is_empty() && (old_size == 0 || old_root == new_root);
     }
@@ -283,8 +286,10 @@ pub fn verify_consistency(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) 
     let mut hashes = first.into_iter().chain(proof);
     let Some(first) = hashes.next() else { return false };
     let complete = (old_size - 1).trailing_ones();
-    let (index, last) = ((old_size - 1) >> complete, (new_size - 1) >> complete);
-    let (mut old_found, mut new_found) = (*first, *first);
+    let index = (old_size - 1) >> complete;
+    let last = (new_size - 1) >> complete;
+    let mut old_found = *first;
+    let mut new_found = *first;
     let reaches_root = walk_proof(index, last, hashes, |hash, is_left| {
         if is_left {
             old_found = node_hash(hash, &old_found);
@@ -348,7 +353,8 @@ mod tests {
         fn merkle_roots_and_proofs_match_a_reference_implementation(
             (size, index, old) in (1u64..1500).prop_flat_map(|size| (Just(size), 0..size, 0..=size)),
         ) {
-            let (stored, expected) = (tree_of(size), reference_tree(size));
+            let stored = tree_of(size);
+            let expected = reference_tree(size);
             let root: Hash = (*expected.root().as_bytes()).into();
             prop_assert_eq!(stored.frontier.root(), root);
             let mut tree = Tree::new(&stored, size);

@@ -297,8 +297,10 @@ impl TrustPolicy {
         signed: &SignedCheckpoint,
     ) -> Result<Option<Vec<Cosignature>>, String> {
         let SignedCheckpoint { checkpoint, signatures } = signed;
-        let (origin, text) = (&checkpoint.origin, checkpoint.text());
-        let (mut has_log, mut cosigned) = (false, Vec::new());
+        let origin = &checkpoint.origin;
+        let text = checkpoint.text();
+        let mut has_log = false;
+        let mut cosigned = Vec::new();
         let logs: Vec<_> = self.log_keys(origin).collect();
         for key in logs.iter().chain(self.witnesses()) {
             let Some(signature) = signatures.iter().find(|one| key.matches_id(one)) else {
@@ -307,7 +309,8 @@ impl TrustPolicy {
             if !key.verify(&text, signature) {
                 return Err(format!("the signature of {} is invalid", key.name));
             }
-            let (name, public) = (key.name.clone(), key.public);
+            let name = key.name.clone();
+            let public = key.public;
             match key.kind {
                 KeyKind::Log => has_log = true,
                 KeyKind::Cosigner => {

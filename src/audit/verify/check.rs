@@ -124,9 +124,9 @@ impl<'a> Checker<'a> {
         let trust = trust?;
         let checkpoint = &input.checkpoint().checkpoint;
         self.check_root(&checkpoint.origin, None, checkpoint.size, || checkpoint.root)?;
-        let ledger = self.ledgers.find(checkpoint).filter(|_| input.origin().is_ledger());
         if self.period.until_ms.is_none()
-            && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
+            && input.origin().is_ledger()
+            && self.ledgers.find(checkpoint).is_some_and(|ledger| ledger.size < checkpoint.size)
         {
             return Err(
                 "the ledger is truncated: this has more events. Give a newer ledger, or --until"
@@ -149,9 +149,11 @@ impl<'a> Checker<'a> {
     /// without an entry from the period. Earlier entries count as inside while a trusted ledger covers their log, because
     /// that ledger then contradicts the file.
     fn is_outside_period(&self, input: &Input) -> bool {
-        let (origin, until_ms) = (input.origin(), self.period.until_ms.unwrap_or(u64::MAX));
+        let origin = input.origin();
+        let until_ms = self.period.until_ms.unwrap_or(u64::MAX);
         let is_abandoned = self.ledgers.find(&input.checkpoint().checkpoint).is_none();
-        let times_ms = self.period.since_ms.filter(|_| is_abandoned).unwrap_or(0)..=until_ms;
+        let since_ms = if is_abandoned { self.period.since_ms.unwrap_or(0) } else { 0 };
+        let times_ms = since_ms..=until_ms;
         let has_no_entry_inside = || {
             let Kind::Bundle(header) = &input.kind else { return None };
             let mut reader = input.open_bundle(header).ok()?;
@@ -184,7 +186,8 @@ impl<'a> Checker<'a> {
     }
 
     fn establish_trust(&self, signed: &SignedCheckpoint) -> Result<Trust, String> {
-        let (origin, Checkpoint { size, root, .. }) = (parse_origin(signed)?, &signed.checkpoint);
+        let origin = parse_origin(signed)?;
+        let Checkpoint { size, root, .. } = &signed.checkpoint;
         let ledger = self.ledgers.find(&signed.checkpoint);
         let policy = self.ledgers.policy_for(&signed.checkpoint);
         let is_recorded = match self.recorded_log(&signed.checkpoint) {
@@ -265,8 +268,11 @@ impl<'a> Checker<'a> {
 
     fn check_receipt(&mut self, proof: &'a Proof, trust: Trust) -> Result<(), String> {
         let (extra, leaf) = proof.verify_entry()?;
-        let (checkpoint, mut recorded) = (&proof.signed.checkpoint, None);
-        if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded_log(checkpoint)) {
+        let checkpoint = &proof.signed.checkpoint;
+        let mut recorded = None;
+        if matches!(trust, Trust::Ledger)
+            && let Some((records, log)) = self.recorded_log(checkpoint)
+        {
             recorded = records.check_entry_time(log, proof.index, &leaf)?;
             records.check_expiry(log, proof.index, leaf.at_ms..=leaf.at_ms)?;
         }
@@ -289,7 +295,8 @@ impl<'a> Checker<'a> {
         header: &'a Header,
         trust: Trust,
     ) -> Result<(), String> {
-        let (origin, checkpoint) = (input.origin(), &header.signed.checkpoint);
+        let origin = input.origin();
+        let checkpoint = &header.signed.checkpoint;
         let recorded = self.recorded_log(checkpoint);
         let log = recorded.map(|(_, log)| log);
         if !origin.is_ledger() && !header.witnessed.is_empty() {
@@ -307,12 +314,14 @@ impl<'a> Checker<'a> {
         let counted = known.map_or(0, |known| known.checkpoint.size);
         let mut counts = known.map(|known| known.counts).unwrap_or_default();
 
-        let (mut reader, mut missing) = (input.open_bundle(header)?, MissingTexts::default());
+        let mut reader = input.open_bundle(header)?;
+        let mut missing = MissingTexts::default();
         // A fork is reported only if the file is otherwise intact.
         let mut linked = Vec::new();
         let mut compared = self.check_root(&checkpoint.origin, log, header.from, || reader.root());
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
-            let (index, leaf) = (item.index, item.leaf);
+            let index = item.index;
+            let leaf = item.leaf;
             compared = compared.and_then(|()| {
                 self.check_root(&checkpoint.origin, log, index + 1, || reader.root())
             });
@@ -360,7 +369,8 @@ impl<'a> Checker<'a> {
         let new = || VerifiedLog { checkpoint, trust: trust.clone(), ranges: Vec::new(), counts };
         let entries = self.checked.logs.entry(key).or_insert_with(new);
         if checkpoint.size > entries.checkpoint.size {
-            (entries.checkpoint, entries.trust) = (checkpoint, trust);
+            entries.checkpoint = checkpoint;
+            entries.trust = trust;
         }
         entries.ranges.push((header.from..checkpoint.size, first_text));
         entries.counts = counts;
@@ -378,8 +388,8 @@ impl<'a> Checker<'a> {
         let wrong =
             |why: &str| format!("the receipt of event {} of the ledger: {why}", proof.index);
         let origin = parse_origin(&proof.signed).map_err(|why| wrong(&why))?;
-        let (log_origin, ledger) =
-            (parse_origin(log)?, self.ledgers.find(&proof.signed.checkpoint));
+        let log_origin = parse_origin(log)?;
+        let ledger = self.ledgers.find(&proof.signed.checkpoint);
         let is_same_cluster = origin == log_origin.ledger_origin()
             || ledger.is_some_and(|ledger| ledger.covers_log(log_origin));
         if !origin.is_ledger() || !is_same_cluster {

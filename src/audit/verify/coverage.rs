@@ -57,7 +57,10 @@ pub(super) fn report_gaps(
         let unrecorded = recorded..entries.checkpoint.size;
         let mut gaps = subtract_ranges(vec![unrecorded], has(entries));
         // The loop over the newest ledger, below, does not see a log that only a replaced ledger records.
-        if let Some(log) = log.filter(|_| !is_archive && ledgers[0].origin().to_string() != key.0) {
+        if let Some(log) = log
+            && !is_archive
+            && ledgers[0].origin().to_string() != key.0
+        {
             gaps.extend(subtract_ranges(ranges_in_period(log, period), find_covered(key.1, log)));
         }
         findings.extend(
@@ -70,7 +73,9 @@ pub(super) fn report_gaps(
             let later = ledgers[..position].iter().filter_map(|it| it.records.logs.get(shard));
             let restored = later.map(|later| 0..later.common_size(log)).collect();
             for lost in subtract_ranges(ranges_in_period(log, period), restored) {
-                let (first, last, title) = (lost.start + 1, lost.end, &log.title);
+                let first = lost.start + 1;
+                let last = lost.end;
+                let title = &log.title;
                 let loss = format!(
                     "the restore has lost entries {first} to {last} of the log {title}/{shard}, or the later of them"
                 );
@@ -86,7 +91,8 @@ pub(super) fn report_gaps(
         .until_ms
         .filter(|until_ms| ledger.size > 0 && ledger.as_of_ms <= until_ms + RECORDED_WITHIN_MS)
     {
-        let (signed, until) = (format_millis(ledger.as_of_ms), format_millis(until_ms));
+        let signed = format_millis(ledger.as_of_ms);
+        let until = format_millis(until_ms);
         findings.push(format!(
             "the ledger is truncated, or is too old: it was signed at {signed}, and must be \
                 signed {} after {until}",
@@ -157,8 +163,10 @@ fn archive_due_index(log: &Log, now_ms: u64) -> u64 {
 /// Returns the sorted index ranges of a log's entries that may fall in `period`. The entries that a head adds are
 /// included if their timestamps overlap the period, or if the ledger recorded the head during the period.
 fn ranges_in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
-    let (mut ranges, mut before) = (Vec::<Range<u64>>::new(), 0);
-    let (since_ms, until_ms) = (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
+    let mut ranges = Vec::<Range<u64>>::new();
+    let mut before = 0;
+    let since_ms = period.since_ms.unwrap_or(0);
+    let until_ms = period.until_ms.unwrap_or(u64::MAX);
     for (recorded, head) in &log.heads {
         let new = std::mem::replace(&mut before, head.size)..head.size;
         let opened_ms = if new.start == 0 { log.opened.at_ms } else { u64::MAX };

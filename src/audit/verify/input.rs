@@ -71,7 +71,8 @@ impl Inputs {
         let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            let (path, kind) = (entry.path(), entry.file_type()?);
+            let path = entry.path();
+            let kind = entry.file_type()?;
             let found = if kind.is_dir() {
                 self.add_dir(&path, depth + 1, findings)
             } else if !kind.is_file() {
@@ -125,7 +126,8 @@ impl Input {
                 "an archive has only bundles. Give a receipt by its own path",
             ));
         };
-        let (origin, Checkpoint { size, root, .. }) = (self.origin(), &signed.checkpoint);
+        let origin = self.origin();
+        let Checkpoint { size, root, .. } = &signed.checkpoint;
         let name = Path::new(&log_dir_name(origin.title, origin.shard))
             .join(file_name(&(*from..*size), root));
         match self.path.canonicalize()?.ends_with(&name) {

@@ -18,27 +18,34 @@ pub(super) fn follow_endorsements(
     tree: &MemoryTree,
     events: &[(u64, Event)],
 ) -> (TrustPolicy, Vec<String>) {
-    let (mut policy, mut notes, mut announced) = (kept.clone(), Vec::new(), Vec::new());
+    let mut policy = kept.clone();
+    let mut notes = Vec::new();
+    let mut announced = Vec::new();
     // The index of the event that announced the keys in `policy`. Earlier keys are retired, although the nodes that
     // endorsed them may still be trusted.
-    let (mut current, mut has_reached_kept) = (None, false);
+    let mut current = None;
+    let mut has_reached_kept = false;
     for (index, (at_ms, event)) in (0..).zip(events) {
         if let Event::Signers(signers) = event {
             // Nodes may have cosigned those keys, so a copy of the ledger could endorse them.
             if let Some(&(_, skipped)) =
                 announced.last().filter(|(event, _)| current.is_some_and(|it| it < *event))
             {
-                let (time, ids) = (format_millis(*at_ms), format_ids(skipped));
+                let time = format_millis(*at_ms);
+                let ids = format_ids(skipped);
                 notes.push(format!("Note: at {time}, the keys of the nodes {ids} were replaced before an endorsement."));
             }
             announced.push((index, signers));
             if !has_reached_kept && kept.has_same_nodes(&signers.to_policy(cluster, "")) {
-                (policy, current, has_reached_kept) = (kept.clone(), Some(index), true);
+                policy = kept.clone();
+                current = Some(index);
+                has_reached_kept = true;
             }
         }
         let Event::Endorsed { checkpoint } = event else { continue };
         let Some(signed) = SignedCheckpoint::parse(checkpoint) else { continue };
-        let (origin, size) = (&signed.checkpoint.origin, signed.checkpoint.size);
+        let origin = &signed.checkpoint.origin;
+        let size = signed.checkpoint.size;
         let is_prefix = Origin::parse(origin).is_some_and(|origin| origin.is_ledger())
             && tree.root_at(size) == Some(signed.checkpoint.root);
         let endorsed = announced.iter().rfind(|(event, _)| is_prefix && *event < size);
@@ -52,8 +59,10 @@ pub(super) fn follow_endorsements(
             }
             _ => continue,
         };
-        (policy, current) = (policy.with_keys_of(signers.to_policy(cluster, origin)), Some(event));
-        let (time, ids) = (format_millis(*at_ms), format_ids(signers));
+        policy = policy.with_keys_of(signers.to_policy(cluster, origin));
+        current = Some(event);
+        let time = format_millis(*at_ms);
+        let ids = format_ids(signers);
         notes.push(format!(
             "Note: at {time}, {endorser} endorsed the keys of the nodes {ids}.{caveat}"
         ));

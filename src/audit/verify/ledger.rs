@@ -94,16 +94,18 @@ impl<'a> Ledgers<'a> {
             .filter_map(|(origin, history)| Ledger::new(kept, origin, history, inputs, period))
             .collect();
         // A period that has ended needs no later signatures.
-        match all.first().filter(|_| period.until_ms.is_none() || all.iter().all(|it| it.size == 0)) {
-            Some(Ledger { size: 0, origin, .. }) => findings.push(format!(
-                "too few nodes and witnesses of the trust policy have signed the ledger {origin}"
-            )),
-            Some(Ledger { size, tree, .. }) if *size < tree.size() => findings.push(format!(
-                "the trust policy's quorum has signed only {size} of the ledger's {} events. The others are not witnessed \
-                 yet, or a witness has rejected them. To verify an earlier period, give --until",
-                tree.size()
-            )),
-            _ => {}
+        if period.until_ms.is_none() || all.iter().all(|it| it.size == 0) {
+            match all.first() {
+                Some(Ledger { size: 0, origin, .. }) => findings.push(format!(
+                    "too few nodes and witnesses of the trust policy have signed the ledger {origin}"
+                )),
+                Some(Ledger { size, tree, .. }) if *size < tree.size() => findings.push(format!(
+                    "the trust policy's quorum has signed only {size} of the ledger's {} events. The others are not \
+                     witnessed yet, or a witness has rejected them. To verify an earlier period, give --until",
+                    tree.size()
+                )),
+                _ => {}
+            }
         }
         if all.iter().any(|ledger| ledger.size > 0) {
             all.retain(|ledger| ledger.size > 0);
@@ -247,7 +249,10 @@ impl Ledger {
     /// Returns whether the checkpoint's tree is a prefix of this ledger, or `None` if the quorum has not cosigned that
     /// many events.
     pub fn has_prefix(&self, checkpoint: &Checkpoint) -> Option<bool> {
-        let root = self.tree.root_at(checkpoint.size).filter(|_| checkpoint.size <= self.size)?;
+        if checkpoint.size > self.size {
+            return None;
+        }
+        let root = self.tree.root_at(checkpoint.size)?;
         Some(root == checkpoint.root)
     }
 }
@@ -272,7 +277,8 @@ impl<'a> History<'a> {
         let fork = |index: u64| {
             format!("fork: another file has a different history of the ledger, by event {index}")
         };
-        let (known, from) = (self.tree.size(), header.from);
+        let known = self.tree.size();
+        let from = header.from;
         match self.tree.root_at(from) {
             None => return Err(format!("the ledger's events {known} to {} are missing", from - 1)),
             Some(root) if root != header.before.root() => return Err(fork(from.saturating_sub(1))),

@@ -79,7 +79,8 @@ impl Records {
         findings: &mut Vec<String>,
     ) -> Self {
         let latest_times = witnessed.latest_event_times_ms(&events, as_of_ms);
-        let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
+        let mut records = Self { since_ms, as_of_ms, ..Self::default() };
+        let mut latest_ms = 0;
         for (index, (at_ms, event)) in (0..).zip(events) {
             let now = EventTime {
                 event: index,
@@ -114,7 +115,8 @@ impl Records {
         self.state.apply(now.event, now.at_ms, &event)?;
         match event {
             Event::Opened { shard, log: title, object } => {
-                let (heads, redacted) = (Vec::new(), BTreeSet::new());
+                let heads = Vec::new();
+                let redacted = BTreeSet::new();
                 self.logs.insert(
                     shard,
                     Log { title, object, opened: now, heads, archived: 0, redacted, expired: None },
@@ -209,7 +211,7 @@ impl Records {
         }
         for (added, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
             // The head has added the entries `start..size`.
-            let first_ms = first_time.filter(|_| start >= before);
+            let first_ms = if start >= before { *first_time } else { None };
             let gone = match first_ms {
                 _ if start >= head.expired => break,
                 _ if start == *size => None,
@@ -250,7 +252,10 @@ impl Records {
             heads = rest;
             let (Some((_, first)), Some((_, last))) = (run.first(), run.last()) else { continue };
             let is_cut = std::mem::take(&mut is_trimmed);
-            let first_ms = first.first_time.filter(|_| !is_cut).unwrap_or(first.last_time);
+            let first_ms = match first.first_time {
+                Some(first_ms) if !is_cut => first_ms,
+                _ => first.last_time,
+            };
             if last.last_time >= self.since_ms {
                 self.check_holds(index, first_ms..=last.last_time, event)?;
             }

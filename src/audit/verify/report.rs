@@ -49,7 +49,8 @@ impl Report<'_> {
 
     fn format_receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
         let Receipt { proof, extra, trust, recorded } = receipt;
-        let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
+        let Checkpoint { origin, size, .. } = &proof.signed.checkpoint;
+        let number = proof.index + 1;
         let mut what = match (extra.entry.imported_ms, extra.entry.redaction_event()) {
             (Some(at_ms), _) => format!(
                 "It was imported at {}. Its own time is only what the import claimed.",
@@ -102,7 +103,8 @@ impl Report<'_> {
     }
 
     fn format_archive(&self) -> Vec<String> {
-        let (logs, period) = (self.checked.logs.len(), self.format_period());
+        let logs = self.checked.logs.len();
+        let period = self.format_period();
         let except = match self.unarchived {
             0 => String::new(),
             count => format!(", except for {count} newer entries that are not archived yet"),
@@ -130,7 +132,8 @@ impl Report<'_> {
     }
 
     fn format_ledger(&self, ledger: &Ledger) -> Vec<String> {
-        let (origin, records) = (ledger.origin(), &ledger.records);
+        let origin = ledger.origin();
+        let records = &ledger.records;
         let mut lines = vec![format!(
             "Proven: the ledger {origin} had {} events at {}, and these are all of them.",
             ledger.size,
@@ -148,8 +151,9 @@ impl Report<'_> {
             let before_ms = records.state.retention_ms_before(is_usage, event);
             let Some(before_ms) = before_ms.filter(|ms| retention_ms < *ms) else { continue };
             let which = if is_usage { "usage " } else { "" };
-            let (from, to, at) =
-                (format_ms(before_ms), format_ms(retention_ms), format_millis(at_ms));
+            let from = format_ms(before_ms);
+            let to = format_ms(retention_ms);
+            let at = format_millis(at_ms);
             lines.push(format!(
                 "Note: the {which}retention was shortened from {from} to {to} at {at}."
             ));

@@ -65,7 +65,8 @@ impl WitnessTimes {
     /// Returns an upper bound on the real time of each event. This is its timestamp, unless the clock was later set
     /// back below it or the event was cosigned earlier. `as_of_ms` is when the quorum cosigned all events.
     pub fn latest_event_times_ms(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
-        let (mut times, mut later_ms) = (vec![0; events.len()], as_of_ms);
+        let mut times = vec![0; events.len()];
+        let mut later_ms = as_of_ms;
         for (index, (at_ms, _)) in events.iter().enumerate().rev() {
             later_ms =
                 later_ms.min(*at_ms).min(self.first_seen_ms(index as u64).unwrap_or(u64::MAX));
@@ -85,11 +86,12 @@ impl WitnessTimes {
         period: Period,
         findings: &mut Vec<String>,
     ) {
-        let (since_ms, until_ms) =
-            (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
+        let since_ms = period.since_ms.unwrap_or(0);
+        let until_ms = period.until_ms.unwrap_or(u64::MAX);
         // The nodes record all heads before they contact a witness. So an event that a cosignature does not cover
         // happened later.
-        let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
+        let mut further = events.iter().enumerate().rev().peekable();
+        let mut earliest = None;
         for (size, signed_ms) in
             self.marks.iter().rev().filter(|(_, signed_ms)| *signed_ms >= since_ms)
         {
@@ -102,7 +104,8 @@ impl WitnessTimes {
             }
             let Some((at_ms, index)) = earliest else { continue };
             if at_ms <= until_ms && at_ms.saturating_add(CLOCK_TOLERANCE_MS) < *signed_ms {
-                let (dated, signed) = (format_millis(at_ms), format_millis(*signed_ms));
+                let dated = format_millis(at_ms);
+                let signed = format_millis(*signed_ms);
                 earliest = None;
                 findings.push(format!(
                     "event {index} of the ledger is backdated to {dated}: a witness has signed the ledger without it at {signed}"
@@ -113,7 +116,8 @@ impl WitnessTimes {
             && *at_ms > as_of_ms.saturating_add(CLOCK_TOLERANCE_MS)
             && self.last_absent_ms(events.len() as u64 - 1).is_none_or(|ms| ms <= until_ms)
         {
-            let (dated, signed) = (format_millis(*at_ms), format_millis(as_of_ms));
+            let dated = format_millis(*at_ms);
+            let signed = format_millis(as_of_ms);
             findings.push(format!(
                 "the ledger's last event is dated {dated}, and was signed at {signed}"
             ));

@@ -69,7 +69,8 @@ async fn fetch_counts(args: &Args) -> Result<Counts, Error> {
     body["by"] = json!(args.by);
     body["intervalMs"] =
         json!(args.interval.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)));
-    let (mut all, mut groups) = (Counts::default(), BTreeMap::new());
+    let mut all = Counts::default();
+    let mut groups = BTreeMap::new();
     loop {
         let request = Request::post(["count"], body.to_string()).repeatable();
         let page: Counts = client.call(&args.target.route(request)).await?.json()?;

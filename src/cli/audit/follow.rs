@@ -80,8 +80,8 @@ pub(crate) async fn run(
     let listen = |kind| {
         signal(kind).map_err(|error| Error::Setting(format!("cannot handle signals: {error}")))
     };
-    let (mut interrupt, mut terminate) =
-        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
     let cursor = position.as_deref().map(load_cursor).transpose()?.flatten();
     // Check this even without a cursor: the last run may have crashed while printing its first page.
     if position.is_some() && output_needs_newline() {
@@ -111,7 +111,7 @@ pub(crate) async fn run(
             return Ok(ExitCode::SUCCESS);
         }
         let is_new = body.cursor.as_ref() != Some(&page.cursor);
-        if let Some((file, path)) = file.zip(position.as_deref()).filter(|_| is_new) {
+        if is_new && let Some((file, path)) = file.zip(position.as_deref()) {
             sync_output()?;
             save_cursor(file, &page.cursor).map_err(write_error(path))?;
         }

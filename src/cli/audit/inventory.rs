@@ -63,10 +63,13 @@ impl ClusterLogs {
     /// # Errors
     /// If the ledger, the clock or the holds cannot be read.
     pub async fn fetch_expiry_predicate(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
-        let (mut until_ms, mut retention_ms) = (0, u64::MAX);
+        let mut until_ms = 0;
+        let mut retention_ms = u64::MAX;
         let note = |event: Event| {
             let next_ms = event.details["retentionMs"].as_u64();
-            if let Some(next_ms) = next_ms.filter(|_| event.action == "retention") {
+            if let Some(next_ms) = next_ms
+                && event.action == "retention"
+            {
                 until_ms = until_ms.max(event.timestamp.saturating_sub(retention_ms));
                 retention_ms = next_ms;
             }
@@ -94,7 +97,8 @@ impl ClusterLogs {
         object: &str,
         times_ms: RangeInclusive<u64>,
     ) -> Result<HashSet<String>, Error> {
-        let (start_time_ms, end_time_ms) = (Some(*times_ms.start()), Some(*times_ms.end()));
+        let start_time_ms = Some(*times_ms.start());
+        let end_time_ms = Some(*times_ms.end());
         let filter = Filter { start_time_ms, end_time_ms, ..Filter::default() };
         let mut ids = HashSet::new();
         let log = self.logs.range(object.to_owned()..).next();

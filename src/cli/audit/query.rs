@@ -48,7 +48,8 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut printer = if args.json { Printer::Lines } else { Printer::new_table(args.wide) };
     if args.following.follow {
-        let (binding, filter) = (args.target.binding.as_deref(), args.filters.to_filter());
+        let binding = args.target.binding.as_deref();
+        let filter = args.filters.to_filter();
         return follow::run(args.following, &args.nodes, binding, filter, printer).await;
     }
     let client = args.nodes.client()?;

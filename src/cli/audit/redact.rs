@@ -136,8 +136,10 @@ async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Err
         }
     }
     let send = async |dry_run: bool| -> Result<Redactions, Error> {
-        let (mut new, mut total) = (new.clone(), Redactions::default());
-        (new["dryRun"], new["cursor"]) = (json!(dry_run), json!(args.cursor));
+        let mut new = new.clone();
+        let mut total = Redactions::default();
+        new["dryRun"] = json!(dry_run);
+        new["cursor"] = json!(args.cursor);
         loop {
             let request = Request::post(PATH, to_json(&new)).once();
             let page: Redactions = client.call(&request).await?.json()?;
@@ -162,7 +164,8 @@ async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Err
 
 /// Adds the next response to the total of the earlier ones.
 fn add_page(total: Redactions, mut page: Redactions) -> Redactions {
-    (page.redacted, page.held) = (page.redacted + total.redacted, page.held + total.held);
+    page.redacted += total.redacted;
+    page.held += total.held;
     page.log_count += total.log_count;
     page.logs.extend(total.logs);
     page.archive_errors.extend(total.archive_errors);
@@ -190,7 +193,8 @@ async fn reapply_redactions(
 
 /// Returns the entries that a ledger records as redacted. `file` is a copy of `/ledger`, or the ledger's bundle.
 fn read_redactions(file: &Path) -> io::Result<Vec<RedactedEntry>> {
-    let (mut objects, mut redacted) = (BTreeMap::new(), Vec::new());
+    let mut objects = BTreeMap::new();
+    let mut redacted = Vec::new();
     let mut number = 0;
     for line in BufReader::new(File::open(file)?).split(b'\n') {
         number += 1;
@@ -228,10 +232,11 @@ fn read_redactions(file: &Path) -> io::Result<Vec<RedactedEntry>> {
 /// Waits until all nodes and the archive have completed the erasure with the sequence number `erasure`, and prints
 /// the copies that remain. Returns false if the leader cannot erase all files of the archive.
 async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> {
-    let (mut shown, started) = (String::new(), Instant::now());
+    let mut shown = String::new();
+    let started = Instant::now();
     let status = loop {
-        let (request, waited) =
-            (Request::get(PATH).parameter("erasure", erasure), started.elapsed());
+        let request = Request::get(PATH).parameter("erasure", erasure);
+        let waited = started.elapsed();
         let status: Erasure = client.call(&request).await?.json()?;
         // An earlier attempt did not include this redaction.
         let has_failed = status.attempt_age_ms.is_some_and(|ms| Duration::from_millis(ms) < waited);

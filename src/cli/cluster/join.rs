@@ -32,7 +32,8 @@ impl SetupClient {
     /// If an address, the CA or the token is malformed.
     pub fn new(addresses: &[&str], ca: &str, token: &str) -> Result<Self, Error> {
         let endpoints = addresses.iter().map(|address| format!("https://{address}")).collect();
-        let (token, ca_pem) = (Some(token.to_owned()), Some(ca.to_owned()));
+        let token = Some(token.to_owned());
+        let ca_pem = Some(ca.to_owned());
         build_client(ConnectionString { endpoints, token, ca_pem }, COMMAND_TIMEOUT).map(Self)
     }
 

@@ -254,7 +254,8 @@ fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     let mut all = BTreeMap::<_, TopLimiter>::new();
     for one in tops.into_iter().flat_map(|top| top.limiters) {
         let key = (one.binding.clone(), one.id.clone(), one.identifier.clone(), one.would_deny);
-        let (denied, denied_min) = (one.denied, one.denied_min);
+        let denied = one.denied;
+        let denied_min = one.denied_min;
         let sum = all.entry(key).or_insert(TopLimiter { denied: 0, denied_min: 0, ..one });
         sum.denied += denied;
         sum.denied_min += denied_min;
@@ -348,7 +349,9 @@ mod tests {
     use super::*;
 
     fn denied(id: &str, identifier: &str, denied: u64, denied_min: u64) -> TopLimiter {
-        let (binding, id, identifier) = ("B".to_owned(), id.to_owned(), identifier.to_owned());
+        let binding = "B".to_owned();
+        let id = id.to_owned();
+        let identifier = identifier.to_owned();
         TopLimiter { binding, name: None, id, identifier, denied, denied_min, would_deny: false }
     }
 

@@ -33,8 +33,9 @@ impl RecoveryFile {
     /// If the file cannot be read, or is not a recovery file.
     pub fn read(path: &Path) -> Result<Self, Error> {
         toml::from_str(&read_file(path)?).map_err(|error| {
+            let path = path.display();
             // The whole error would quote a line, which may be a secret.
-            let (path, why) = (path.display(), error.message());
+            let why = error.message();
             Error::Setting(format!("{path} is not a recovery file: {why}"))
         })
     }
@@ -64,7 +65,8 @@ impl RecoveryFile {
             .ok_or_else(|| Error::Cluster("the cluster sent an invalid checkpoint".to_owned()))?;
         let name =
             Self::derive_public_key(&self.recovery_key, self.cluster().unwrap_or_default()).name;
-        let (text, now_s) = (signed.checkpoint.text(), SystemClock::new().wall_ms() / 1000);
+        let text = signed.checkpoint.text();
+        let now_s = SystemClock::new().wall_ms() / 1000;
         signed.signatures.push(SecretKey::new(&self.recovery_key).cosign(name, &text, now_s));
         let body = to_json(&Endorsement { checkpoint: signed.to_text() });
         let response =

@@ -163,8 +163,8 @@ async fn forward_events(stream: Stream, node: &str, to: &Sender<Update>) -> Resu
         for (event, data) in found {
             if event == "request" {
                 to.send(Update::Request(data)).await?;
-            } else if let ("dropped", Ok(Dropped { count })) =
-                (&*event, serde_json::from_str(&data))
+            } else if event == "dropped"
+                && let Ok(Dropped { count }) = serde_json::from_str(&data)
             {
                 let what = format!("missed {count} requests: too many to follow");
                 to.send(Update::Notice(node.to_owned(), what)).await?;

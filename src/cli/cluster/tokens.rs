@@ -149,13 +149,16 @@ async fn create(
     let to = args.to.as_deref();
     let mut file = to.map(|path| Ok::<_, Error>((path, create_secret_file(path)?))).transpose()?;
     let created = request_token(client, &new).await;
-    if let (Err(_), Some((path, _))) = (&created, &file) {
+    if created.is_err()
+        && let Some((path, _)) = &file
+    {
         // The file is empty, so it does no harm if it cannot be removed.
         std::fs::remove_file(path).ok();
     }
     let mut created = created?;
     if args.connection_string {
-        let (endpoints, token) = (created.endpoints.clone(), created.token);
+        let endpoints = created.endpoints.clone();
+        let token = created.token;
         created.token = Some(ConnectionString { endpoints, token, ca_pem }.to_string());
     }
     if let Some((path, file)) = &mut file {

@@ -113,7 +113,8 @@ impl EnvoyImport {
 
     /// Adds a descriptor node and its descendants.
     fn add_descriptor(&mut self, parent: &DescriptorType, node: &Node) -> Result<(), String> {
-        let (key, value) = (node.key.as_bytes(), node.value.as_deref().unwrap_or_default());
+        let key = node.key.as_bytes();
+        let value = node.value.as_deref().unwrap_or_default();
         let is_shared = node.share_threshold == Some(true);
         let type_ = match value {
             "" => parent.clone().with_key(key),
@@ -139,10 +140,11 @@ impl EnvoyImport {
                 let limit = Limit { soft: node.shadow_mode == Some(true), ..limit };
                 let nameless = Limit { name: None, ..limit.clone() };
                 let is_name = limit.name.as_deref().is_none_or(|name| Name::check(name).is_ok());
-                Limits::new(vec![limit]).ok().filter(|_| is_name).unwrap_or_else(|| {
-                    lost.push("invalid limit name: the limit would be unnamed");
-                    nameless.into()
-                })
+                if is_name && let Ok(limits) = Limits::new(vec![limit]) {
+                    return limits;
+                }
+                lost.push("invalid limit name: the limit would be unnamed");
+                nameless.into()
             });
             match type_.to_string().parse() {
                 Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits }),
@@ -307,7 +309,8 @@ data:
 
     #[test]
     fn envoy_import_reports_unsupported_features() {
-        let (name, value) = ("n".repeat(65), "v".repeat(512));
+        let name = "n".repeat(65);
+        let value = "v".repeat(512);
         for (node, expected) in [
             ("key: b, rate_limit: {unlimited: true, replaces: [{name: c}]}", "replaces"),
             ("key: b, quota_mode: true", "quota_mode"),

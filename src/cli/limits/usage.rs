@@ -97,7 +97,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     ]);
     let bounds = args.since.into_iter().chain(args.until);
     let first = bounds.fold(first, |request, (name, value)| request.parameter(name, value));
-    let (mut table, mut next) = (Table::default(), Some(first.clone()));
+    let mut table = Table::default();
+    let mut next = Some(first.clone());
     let columns =
         if args.by_day { "type,identifier,limit,date,total" } else { UsagePeriod::COLUMNS };
     let mut header = Some(columns.split(',').map(str::to_owned).collect());

@@ -151,7 +151,8 @@ async fn read_body(
         } else if received > max || rejection.is_some() {
             // Reads the rest and discards it. If the connection were closed while the client is still sending, the
             // client would see a reset instead of the response.
-            (first, whole) = (Bytes::new(), BytesMut::new());
+            first = Bytes::new();
+            whole = BytesMut::new();
         } else if first.is_empty() {
             first = chunk;
         } else {

@@ -352,10 +352,12 @@ mod tests {
     #[tokio::test]
     async fn cancelled_work_keeps_its_permit_until_it_finishes() {
         let budget = Budget::new("tests", 1);
-        let (ended, end) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let ended = Arc::new(Notify::new());
+        let end = Arc::new(Notify::new());
         let claim = budget.acquire(client(1)).await.unwrap();
         let mut work = Box::pin(async {
-            let (ended, end) = (ended.clone(), end.clone());
+            let ended = ended.clone();
+            let end = end.clone();
             let work = |cancellation: CancellationToken| async move {
                 cancellation.cancelled().await;
                 ended.notify_one();

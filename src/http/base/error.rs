@@ -155,7 +155,8 @@ pub(crate) fn not_tls_response() -> Vec<u8> {
 
 /// Encodes an HTTP/1.1 error response that closes the connection. Each line of `headers` must end with CRLF.
 fn raw_response(error: &Error, headers: &str) -> Vec<u8> {
-    let (status, id) = (http_status(error.code), RequestId::new());
+    let status = http_status(error.code);
+    let id = RequestId::new();
     let body =
         serde_json::to_vec(&to_problem(error, Some(&id))).expect("a problem serializes to JSON");
     let head = format!(

@@ -360,7 +360,8 @@ pub(crate) struct ExportParameters {
 /// the other parameters. It rejects unknown ones. Otherwise an auditor who mistypes a filter could mistake the whole log
 /// for the filtered result.
 pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
-    let (mut filter, mut others) = (Filter::default(), Vec::new());
+    let mut filter = Filter::default();
+    let mut others = Vec::new();
     let mut counts = Field::ALL.map(|_| 0);
     for pair in text.split('&') {
         let (name, value) = split_pair(pair)?;
@@ -372,8 +373,8 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
         if counts[index] > FILTER_VALUES_MAX {
             return Err(invalid_parameter(format!("{name}: at most {FILTER_VALUES_MAX} values")));
         }
-        let (field, value) =
-            (Field::ALL[index], percent_decode_bytes(&value.replace('+', " "), &name)?);
+        let field = Field::ALL[index];
+        let value = percent_decode_bytes(&value.replace('+', " "), &name)?;
         let text = if field == Field::Tenant {
             let tenant =
                 String::from_utf8(value).map_err(|_| invalid_parameter("tenant must be UTF-8"))?;

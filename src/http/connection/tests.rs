@@ -68,10 +68,12 @@ async fn start(connections_max: usize, first_request: Duration) -> TestServer {
 async fn start_with(options: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (requested, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let requested = Arc::new(Notify::new());
+    let release = Arc::new(Notify::new());
     let (stop, stopped) = oneshot::channel();
     let slow = {
-        let (requested, release) = (Arc::clone(&requested), Arc::clone(&release));
+        let requested = Arc::clone(&requested);
+        let release = Arc::clone(&release);
         move || async move {
             requested.notify_one();
             release.notified().await;

@@ -301,7 +301,8 @@ mod tests {
 
     fn key(key: &str, target: &str, scope: Scope, body: &'static str) -> IdempotencyKey {
         let client = [1; 16];
-        let (key, target) = (parse_key_header(key.as_bytes()).unwrap(), target.to_owned());
+        let key = parse_key_header(key.as_bytes()).unwrap();
+        let target = target.to_owned();
         let sent = KeyedRequest { key, owner: None, client, target };
         let header = KeyHeader(Some(Box::new(sent)));
         header.to_key(|| scope, &Payload::from_static(body)).unwrap()
@@ -309,7 +310,8 @@ mod tests {
 
     #[test]
     fn the_idempotency_id_covers_the_scope_and_the_fingerprint_covers_the_request() {
-        let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
+        let one = Namespace::new("a-RateLimiter");
+        let other = Namespace::new("b-RateLimiter");
         let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);
         let first = key("k", "/check", root(&one, "/check"), "{}");
         assert_eq!(first, key("k", "/check", root(&one, "/check"), "{}"));

@@ -33,7 +33,8 @@ impl StandardHeaders {
         decision: &api::Decision,
         now_ms: u64,
     ) {
-        let (mut policy, mut available) = (String::new(), String::new());
+        let mut policy = String::new();
+        let mut available = String::new();
         let mut unnamed = 0;
         let mut add = |name: Option<&str>, limit: u64, limit_decision: &api::LimitDecision| {
             unnamed += usize::from(name.is_none());

@@ -104,7 +104,8 @@ pub(crate) async fn append_batch(
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::for_batch(rules)?;
-    let (shard, tenants) = (scope.shard(), scope.tenant_rule());
+    let shard = scope.shard();
+    let tenants = scope.tenant_rule();
     let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::split_entries(mapping.select_events(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
@@ -146,7 +147,8 @@ async fn append_in_chunks(
     let mut entries = entries.peekable();
     let mut logged_count = 0;
     for number in 0u32.. {
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while part.len() < BATCH_ITEMS_MAX
             && let Some(entry) = entries.next_if(|next| {
                 bytes += next.fields.len();

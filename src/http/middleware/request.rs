@@ -67,7 +67,7 @@ impl RequestPipeline {
         }
         let guard = self.guard.as_deref();
         let is_denied = matches!(&admitted, Err(error) if matches!(error.code.status(), 401 | 403));
-        let failed = guard.filter(|_| is_denied).map(|it| it.identify(request.headers()));
+        let failed = if is_denied { guard.map(|it| it.identify(request.headers())) } else { None };
         let (action, bearer) = match admitted {
             Ok(Admitted { action, bearer }) => (Ok(action), bearer),
             Err(error) => (Err(error), None),
@@ -114,7 +114,9 @@ impl RequestPipeline {
             let status = LoggedStatus::for_response(&response);
             guard.rejected_logins.count(from, status, forbidden_items, login);
         }
-        if let (Some(guard), Some(bearer)) = (guard, bearer) {
+        if let Some(guard) = guard
+            && let Some(bearer) = bearer
+        {
             response = guard.abort_on_token_end(response, bearer);
         }
         if guard.is_some_and(Guard::is_leader) {

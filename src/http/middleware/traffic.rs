@@ -100,7 +100,8 @@ impl Traffic {
     pub(crate) fn begin<B>(&self, request: &Request<B>, target: &Target) -> InFlight {
         let began = Instant::now();
         let headers = request.headers();
-        let (id, parent) = (RequestId::from_headers(headers), parent_context(headers));
+        let id = RequestId::from_headers(headers);
+        let parent = parent_context(headers);
         let traced = self.tracer.start_span(parent, id.trace_id);
         InFlight {
             endpoint: self.endpoint_index(target),
@@ -118,8 +119,8 @@ impl Traffic {
         let InFlight { endpoint, method, id, began, trace, traced, seen } = in_flight;
         let endpoint = self.endpoint(endpoint);
         let waited = response.extensions().get().map_or(Duration::ZERO, |LongPollTime(time)| *time);
-        let (elapsed, status) =
-            (began.elapsed().saturating_sub(waited), LoggedStatus::for_response(response));
+        let elapsed = began.elapsed().saturating_sub(waited);
+        let status = LoggedStatus::for_response(response);
         endpoint.seconds.observe(elapsed.as_secs_f64());
         let [binding, class, path] = endpoint.labels.each_ref().map(String::as_str);
         if let Some(seen) = seen {
@@ -178,7 +179,8 @@ pub(crate) struct LongPollTime(pub(crate) Duration);
 /// Returns the client's span context, if the request contains exactly one valid `traceparent`.
 fn parent_context(headers: &HeaderMap) -> Option<Context> {
     let mut sent = headers.get_all(TRACEPARENT).iter();
-    let (first, second) = (sent.next()?, sent.next());
+    let first = sent.next()?;
+    let second = sent.next();
     second.is_none().then(|| Context::from_traceparent(first.as_bytes())).flatten()
 }
 
@@ -276,7 +278,8 @@ mod tests {
             *response.status_mut() = status;
             response
         };
-        let (check, log) = (begin("/check"), begin("/log"));
+        let check = begin("/check");
+        let log = begin("/log");
         let [at_check, at_log] =
             [&check, &log].map(|in_flight| traffic.endpoint(in_flight.endpoint));
         let before = at_check.too_many.get();

@@ -68,7 +68,8 @@ pub(super) fn build_document<'a>(
     needs_tokens: bool,
 ) -> StaticBody {
     let mut schemas = Schemas::new();
-    let (mut paths, mut bodies) = (json!({}), Map::new());
+    let mut paths = json!({});
+    let mut bodies = Map::new();
     for (route, doc) in routes {
         for (path, by) in route.paths() {
             let mut operation =

@@ -173,7 +173,8 @@ async fn openapi_examples_are_accepted_by_the_request_parsers() {
             continue;
         }
         let body = example(&document, operation).to_string();
-        let (body, id) = (body.as_bytes(), operation["operationId"].as_str().unwrap());
+        let body = body.as_bytes();
+        let id = operation["operationId"].as_str().unwrap();
         let id = id.trim_end_matches("ByName").trim_end_matches("ById");
         let error = match id {
             "check" => api::parse_object::<Check>(body).err(),

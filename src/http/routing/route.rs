@@ -74,7 +74,7 @@ impl Route {
     /// Returns the class of the objects that clients access through this route. Returns `None` under `/admin`, whose
     /// routes are cluster-wide.
     pub(crate) fn object_class(&self) -> Option<Class> {
-        self.class.filter(|_| self.admin_resource().is_none())
+        if self.admin_resource().is_some() { None } else { self.class }
     }
 
     /// Returns the path segment after `/admin/`, such as `policies`.

@@ -90,7 +90,8 @@ impl Router {
     /// Returns the target for a method and a path.
     pub(crate) fn find(&'static self, method: &Method, path: &str) -> Target {
         let Ok(matched) = self.0.at(path) else { return Target::default() };
-        let (path, params) = (matched.value, matched.params);
+        let path = matched.value;
+        let params = matched.params;
         // A path with `//` in it has no route, because proxies shorten such paths.
         if params.iter().any(|(_, value)| value.is_empty()) {
             return Target::default();
@@ -203,7 +204,7 @@ impl Target {
 
     fn object_segment(&self, kind: AddressedBy) -> Option<&str> {
         let PathObject { by, text, .. } = self.object.as_ref()?;
-        text.as_deref().ok().filter(|_| *by == kind)
+        if *by == kind { text.as_deref().ok() } else { None }
     }
 
     /// Resolves the object that the path names, and its binding.

@@ -149,7 +149,8 @@ impl<'a> Entry<'a> {
         // The fields that the log sets itself, and the names under which clients' values are stored.
         let given = &KNOWN_FIELDS[6..9];
         let mut own = [None; 3];
-        let (mut others, mut is_tenant_altered) = (Vec::new(), false);
+        let mut others = Vec::new();
+        let mut is_tenant_altered = false;
         for (name, value) in source.field_ranges().map_err(EntryError::Malformed)? {
             let mut key = Key::read(source, name);
             // This field is never truncated, and a long value is not the id of a token.
@@ -195,7 +196,8 @@ struct EntryBuilder<'a> {
 
 impl<'a> EntryBuilder<'a> {
     fn new(source: &'a Source<'a>) -> Self {
-        let (writer, names) = (Writer::new(source), Names::default());
+        let writer = Writer::new(source);
+        let names = Names::default();
         Self { source, writer, names, texts: [const { None }; 4], tenant: Ok(None) }
     }
 

@@ -193,9 +193,13 @@ impl Changes {
     /// Returns the JSON value of `altered`.
     fn into_json(mut self) -> String {
         if self.more > 0 {
-            let (path, bytes, sha256) = (None, None, None);
-            let last =
-                Change { path, how: Alteration::More, bytes, sha256, count: Some(self.more) };
+            let last = Change {
+                path: None,
+                how: Alteration::More,
+                bytes: None,
+                sha256: None,
+                count: Some(self.more),
+            };
             self.push(&to_json_string(&last));
         }
         format!("[{}]", self.listed)

@@ -47,7 +47,7 @@ impl<'a> Key<'a> {
         } else {
             (strip_quotes(lexeme.clone()), false)
         };
-        let lexeme = Some(lexeme).filter(|_| !is_latin1 && !is_escaped);
+        let lexeme = if is_latin1 || is_escaped { None } else { Some(lexeme) };
         Self { text, lexeme, is_latin1, is_escaped }
     }
 }
@@ -94,9 +94,9 @@ impl<'a> Writer<'a> {
     ) -> Cow<'a, str> {
         let name = names.insert_unique(key.text.clone());
         let is_renamed = name != key.text;
-        match key.lexeme.filter(|_| !is_renamed) {
-            Some(lexeme) => self.out.extend_from_slice(lexeme.as_bytes()),
-            None => self.out.extend_from_slice(to_json_string(&name).as_bytes()),
+        match key.lexeme {
+            Some(lexeme) if !is_renamed => self.out.extend_from_slice(lexeme.as_bytes()),
+            _ => self.out.extend_from_slice(to_json_string(&name).as_bytes()),
         }
         self.out.push(b':');
         let pointer = Pointer::field(parent, &name);

@@ -215,7 +215,8 @@ mod tests {
     fn distinct_descriptor_values_get_distinct_valid_identifiers() {
         assert_eq!(to_identifier(&[b"/health"]), "/health");
         assert_eq!(to_identifier(&[b"/health", "zoë".as_bytes()]), "%2Fhealth/zoë");
-        let (long, longer) = ([b'x'; 600], [b'x'; 601]);
+        let long = [b'x'; 600];
+        let longer = [b'x'; 601];
         let values: [&[u8]; 12] = [
             b"", b"a", b"a/", b"/a", b"%2Fa", b"%", b"\t", b"\xfe", b"\xff", b"%FF", &long, &longer,
         ];

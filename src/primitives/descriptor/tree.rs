@@ -144,7 +144,8 @@ impl Node {
 
     /// Descends along `entries`, and returns the policy of the final node, if any.
     fn match_path(&self, entries: &[Entry]) -> Option<PolicyMatch<'_>> {
-        let (mut node, mut open) = (self, Vec::new());
+        let mut node = self;
+        let mut open = Vec::new();
         for (key, value) in entries {
             let (is_open, next) = node.keys.get(*key)?.matching_nodes(value).next()?;
             open.extend(is_open.then_some(*value));

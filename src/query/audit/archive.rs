@@ -49,7 +49,8 @@ pub fn archive_tasks(
     now_ms: u64,
     cutoffs: Cutoffs,
 ) -> io::Result<Vec<ArchiveTask>> {
-    let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
+    let archive = ArchiveRecord::load(registers)?;
+    let holds = legal_hold::list(registers)?;
     let (first, to) = keys::shard_alarm_range();
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
@@ -57,7 +58,8 @@ pub fn archive_tasks(
         let (alarm_ms, object, shard) = resolve_alarm(snapshot, alarm)?;
         let cutoff_ms =
             cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
-        let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::covers_shard(&holds, &shard));
+        let is_held = cutoff_ms.is_some() && legal_hold::covers_shard(&holds, &shard);
+        let cutoff_ms = if is_held { None } else { cutoff_ms };
         let until =
             cutoff_ms.map(|cutoff_ms| find_expiry_boundary(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
@@ -143,7 +145,8 @@ pub fn archived_until(view: &dyn View, scope: &Scope, filter: &Filter) -> io::Re
         Scope::Object(object) => {
             let mark = Watermark::load(view, object.namespace)?;
             match object.name.as_deref().map(parse_day) {
-                Some(Some(day)) => mark.days_ms.filter(|_| Some(day) <= mark.last_day),
+                Some(Some(day)) if Some(day) <= mark.last_day => mark.days_ms,
+                Some(Some(_)) => None,
                 Some(None) => mark.others_ms,
                 None => mark.days_ms.max(mark.others_ms),
             }

@@ -101,7 +101,8 @@ mod tests {
     use crate::Order;
 
     fn object(name: Option<&str>) -> Scope {
-        let (namespace, id) = (NamespaceId([1; 8]), ObjectId([2; 16]));
+        let namespace = NamespaceId([1; 8]);
+        let id = ObjectId([2; 16]);
         Scope::Object(ObjectRef { namespace, id, name: name.map(str::to_owned) })
     }
 
@@ -148,7 +149,8 @@ mod tests {
     /// A cursor with a valid checksum but without a day cannot continue over shards by date.
     #[test]
     fn a_namespace_cursor_without_a_day_is_rejected() {
-        let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
+        let scope = Scope::Namespace(NamespaceId([1; 8]));
+        let filter = Filter::default();
         let position = Position { day: None, shard: 1, boundary: 2 };
         let text = Cursor::new(&scope, &filter, None, position).to_text();
         assert_eq!(Cursor::parse(&text, &scope, &filter, None).unwrap_err().code, Code::BadCursor);

@@ -60,7 +60,10 @@ impl DetailsPath {
             {
                 return Some(found);
             }
-            let rest = strip_name(path, &name).filter(|_| !is_standard_field(path));
+            let rest = match strip_name(path, &name) {
+                Some(rest) if !is_standard_field(path) => Some(rest),
+                _ => None,
+            };
             if let Some(found) = find_in_value(&mut tokens, rest, accepts) {
                 return Some(found);
             }
@@ -94,7 +97,7 @@ fn find_in_value<'a>(
                 while found.is_none()
                     && let Some(name) = tokens.next()?.decode_string()
                 {
-                    let rest = strip_name(path, &name).filter(|_| !path.is_empty());
+                    let rest = if path.is_empty() { None } else { strip_name(path, &name) };
                     found = find_in_value(tokens, rest, accepts);
                 }
             }
@@ -207,7 +210,8 @@ mod tests {
         #[test]
         fn details_searches_agree_with_a_json_parser(details in values(), other in values(), text in r#"[aé"\\:]{1,2}"#) {
             let entry = json!({"a": other, "details": details});
-            let (body, strings) = (entry.to_string(), scalars(&entry, None));
+            let body = entry.to_string();
+            let strings = scalars(&entry, None);
             let expected = strings.iter().any(|it| it.as_str().is_some_and(|it| it.contains(&text)));
             prop_assert_eq!(contains_text(&body, &text), expected);
             for names in [&["a"][..], &["a", "\""], &["a", "a", "a"]] {

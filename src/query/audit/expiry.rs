@@ -41,7 +41,8 @@ pub fn preview_expiry(
     now_ms: u64,
 ) -> io::Result<ExpiryPreview> {
     let until_ms = settings.cutoff_ms(now_ms).unwrap_or(0);
-    let (archive, holds) = (ArchiveRecord::load(snapshot)?, legal_hold::list(snapshot)?);
+    let archive = ArchiveRecord::load(snapshot)?;
+    let holds = legal_hold::list(snapshot)?;
     let mut all = ExpiryPreview { until_ms, ..ExpiryPreview::default() };
     // A tick that had to keep a shard has postponed its alarm by this interval.
     let last_ms = until_ms.saturating_add(HOLD_RECHECK_MS);

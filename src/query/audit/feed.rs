@@ -132,9 +132,8 @@ fn fingerprint(
     tip: Option<Extent>,
     position: u64,
 ) -> io::Result<Option<u32>> {
-    let (Some(offset), Some(last)) = (position.checked_sub(1), tip) else {
-        return Ok(None);
-    };
+    let Some(offset) = position.checked_sub(1) else { return Ok(None) };
+    let Some(last) = tip else { return Ok(None) };
     let earlier = if offset < last.offset {
         extents_from(view, namespace, offset, 1)?.pop_front()
     } else {
@@ -259,7 +258,8 @@ impl Walk<'_> {
         if !self.sink.accepts_log(&log) {
             return Ok(None);
         }
-        let (snapshot, filter) = (self.snapshot, self.filter);
+        let snapshot = self.snapshot;
+        let filter = self.filter;
         let mut reader =
             Reader::with_range(snapshot, &shard, filter, &sequences, &mut self.rows_read)?;
         loop {

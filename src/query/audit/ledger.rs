@@ -148,7 +148,8 @@ pub(crate) fn has_redaction(
 
 /// Replays the whole ledger. Returns the resulting state, and a message for each invalid event.
 fn replay_ledger(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
-    let (mut state, mut wrong) = (LedgerState::default(), Vec::new());
+    let mut state = LedgerState::default();
+    let mut wrong = Vec::new();
     let sequences = load_ledger(snapshot)?.sequences();
     EntryReader::new(ledger::NUMBER).for_each(snapshot, sequences, |index, entry| {
         let event = parse_event(entry.body).map_err(|error| error.to_string());

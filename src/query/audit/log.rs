@@ -69,7 +69,8 @@ impl Log {
             }
         });
         if at_ms < shard.last_ms {
-            let (sequence, from_ms) = (shard.next_sequence, shard.last_ms);
+            let sequence = shard.next_sequence;
+            let from_ms = shard.last_ms;
             shard.steps_back.push(TimeRegression { sequence, from_ms, to_ms: at_ms });
         }
         let sequence = shard.next_sequence;
@@ -134,7 +135,8 @@ impl Log {
     pub fn filter_by_full_scan(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
         let days = self.rows.table(Table::Day);
         let days = days.map(|(key, _)| u32::from_be_bytes(*key.last_chunk().unwrap()));
-        let (mut found, entries) = (Vec::new(), self.rows.entries());
+        let mut found = Vec::new();
+        let entries = self.rows.entries();
         for day in days.filter(|of| day.is_none_or(|day| day == *of)) {
             let number = self.shard(day).unwrap().number;
             let (from, to) = keys::entry_range(number);

@@ -123,7 +123,8 @@ impl Reader {
         if !self.has_more() {
             return Ok(None);
         }
-        let (pause_at, mut continues) = (*rows_read + STEP_ROWS, true);
+        let pause_at = *rows_read + STEP_ROWS;
+        let mut continues = true;
         while continues && *rows_read < pause_at && self.has_more() {
             let visited = self.find_matches(snapshot, filter, rows_read).and_then(|found| {
                 let batch = &self.candidates.make_contiguous()[..found.min(batch_max)];
@@ -193,9 +194,10 @@ impl Reader {
                 candidates.make_contiguous().reverse();
             }
         }
-        let Some(&first) = candidates.front().filter(|_| filter.reads_bodies()) else {
+        if !filter.reads_bodies() {
             return Ok(candidates.len());
-        };
+        }
+        let Some(&first) = candidates.front() else { return Ok(0) };
         let is_match =
             filter.accepts_content(entries.body(snapshot, first)?, needles, rows_read)?;
         candidates.pop_front_if(|_| !is_match);

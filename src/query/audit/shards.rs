@@ -36,8 +36,8 @@ impl Shards {
             Order::Asc => (day.unwrap_or(0), u32::MAX),
             Order::Desc => (0, day.unwrap_or(u32::MAX)),
         };
-        let (from, to) =
-            (keys::day_key(namespace, first), key_after(&keys::day_key(namespace, last)));
+        let from = keys::day_key(namespace, first);
+        let to = key_after(&keys::day_key(namespace, last));
         Self { from, to, ahead: VecDeque::new() }
     }
 

@@ -29,7 +29,8 @@ impl SequenceRange {
         sequences: &Range<u64>,
         rows_read: &mut usize,
     ) -> io::Result<Vec<Self>> {
-        let (mut spans, mut entries) = (Vec::new(), EntryReader::new(shard.number));
+        let mut spans = Vec::new();
+        let mut entries = EntryReader::new(shard.number);
         for run in shard.sorted_runs().filter(|run| filter.overlaps(run)) {
             if run.first_sequence > run.next_sequence {
                 return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));

@@ -50,14 +50,16 @@ pub fn find(
     at_ms: u64,
     id: &str,
 ) -> io::Result<Option<LocatedEntry>> {
-    let (start_ms, end_ms) = (Some(at_ms), Some(at_ms));
+    let start_ms = Some(at_ms);
+    let end_ms = Some(at_ms);
     let filter = Filter { start_ms, end_ms, order: Order::Asc, ..Filter::default() };
     let mut shards = Shards::new(scope, filter.order, None);
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
         let mut entries = EntryReader::new(shard.number);
         if let Some(sequence) = entries.find(snapshot, &shard, (at_ms, id.as_bytes()))? {
             let EntryRecord { salt, body, terms, .. } = entries.get(snapshot, sequence)?;
-            let (text, terms) = (body.to_vec(), terms.map(|term| term.map(Box::from)));
+            let text = body.to_vec();
+            let terms = terms.map(|term| term.map(Box::from));
             return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, terms }));
         }
     }
@@ -301,8 +303,8 @@ mod tests {
                 leaf_hash(tallykeep_tlog::format_leaf(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {
                 let mut tree = open(&log.rows, &found.shard, size);
-                let (root, proof) =
-                    (tree.root().unwrap(), tree.inclusion_proof(found.sequence).unwrap());
+                let root = tree.root().unwrap();
+                let proof = tree.inclusion_proof(found.sequence).unwrap();
                 assert!(verify_inclusion((size, &root), found.sequence, &leaf, &proof));
             }
             assert_eq!(open(&log.rows, &found.shard, 700).root().unwrap(), found.shard.tree.root());

@@ -26,12 +26,12 @@ pub(crate) struct ValueSearch {
 
 impl ValueSearch {
     pub fn new(shard: &Shard, filter: &Filter) -> Self {
-        // A value filter contains the values of all tenants: see `Filter::is_confined`.
-        let paths = filter.details.iter().filter(|_| !filter.is_confined);
-        let hashes = paths.map(|(path, values)| {
+        let hashes = filter.details.iter().map(|(path, values)| {
             values.iter().map(|value| hash_value(path.as_str(), value.as_json())).collect()
         });
-        let (packed, hashes) = (packed_range(shard), hashes.collect());
+        // A value filter contains the values of all tenants: see `Filter::is_confined`.
+        let hashes = if filter.is_confined { Vec::new() } else { hashes.collect() };
+        let packed = packed_range(shard);
         Self { shard: shard.number, packed, hashes, loaded: u64::MAX..u64::MAX, rows: Vec::new() }
     }
 
@@ -59,7 +59,8 @@ impl ValueSearch {
             let start = block.start - block.start % size;
             let range = start.max(self.packed.start)..(start + size).min(self.packed.end);
             let count = (range.end - range.start) / BLOCK_ENTRIES;
-            (self.rows, self.loaded) = (read_rows(Table::Filter, range.clone(), count)?, range);
+            self.rows = read_rows(Table::Filter, range.clone(), count)?;
+            self.loaded = range;
         }
         let mut probe = |row: &[u8]| {
             *rows_read += row.len().div_ceil(BYTES_PER_ROW);

@@ -92,14 +92,21 @@ pub fn page(
     cursor: Option<Cursor>,
 ) -> io::Result<(Vec<Period>, Option<Cursor>)> {
     let mut page = Page { query, limit, periods: Vec::new(), rows_read: 0 };
-    let (mut from, mut closed) = (Some(Vec::new()), (u32::MAX, u64::MAX));
+    let mut from = Some(Vec::new());
+    let mut closed = (u32::MAX, u64::MAX);
     match cursor {
         Some(Cursor::Open(key)) => from = Some(key),
-        Some(Cursor::Closed(day, sequence)) => (from, closed) = (None, (day, sequence)),
+        Some(Cursor::Closed(day, sequence)) => {
+            from = None;
+            closed = (day, sequence);
+        }
         None => {}
     }
+    if query.is_open == Some(false) {
+        from = None;
+    }
     // One snapshot, so that a period that ends meanwhile is not missed.
-    let (snapshot, mut next) = match (from.filter(|_| query.is_open != Some(false)), query) {
+    let (snapshot, mut next) = match (from, query) {
         (None, _) => (source.snapshot_without_cells(), None),
         (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
             let key = keys::account_key(*namespace, keys::type_hash(type_), identifier);
@@ -185,7 +192,8 @@ impl Page<'_> {
         let record = BillingRecord::load(registers)?;
         for mut statement in meters.into_iter().flat_map(|meter| meter.into_statements(&record)) {
             // The plan may have changed since the last request.
-            if let Some(rule) = rule.as_ref().filter(|_| now_ms < statement.end_time)
+            if let Some(rule) = &rule
+                && now_ms < statement.end_time
                 && let Some(limit) = rule.find_metered(&statement.limit)
             {
                 statement.allowance = limit.requests;
@@ -194,8 +202,9 @@ impl Page<'_> {
             let has_reached =
                 |percent| i128::from(total) * 100 >= i128::from(allowance) * i128::from(percent);
             if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
-                let (type_, identifier, entries) =
-                    (type_.clone(), identifier.to_owned(), Vec::new());
+                let type_ = type_.clone();
+                let identifier = identifier.to_owned();
+                let entries = Vec::new();
                 self.periods.push(Period { type_, identifier, statement, corrections: 0, entries });
             }
         }
@@ -294,8 +303,8 @@ impl Page<'_> {
                         && period.statement.limit == correction.limit
                         && period.statement.start_time == correction.start_time
                 });
-                if let Some(period) =
-                    period.filter(|_| namespace == hex::encode(self.query.namespace.0))
+                if let Some(period) = period
+                    && namespace == hex::encode(self.query.namespace.0)
                 {
                     let before = period.statement.total;
                     period.statement.add_correction(correction);

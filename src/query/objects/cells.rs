@@ -82,7 +82,9 @@ pub(super) fn to_json(cell: &Cell) -> String {
             format!(r#""countUntil":{until}"#)
         }
     };
-    let (mut parts, mut named, mut concurrent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+    let mut parts = Vec::new();
+    let mut named = BTreeMap::new();
+    let mut concurrent = BTreeMap::new();
     for LimitCounter { limit, counter, .. } in &cell.counters.0 {
         let is_concurrent = matches!(counter, Counter::Concurrency(_));
         if limit.name.is_none() && !is_concurrent && parts.is_empty() {

@@ -74,7 +74,8 @@ fn find_objects(
     let (first, to) = keys::object_range(namespace);
     // Never starts before the namespace's first object, whatever the cursor contains.
     let mut from = last.map(key_after).unwrap_or_default().max(first);
-    let (mut found, mut rows_read): (Vec<ObjectKey>, _) = (Vec::new(), 0);
+    let mut found: Vec<ObjectKey> = Vec::new();
+    let mut rows_read = 0;
     loop {
         let rows = snapshot.scan(Table::Object, &from, &to, READ_OBJECTS)?;
         let is_last = rows.len() < READ_OBJECTS;

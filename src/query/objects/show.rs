@@ -106,7 +106,10 @@ fn scan_page(
     let Some(record) = find_object(&*snapshot, object)? else { return Ok(None) };
     let sizes = sizes(&record, 0);
     let is_small = sizes.keys <= OBJECT_CELLS_MAX;
-    let first = last.filter(|_| !is_small).map_or_else(Vec::new, |last| [last, &[0]].concat());
+    let first = match last {
+        Some(last) if !is_small => [last, &[0]].concat(),
+        _ => Vec::new(),
+    };
     let from = [&keys::object(object)[..], &first].concat();
     // UTF-8 has no byte as large as this.
     let to = [&keys::object(object)[..], &[0xff]].concat();
@@ -128,7 +131,8 @@ fn build_cells_page(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&
     }
     let has_more = cells.len() > limit;
     cells.truncate(limit);
-    let last = cells.last().filter(|_| has_more).map(|(last, _)| last.clone().into_bytes());
+    let last =
+        if has_more { cells.last().map(|(last, _)| last.clone().into_bytes()) } else { None };
     let storage = cells
         .iter()
         .map(|(identifier, cell)| (format!("ratelimit:{identifier}"), cells::to_json(cell).into()));
@@ -149,14 +153,17 @@ fn read_entries(
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let mut reader = Reader::new(snapshot, shard, &filter)?;
     reader.resume(next);
-    let (mut storage, mut bytes, mut has_space) = (Vec::new(), 0, limit > 0);
+    let mut storage = Vec::new();
+    let mut bytes = 0;
+    let mut has_space = limit > 0;
     while has_space && next < shard.next_sequence {
         reader.visit(snapshot, &filter, 1, &mut 0, |entries, sequences, _| {
             let sequence = sequences[0];
             let entry = entries.get(snapshot, sequence)?;
             let id = String::from_utf8_lossy(entry_id(entry.body));
             storage.push((format!("log:{}:{id}", entry.at_ms), Bytes::copy_from_slice(entry.body)));
-            (next, bytes) = (sequence + 1, bytes + entry.body.len());
+            next = sequence + 1;
+            bytes += entry.body.len();
             has_space = storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX;
             Ok(has_space)
         })?;

@@ -67,8 +67,8 @@ fn put_limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     for (index, identifier) in identifiers.iter().enumerate() {
         let count = index as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
-        let (limit, counter) =
-            (tallykeep_primitives::limit::Limit::new(1, 1), Counter::FixedWindow(window));
+        let limit = tallykeep_primitives::limit::Limit::new(1, 1);
+        let counter = Counter::FixedWindow(window);
         let counters = Counters(vec![LimitCounter { limit, is_guide: true, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
@@ -87,7 +87,8 @@ fn pages(
     limit: usize,
     mut between: impl FnMut(&mut Log, &ObjectPage),
 ) -> Vec<ObjectSummary> {
-    let (mut all, mut cursor) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut cursor = None;
     loop {
         let namespace = namespace().id();
         let page = list(store, namespace, prefix, limit, cursor.as_ref(), RETENTION_MS).unwrap();
@@ -150,7 +151,8 @@ fn a_list_page_scans_a_bounded_number_of_objects() {
         put_limiter(&mut log, &namespace().object(&format!("many:{number}")), &[]);
     }
     put_limiter(&mut log, &namespace().object("wix:u"), &["u"]);
-    let (mut pages_seen, mut empty) = (0, 0);
+    let mut pages_seen = 0;
+    let mut empty = 0;
     let found = pages(&mut Store(log), "wix:", 10, |_, page| {
         pages_seen += 1;
         empty += u32::from(page.objects.is_empty());
@@ -193,7 +195,8 @@ fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
     assert!(pages(&mut store, "s", 9, |_, _| {}).iter().all(|one| one.id != unnamed.id));
 
     for limit in 1..=5 {
-        let (mut returned, mut cursor) = (Vec::new(), None);
+        let mut returned = Vec::new();
+        let mut cursor = None;
         loop {
             let shown = show(&store, &shared, limit, cursor.as_ref(), 0).unwrap().unwrap();
             assert_eq!(shown.sizes, Sizes { keys: 4, bytes: 261, alarm_ms: Some(91) });
@@ -221,8 +224,10 @@ fn showing_a_shard_returns_its_entries_in_log_order() {
     let texts = [Some("a"), Some("b"), None, None];
     let bodies: Vec<_> = (0..100).map(|at_ms| log.append(1, at_ms, texts)).collect();
     log.expire(1, 3);
-    let (store, object) = (Store(log), Log::object(1));
-    let (mut returned, mut cursor) = (Vec::new(), None);
+    let store = Store(log);
+    let object = Log::object(1);
+    let mut returned = Vec::new();
+    let mut cursor = None;
     loop {
         let shown = show(&store, &object, 40, cursor.as_ref(), RETENTION_MS).unwrap().unwrap();
         assert_eq!((shown.sizes.keys, shown.sizes.alarm_ms), (97, Some(3 + RETENTION_MS)));

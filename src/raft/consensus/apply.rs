@@ -62,7 +62,9 @@ impl EventListener {
     }
 
     fn notify(&self, now_ms: u64, events: &[Event]) {
-        if let Some(on_events) = self.0.get().filter(|_| !events.is_empty()) {
+        if let Some(on_events) = self.0.get()
+            && !events.is_empty()
+        {
             on_events(now_ms, events);
         }
     }
@@ -263,7 +265,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Handle) -> io::Result<()> {
-        let (store, received) = (self.store.clone(), snapshot.clone());
+        let store = self.store.clone();
+        let received = snapshot.clone();
         blocking(move || store.install(received.path())).await?;
         self.machine = load_machine(&*self.store, self.version_max)?;
         let applied = read_last_applied(&*self.store)?;

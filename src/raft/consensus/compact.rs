@@ -53,7 +53,7 @@ impl Inner {
             if !is_due || self.disk_status() == Disk::Full {
                 continue;
             }
-            let behind = self.lagging_follower().filter(|_| !is_useless);
+            let behind = if is_useless { None } else { self.lagging_follower() };
             let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk_status().has_enough_space();
             if has_space && let Some(node) = behind {
                 if !is_kept {
@@ -108,7 +108,8 @@ impl Inner {
     /// this node is the leader.
     pub(crate) fn lagging_follower(&self) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (last, mut matching) = (metrics.last_log_index?, metrics.replication?);
+        let last = metrics.last_log_index?;
+        let mut matching = metrics.replication?;
         let reachable = self.peers.reachable_statuses();
         matching.retain(|node, _| reachable.contains_key(node));
         most_lagging_node(last, matching)

@@ -109,7 +109,8 @@ impl Inner {
     /// Starts an election if a majority confirms that `leader` is gone, and this node has the longest log in that
     /// majority. Returns true if an election was started.
     async fn try_campaign(&self, leader: u64) -> bool {
-        let (members, id) = (self.members(), self.settings.id);
+        let members = self.members();
+        let id = self.settings.id;
         let vote = self.raft.server_metrics().borrow_watched().vote;
         if !self.gate.has_joined() || self.check_data_intact().is_err() || !members.is_voter(id) {
             return false;

@@ -119,7 +119,8 @@ impl SyncTracker {
     pub(crate) async fn persist_committed(&self, log: &dyn LogStorage) {
         loop {
             self.committed.notified().await;
-            let (mut seen, newest) = (None, || self.marks.lock().committed);
+            let mut seen = None;
+            let newest = || self.marks.lock().committed;
             while std::mem::replace(&mut seen, newest()) != seen {
                 sleep(COMMITTED_SAVE_DELAY).await;
             }
@@ -133,9 +134,9 @@ impl SyncTracker {
     /// Returns the commit index and marks it as written. Returns `None` if it was already written.
     fn take_unsaved_commit(&self) -> Option<LogId> {
         let mut marks = self.marks.lock();
-        let committed = marks.committed;
-        committed
-            .filter(|_| std::mem::replace(&mut marks.committed_written, committed) != committed)
+        let committed = marks.committed?;
+        let previous = marks.committed_written.replace(committed);
+        if previous == Some(committed) { None } else { Some(committed) }
     }
 }
 
@@ -211,7 +212,10 @@ impl Log {
         applied: Option<LogId>,
     ) -> io::Result<Option<LogId>> {
         let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
-        let Some(id) = applied.filter(|_| applied != last_purged_log_id) else {
+        if applied == last_purged_log_id {
+            return Ok(last_log_id);
+        }
+        let Some(id) = applied else {
             return Ok(last_log_id);
         };
         let logged = self.read(id.index, id.index + 1, usize::MAX)?;
@@ -355,7 +359,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         let rows: Vec<(u64, Vec<u8>)> =
             entries.iter().map(|entry| (entry.index(), ENTRY.encode(&entry.into()))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
-        let (synced, truncations) = (self.synced.clone(), self.synced.marks.lock().truncations);
+        let synced = self.synced.clone();
+        let truncations = self.synced.marks.lock().truncations;
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
             let mut marks = synced.marks.lock();

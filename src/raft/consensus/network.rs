@@ -65,7 +65,8 @@ impl Network {
         corruption: CorruptionMonitor,
     ) -> Self {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
-        let (snapshot_failures, late_votes) = (throttle(), throttle());
+        let snapshot_failures = throttle();
+        let late_votes = throttle();
         Self { peers, verdict, tie_breaker, progress, corruption, snapshot_failures, late_votes }
     }
 
@@ -206,7 +207,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
-        let (id, network) = (self.id, &self.network);
+        let id = self.id;
+        let network = &self.network;
         let replies = coalesce_commit_updates(input)
             // Compared per request, because the link may reconnect to another process during a stream.
             .then({
@@ -286,11 +288,13 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (corruption, mut progress) = (&self.network.corruption, self.network.progress.clone());
+        let corruption = &self.network.corruption;
+        let mut progress = self.network.progress.clone();
         let send = async {
             // A snapshot would replace entries that only this peer has.
             self.network.check_same_history(self.id, &self.link).await?;
-            let (vote, handle) = (vote.into(), &snapshot.snapshot);
+            let vote = vote.into();
+            let handle = &snapshot.snapshot;
             snapshot::send(&self.link, vote, handle, &mut progress, corruption).await
         };
         let reply = tokio::select! {

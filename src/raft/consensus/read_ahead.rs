@@ -57,14 +57,16 @@ impl ReadAhead {
         }
         for entry in entries {
             let EntryPayload::Normal(batch) = &entry.payload else { continue };
-            let (all, batch) = (self.clone(), batch.0.clone());
+            let all = self.clone();
+            let batch = batch.0.clone();
             spawn_blocking(move || {
                 // The state machine reports decoding errors.
                 let Ok(batch) = Batch::decode(&batch, all.version_max) else { return };
                 let cells = batch.cell_keys();
                 let share = cells.len().div_ceil(THREADS_MAX).max(READ_KEYS_MAX);
                 for cells in cells.chunks(share) {
-                    let (all, cells) = (all.clone(), cells.to_vec());
+                    let all = all.clone();
+                    let cells = cells.to_vec();
                     spawn_blocking(move || {
                         let _reading = all.reading.read();
                         // A read error occurs again, and is reported, when the entry is applied.

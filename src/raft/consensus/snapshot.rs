@@ -54,7 +54,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Handle;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (store, snapshots) = (self.store.clone(), self.snapshots.clone());
+        let store = self.store.clone();
+        let snapshots = self.snapshots.clone();
         let began = Instant::now();
         let built = blocking(move || {
             snapshots.build(|path| {
@@ -67,7 +68,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         });
         let monitor = self.store.corruption_monitor();
         let handle = built.await.map_err(|error| monitor.report_if_corrupt(error))?;
-        let (bytes, copied_bytes) = (handle.manifest().total_bytes(), handle.copied_bytes()?);
+        let bytes = handle.manifest().total_bytes();
+        let copied_bytes = handle.copied_bytes()?;
         let snapshot = to_raft_snapshot(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);
         let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -130,7 +132,9 @@ pub(crate) async fn send(
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
     timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;
     for file in &manifest.files {
-        let (handle, entry, corruption) = (snapshot.clone(), file.clone(), corruption.clone());
+        let handle = snapshot.clone();
+        let entry = file.clone();
+        let corruption = corruption.clone();
         let mut from =
             blocking(move || VerifyingReader::open(handle.path(), &entry, &corruption)).await?;
         let mut offset = 0;

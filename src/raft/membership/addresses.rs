@@ -88,7 +88,8 @@ impl AddressBook {
 
     /// Returns a function that lists the peer addresses of node `id`, most likely first. `fallback` comes last.
     pub(crate) fn dial_addresses(&self, id: u64, fallback: &NodeAddress) -> Addresses {
-        let (book, fallback) = (self.clone(), fallback.peer.clone());
+        let book = self.clone();
+        let fallback = fallback.peer.clone();
         Arc::new(move || {
             let known = book.0.lock();
             let nodes = [&known.reported, &known.configured, &known.forwarded, &known.logged];

@@ -267,8 +267,10 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn a_state_older_than_the_first_log_entry_is_rejected() {
-        let (dir, aside) = (used_data_dir(1).await, tempfile::tempdir().unwrap());
-        let (state, old) = (dir.path().join("state"), aside.path().join("state"));
+        let dir = used_data_dir(1).await;
+        let aside = tempfile::tempdir().unwrap();
+        let state = dir.path().join("state");
+        let old = aside.path().join("state");
         let copied = std::process::Command::new("cp").arg("-r").args([&state, &old]).status();
         assert!(copied.unwrap().success());
         let (log, store, _) = open(dir.path());

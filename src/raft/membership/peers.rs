@@ -184,13 +184,15 @@ impl Peers {
 
     /// Creates a dedicated link to member `id`, for traffic that must not delay other requests.
     pub(crate) fn new_link(&self, id: u64, node: &NodeAddress, reply_timeout: Duration) -> Link {
-        let (dial, identity) = (self.dial.clone(), self.identity.clone());
+        let dial = self.dial.clone();
+        let identity = self.identity.clone();
         let addresses = self.addresses.dial_addresses(id, node);
         Link::new(dial, identity, id, addresses, reply_timeout, &self.essential)
     }
 
     fn link_to(&self, id: u64, addresses: Addresses) -> Link {
-        let (dial, identity) = (self.dial.clone(), self.identity.clone());
+        let dial = self.dial.clone();
+        let identity = self.identity.clone();
         Link::new(dial, identity, id, addresses, STATUS_TIMEOUT * 4, &self.essential)
     }
 
@@ -243,7 +245,8 @@ impl Peers {
     /// Requests the status of `peer`, checks whether its applied entries have diverged from this node's, and records
     /// the result.
     pub(crate) async fn refresh(&self, peer: u64) -> Option<Status> {
-        let (link, sent) = (self.link(peer)?, self.clock.monotonic());
+        let link = self.link(peer)?;
+        let sent = self.clock.monotonic();
         let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
         let status = self.request_status(&link).inspect_ok(|_| self.record_round_trip(peer, sent));
         let (reply, compared) = tokio::join!(status, compared);
@@ -280,8 +283,10 @@ impl Peers {
                     tracing::info!(peer, "a peer responds again");
                 }
                 self.addresses.add_forwarded(&status.reported_addresses);
-                (known.status, known.at) = (Some(status.clone()), (sent + now) / 2);
-                (known.failing_since, known.is_lost) = (None, false);
+                known.status = Some(status.clone());
+                known.at = (sent + now) / 2;
+                known.failing_since = None;
+                known.is_lost = false;
             }
             Err(error) => {
                 let since = *known.failing_since.get_or_insert(now);
@@ -505,8 +510,8 @@ pub(crate) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_status_reports_share_one_poll_and_do_not_mark_peers_lost() {
-        let (clock, dialer) =
-            (Arc::new(ManualClock::default()), Arc::new(UnreachableNetwork::default()));
+        let clock = Arc::new(ManualClock::default());
+        let dialer = Arc::new(UnreachableNetwork::default());
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), clock.clone(), dialer.clone());
         for round in 1..=3 {

@@ -19,7 +19,8 @@ pub(crate) fn load_removed(state: &dyn View) -> io::Result<BTreeSet<u64>> {
 
 /// Returns the write that replaces the removed ids in the state with `ids`.
 pub(crate) fn store_removed(ids: &BTreeSet<u64>) -> Write {
-    let (key, value) = (keys::REMOVED_NODES.to_vec(), REMOVED.encode(ids));
+    let key = keys::REMOVED_NODES.to_vec();
+    let value = REMOVED.encode(ids);
     Write::Put { table: Table::Register, key, value }
 }
 

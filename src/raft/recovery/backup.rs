@@ -65,7 +65,8 @@ impl Node {
             io::ErrorKind::StorageFull => disk_full_error(),
             _ => Error::read_failed(error),
         })?;
-        let (applied, bytes) = (backup.contents.applied, backup.contents.state_size());
+        let applied = backup.contents.applied;
+        let bytes = backup.contents.state_size();
         tracing::info!(applied, bytes, "starting a backup");
         Ok(backup)
     }

@@ -104,7 +104,8 @@ pub async fn quarantine_when_safe(
             }
             retried = Instant::now();
         }
-        let (quarantine, reserve_bytes) = (quarantine.clone(), settings.disk_reserve_bytes);
+        let quarantine = quarantine.clone();
+        let reserve_bytes = settings.disk_reserve_bytes;
         let move_data = move || {
             quarantine.check_capacity(reserve_bytes)?;
             quarantine.move_data()
@@ -117,7 +118,9 @@ pub async fn quarantine_when_safe(
         };
         match moved {
             Ok(copy) => {
-                let (reason, what, copy) = (finding.reason(), finding.detail(), copy.display());
+                let reason = finding.reason();
+                let what = finding.detail();
+                let copy = copy.display();
                 tracing::warn!(reason, what, %copy, "quarantined this node's data: it will get \
                     a new copy from the others");
                 return;
@@ -179,7 +182,8 @@ impl PeerProbe {
         for (id, node) in nodes.filter(|(id, _)| **id != self.identity.id()) {
             let key = (*id, node.peer.clone());
             let link = before.remove(&key).unwrap_or_else(|| {
-                let (dial, identity) = (self.dial.clone(), self.identity.clone());
+                let dial = self.dial.clone();
+                let identity = self.identity.clone();
                 let address = node.peer.clone();
                 let addresses = Arc::new(move || vec![address.clone()]);
                 let timeout = REQUEST_TIMEOUT;

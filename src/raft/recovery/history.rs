@@ -123,7 +123,9 @@ impl History {
     /// Adds the next entry, after which the state machine has `hash`. If the entry starts an epoch, returns a write
     /// that must be committed with the entry's effects.
     pub(crate) fn record_entry(&self, id: LogId, is_batch: bool, hash: [u8; 32]) -> Option<Write> {
-        let (term, index, hash) = (id.leader_id.term, id.index, truncate_hash(hash));
+        let term = id.leader_id.term;
+        let index = id.index;
+        let hash = truncate_hash(hash);
         let mut applied = self.applied.lock();
         if applied.hashes.len() == HASHES_MAX {
             applied.hashes.pop_front();
@@ -138,7 +140,8 @@ impl History {
             applied.epochs.pop_front();
         }
         applied.epochs.push_back(Epoch { term, has_batch: is_batch, index, hash });
-        let (key, value) = (keys::EPOCHS.to_vec(), EPOCHS.encode(&applied.epochs));
+        let key = keys::EPOCHS.to_vec();
+        let value = EPOCHS.encode(&applied.epochs);
         Some(Write::Put { table: Table::Register, key, value })
     }
 
@@ -178,8 +181,8 @@ impl History {
         let differs = differs || self.contradicts(position);
         let before = self.peers.lock().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {
-            let (own, other) =
-                (self.last_position().map(|it| it.index), position.map(|it| it.index));
+            let own = self.last_position().map(|it| it.index);
+            let other = position.map(|it| it.index);
             tracing::error!(peer, own, other, "a peer has a different history than this node");
         }
         Ok(())
@@ -224,7 +227,8 @@ mod tests {
 
     /// Builds a history from `(term, batch hash)` pairs. A hash of 0 denotes an entry that is not a batch.
     fn history(entries: &[(u64, u8)]) -> History {
-        let (history, mut hash) = (History::default(), [0u8; 32]);
+        let history = History::default();
+        let mut hash = [0u8; 32];
         for (index, (term, batch)) in (0..).zip(entries) {
             if *batch != 0 {
                 hash[0] = hash[0].wrapping_mul(31).wrapping_add(*batch);
@@ -270,8 +274,8 @@ mod tests {
             (4, &[(2, 9)]),
             (4, &[(2, 9), (2, 0), (2, 4), (4, 0), (4, 1)]),
         ] {
-            let (one, other) =
-                (restarted(&ENTRIES), restarted(&[&ENTRIES[..common], other].concat()));
+            let one = restarted(&ENTRIES);
+            let other = restarted(&[&ENTRIES[..common], other].concat());
             assert!(differ(&one, &other) && differ(&other, &one), "{other:?}");
         }
     }

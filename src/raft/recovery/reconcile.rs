@@ -22,7 +22,9 @@ pub(crate) async fn reconcile_stores(log: &mut Log, machine: &mut StateMachine) 
     let snapshot = machine.get_current_snapshot().await?;
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
     let (applied, _) = machine.applied_state().await?;
-    if let Some(snapshot) = snapshot.filter(|_| covered > applied) {
+    if let Some(snapshot) = snapshot
+        && covered > applied
+    {
         let files = snapshot.snapshot.clone();
         blocking(move || files.verify()).await?;
         machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
@@ -128,7 +130,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_log_that_continues_the_state_is_kept() {
-        let (dir, logged) = (tempfile::tempdir().unwrap(), [1, 1, 1, 3, 3, 3, 4]);
+        let dir = tempfile::tempdir().unwrap();
+        let logged = [1, 1, 1, 3, 3, 3, 4];
         create_crashed_dir(dir.path(), &logged, COMMITTED.len(), 1).await;
         assert_eq!(start(dir.path()).await, [last(&logged), None, last(&[1])]);
     }
@@ -169,10 +172,12 @@ mod tests {
 
     #[tokio::test]
     async fn forced_recovery_with_an_outdated_state_fails_and_keeps_the_log() {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         create_crashed_dir(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;
         create_crashed_dir(other.path(), &COMMITTED, 1, 1).await;
-        let (whole, state) = (survivor(dir.path()), survivor(other.path()).state);
+        let whole = survivor(dir.path());
+        let state = survivor(other.path()).state;
         state.set_data_dir_id(whole.state.data_dir_id().unwrap().unwrap()).unwrap();
         let survivor = Survivor { state, ..whole };
         Log::new(survivor.log.clone()).purge(LogId::new_term_index(1, 2)).await.unwrap();

@@ -83,7 +83,8 @@ fn clear_archive(state: &StateStore) -> io::Result<Write> {
     record.settings.archive = None;
     // A cluster that is still initializing its settings derives them from these files again.
     record.files.values_mut().for_each(|file| file.archive = None);
-    let (key, value) = (keys::SETTINGS.to_vec(), codec::encode(&record));
+    let key = keys::SETTINGS.to_vec();
+    let value = codec::encode(&record);
     Ok(Write::Put { table: Table::Register, key, value })
 }
 

@@ -104,7 +104,9 @@ impl<'a> Salvage<'a> {
         sequences: Range<u64>,
         on_loss: LossCallback<'_>,
     ) -> Vec<(u64, Vec<u8>)> {
-        let (mut entries, mut missing, mut why) = (Vec::new(), 0, None);
+        let mut entries = Vec::new();
+        let mut missing = 0;
+        let mut why = None;
         let mut reader = EntryReader::new(log.shard);
         // Read one by one, so that a corrupt block loses only its own entries.
         for sequence in sequences {
@@ -187,8 +189,8 @@ impl<'a> Salvage<'a> {
     /// Reconstructs the shard metadata of an object whose record is unreadable. Uses the last ledger event that opened
     /// a shard for the object.
     fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
-        let (needle, mut opened) =
-            (format!(r#""object":"{}""#, ledger::encode_object_id(&object)), None);
+        let needle = format!(r#""object":"{}""#, ledger::encode_object_id(&object));
+        let mut opened = None;
         let mut events = EntryReader::new(ledger::NUMBER);
         for sequence in self.find_sequences(ledger::NUMBER)? {
             let Ok(event) = events.get(self, sequence) else { continue };
@@ -207,12 +209,15 @@ impl<'a> Salvage<'a> {
 
     /// Returns the sequence numbers of a shard according to its readable rows, if it has any.
     fn find_sequences(&self, shard: u64) -> Option<Range<u64>> {
-        let ((from, to), mut start, mut end) = (keys::entry_range(shard), u64::MAX, 0);
+        let (from, to) = keys::entry_range(shard);
+        let mut start = u64::MAX;
+        let mut end = 0;
         for (table, entries) in [(Table::Entry, 1), (Table::Summary, BLOCK_ENTRIES)] {
             // The caller reports an error anyway.
             let _ = self.for_each_row(table, from.clone(), &to, |(key, _)| {
                 let first = keys::parse_sequence(&key).unwrap_or_default();
-                (start, end) = (start.min(first), end.max(first + entries));
+                start = start.min(first);
+                end = end.max(first + entries);
             });
         }
         (start < end).then_some(start..end)

@@ -196,7 +196,7 @@ impl Supervisor {
             lacks_space: observed.quorum_lacks_space(Disk::Low),
             lacks_space_for_checks: observed.quorum_lacks_space(Disk::Critical),
             is_stalled: self.tenure.stalled.0 >= self.patience,
-            silent_term: self.tenure.term.filter(|_| self.tenure.silence.is_some()),
+            silent_term: if self.tenure.silence.is_some() { self.tenure.term } else { None },
         };
         assert_invariants(observed, verdict, &actions);
         (verdict, actions)
@@ -212,7 +212,8 @@ impl Tenure {
             let why = self.detect_stall(observed, patience).or(unreached);
             if self.replaceable.record(why.is_some() && observed.others_may_elect()) >= patience {
                 tracing::warn!(why, "stepping down, so that another node can lead");
-                (self.silence, self.replaceable) = (Some(Streak(0)), Streak(0));
+                self.silence = Some(Streak(0));
+                self.replaceable = Streak(0);
             }
         }
         if let Some(silence) = &mut self.silence {
@@ -231,9 +232,10 @@ impl Tenure {
             .peers
             .values()
             .filter(|peer| peer.disk < observed.disk || !observed.is_trusted);
-        let successor = choose_successor(better, false).filter(|_| !observed.is_fit_to_lead());
+        let successor =
+            if observed.is_fit_to_lead() { None } else { choose_successor(better, false) };
         let is_due = self.unfit.record(successor.is_some()) % TRANSFER_TICKS == 1;
-        successor.filter(|_| is_due).map(Action::TransferLeadership)
+        if is_due { successor.map(Action::TransferLeadership) } else { None }
     }
 
     /// Updates the stall counter, and returns the reason why this leader is blocked. Returns `None` if the leader has
@@ -241,7 +243,7 @@ impl Tenure {
     fn detect_stall(&mut self, observed: &Observation, patience: u32) -> Option<&'static str> {
         let completed = observed.applied.min(observed.synced);
         let has_progressed = replace(&mut self.completed, completed) != completed;
-        let why = observed.stall_reason().filter(|_| !has_progressed);
+        let why = if has_progressed { None } else { observed.stall_reason() };
         match (self.stalled.0 >= patience, self.stalled.record(why.is_some()) >= patience) {
             (false, true) => tracing::warn!(why, "this node is the leader, but cannot commit"),
             (true, false) => tracing::info!("this node can commit again"),

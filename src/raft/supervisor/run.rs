@@ -42,7 +42,9 @@ impl Inner {
         let appended = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let applied = self.progress.borrow().applied.unwrap_or(0);
         let is_new = self.gate.state().record.state == JoinState::New;
-        let (id, has_joined, members) = (self.settings.id, self.gate.has_joined(), self.members());
+        let id = self.settings.id;
+        let has_joined = self.gate.has_joined();
+        let members = self.members();
         Observation {
             id,
             leader_term: match self.leadership() {

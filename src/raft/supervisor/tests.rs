@@ -69,7 +69,8 @@ const STALLED: Verdict = Verdict { is_stalled: true, ..HEALTHY };
 #[test]
 fn a_stalled_leader_pauses_heartbeats_temporarily_but_a_slow_one_does_not() {
     let mut node = Scenario::new();
-    (node.observed.appended, node.observed.synced) = (9, 9);
+    node.observed.appended = 9;
+    node.observed.synced = 9;
     for applied in 1..9 {
         node.observed.applied = applied;
         assert_eq!(node.verdict_after(PATIENCE), HEALTHY);
@@ -91,14 +92,16 @@ fn an_unreachable_leader_pauses_heartbeats_until_it_is_replaced() {
     assert_eq!(node.verdict_after(PATIENCE), Verdict { silent_term: Some(1), ..HEALTHY });
     node.observed.is_cut_off = true;
     assert_eq!(node.verdict_after(2 * PATIENCE).silent_term, Some(1), "the timer is paused");
-    (node.peer(2).role, node.peer(2).term) = (Role::Leader, 2);
+    node.peer(2).role = Role::Leader;
+    node.peer(2).term = 2;
     assert_eq!(node.verdict_after(1), HEALTHY);
 }
 
 #[test]
 fn a_leader_with_a_low_disk_or_untrusted_data_transfers_leadership() {
     let mut node = Scenario::new();
-    (node.observed.disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
+    node.observed.disk = Disk::Low;
+    node.peer(3).disk = Disk::Low;
     assert_eq!(node.actions_during(1), [Action::TransferLeadership(2)]);
     assert_eq!(node.actions_during(TRANSFER_TICKS), [Action::TransferLeadership(2)]);
     assert!(!node.verdict_after(1).may_campaign);
@@ -112,7 +115,8 @@ fn a_leader_with_a_low_disk_or_untrusted_data_transfers_leadership() {
 #[test]
 fn checks_continue_on_low_disks_under_a_leader_that_has_space_for_them() {
     let mut node = Scenario::new();
-    (node.peer(2).disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
+    node.peer(2).disk = Disk::Low;
+    node.peer(3).disk = Disk::Low;
     node.observed.disk = Disk::Critical;
     assert!(matches!(node.actions_during(1)[..], [Action::TransferLeadership(_)]));
     assert!(!node.verdict_after(1).lacks_space_for_checks);
@@ -141,7 +145,8 @@ fn divergence_is_reported_only_if_a_majority_has_a_different_history() {
     node.observed.differing = [2, 3].into();
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);
     // Node 1's log dates from a time when it was the only voter.
-    (node.observed.members.voters, node.observed.has_joined) = (vec![[1].into()], false);
+    node.observed.members.voters = vec![[1].into()];
+    node.observed.has_joined = false;
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);
     node.observed.is_new = true;
     assert_eq!(node.actions_during(1), []);
@@ -149,7 +154,8 @@ fn divergence_is_reported_only_if_a_majority_has_a_different_history() {
 
 #[test]
 fn the_leader_finishes_a_membership_change_before_it_updates_an_address() {
-    let (mut node, check) = (Scenario::new(), MEMBERSHIP_TICKS as u32);
+    let mut node = Scenario::new();
+    let check = MEMBERSHIP_TICKS as u32;
     node.observed.members.voters.push([1, 2].into());
     node.observed.moved = Some((2, NodeAddress::default()));
     assert_eq!(node.actions_during(check), [], "the change may be in progress");
@@ -165,10 +171,14 @@ fn the_leader_finishes_a_membership_change_before_it_updates_an_address() {
 /// `Supervisor::step` asserts the invariants, so this test only has to drive it.
 #[test]
 fn supervisor_invariants_hold_for_random_observations() {
-    let (mut node, mut rng) = (Scenario::new(), StdRng::seed_from_u64(1));
-    let (mut silences, mut actions) = (0, 0);
+    let mut node = Scenario::new();
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut silences = 0;
+    let mut actions = 0;
     for _ in 0..50_000 {
-        let (id, term, flag) = (rng.random_range(2..=3), rng.random_range(1..=2), rng.random());
+        let id = rng.random_range(2..=3);
+        let term = rng.random_range(1..=2);
+        let flag = rng.random();
         let disk = if flag { Disk::Ample } else { Disk::Full };
         let nodes: BTreeSet<u64> = (2..=3).filter(|_| rng.random()).collect();
         match rng.random_range(0..16) {
@@ -180,11 +190,15 @@ fn supervisor_invariants_hold_for_random_observations() {
             5 => node.observed.moved = flag.then(|| (id, NodeAddress::default())),
             6 => node.observed.members.voters.resize(term as usize, [1, id].into()),
             7 => {
-                (node.observed.appended, node.observed.synced, node.observed.applied) =
-                    (2, term, id - 1)
+                node.observed.appended = 2;
+                node.observed.synced = term;
+                node.observed.applied = id - 1;
             }
             8 => node.observed.disk = disk,
-            9 => (node.observed.is_cut_off, node.observed.lost) = (nodes.len() == 2, nodes),
+            9 => {
+                node.observed.is_cut_off = nodes.len() == 2;
+                node.observed.lost = nodes;
+            }
             10 => node.observed.callers = nodes,
             11 => node.peer(id).reaches = nodes,
             12 => node.peer(id).disk = disk,

@@ -82,7 +82,8 @@ mod tests {
 
     /// Returns the names of all metrics.
     fn names() -> BTreeSet<String> {
-        let (counted, gauges) = (Metrics::new(&Registry::new()), Gauges::new(&Registry::new()));
+        let counted = Metrics::new(&Registry::new());
+        let gauges = Gauges::new(&Registry::new());
         counted.names().into_iter().chain(gauges.names()).collect()
     }
 

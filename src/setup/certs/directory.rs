@@ -31,7 +31,8 @@ impl PairFiles {
 }
 
 pub(super) fn load_ca(dir: &Path, now_ms: u64) -> Result<Authority, Error> {
-    let (certificate, key) = (dir.join("ca.crt"), dir.join("ca.key"));
+    let certificate = dir.join("ca.crt");
+    let key = dir.join("ca.key");
     let files = Files { ca: None, certificate, key, issuance: None };
     Authority::load(&files, now_ms).map_err(setting_error)
 }

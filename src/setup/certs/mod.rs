@@ -155,7 +155,8 @@ impl Nodes {
         authority: &Authority,
         now_ms: u64,
     ) -> Result<Vec<PairFiles>, Error> {
-        let (mut ids, not_after_ms) = (BTreeSet::new(), now_ms + u64::from(self.days) * DAY_MS);
+        let mut ids = BTreeSet::new();
+        let not_after_ms = now_ms + u64::from(self.days) * DAY_MS;
         let issue = |Node { id, hosts }: &Node| {
             if !ids.insert(*id) {
                 return Err(Error::Setting(format!("node {id} appears twice")));

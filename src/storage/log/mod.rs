@@ -218,7 +218,8 @@ impl LogStorage for LogStore {
             (indexes, log.db.raw_iterator_cf_opt(log.entries_cf(), options))
         };
         rows.seek(indexes.start.to_be_bytes());
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in indexes {
             let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
             else {
@@ -284,7 +285,8 @@ impl LogStorage for LogStore {
         drop(bounds);
         // Deleting files takes effect immediately, so it must wait until the purge itself is on disk. Otherwise a crash
         // could leave a log without its first entries.
-        let (db, jobs) = (self.log.db.clone(), self.log.background.job_sender());
+        let db = self.log.db.clone();
+        let jobs = self.log.background.job_sender();
         log.syncer.request_sync(Box::new(move |synced| {
             if synced.is_ok() {
                 jobs.try_submit(move || reclaim_purged(&db, index));
@@ -436,7 +438,8 @@ impl LogBounds {
         let last = index(rows.item())?;
         rows.status().map_err(failed)?;
         let next = last.map_or(first, |last| last + 1);
-        let (from, to) = (first.to_be_bytes(), next.to_be_bytes());
+        let from = first.to_be_bytes();
+        let to = next.to_be_bytes();
         let range = rocksdb::Range::new(&from, &to);
         let bytes = db.get_approximate_sizes_cf(family, &[range]).iter().sum();
         Ok(Self::new(first..next, purged.is_some(), bytes))
@@ -519,7 +522,8 @@ fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
 /// flushes the memtable, which writes the few remaining entries and releases the write-ahead log.
 fn reclaim_purged(db: &DB, index: u64) {
     // Both ends are inclusive here.
-    let (from, to) = (0u64.to_be_bytes(), index.to_be_bytes());
+    let from = 0u64.to_be_bytes();
+    let to = index.to_be_bytes();
     let families = [ENTRIES, META].map(|name| rocks::family(db, name));
     let done = db
         .delete_file_in_range_cf(families[0], from, to)

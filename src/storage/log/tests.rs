@@ -307,7 +307,8 @@ fn log_files_have_no_unused_preallocated_blocks() {
     append(&log, entries(1..10)).unwrap();
     for name in files::list_names(dir.path()).unwrap() {
         let file = dir.path().join(&name).metadata().unwrap();
-        let (allocated, bytes) = (file.blocks() * 512, file.len());
+        let allocated = file.blocks() * 512;
+        let bytes = file.len();
         // Some file systems also count indirect blocks.
         assert!(allocated <= bytes + (64 << 10), "{name} has {bytes} bytes and takes {allocated}");
     }

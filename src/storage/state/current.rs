@@ -191,7 +191,8 @@ impl CurrentState {
         let held = held.filter_map(|(key, value)| Some((key.to_vec(), value.clone()?)));
         let mut rows: Vec<_> = held.take(limit).collect();
         // RocksDB does not change meanwhile: only methods with `&mut self` write to it.
-        let (mut stored, range) = (0, (from, Some(to)));
+        let mut stored = 0;
+        let range = (from, Some(to));
         let visit = |key: &[u8], value: &[u8]| {
             if stored < limit && !cells.contains(key) {
                 rows.push((key.to_vec(), value.to_vec()));
@@ -300,7 +301,8 @@ impl CurrentState {
             unchecked.0 += batch.size_bytes();
             batch.write()?;
             if !more {
-                (*is_marked, *is_partial) = (true, false);
+                *is_marked = true;
+                *is_partial = false;
             }
             Ok(more)
         })

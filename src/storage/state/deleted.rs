@@ -18,7 +18,8 @@ pub(super) fn find_table(db: &DB) -> io::Result<Option<Table>> {
     for table in Table::ALL.into_iter().filter(|it| !is_write_back(*it) && *it != Table::Key) {
         let family = rocks::family(db, table.name());
         let unflushed = db.property_int_value_cf(family, properties::NUM_DELETES_ACTIVE_MEM_TABLE);
-        let (mut bytes, mut rows) = (0, 1);
+        let mut bytes = 0;
+        let mut rows = 1;
         let mut deleted = unflushed.map_err(io::Error::other)?.unwrap_or(0);
         for file in files.iter().filter(|file| file.column_family_name == table.name()) {
             bytes += file.size as u64;
@@ -27,7 +28,8 @@ pub(super) fn find_table(db: &DB) -> io::Result<Option<Table>> {
         }
         let deleted_bytes = bytes / rows * deleted.min(rows);
         if deleted_bytes > best_bytes {
-            (best, best_bytes) = (Some(table), deleted_bytes);
+            best = Some(table);
+            best_bytes = deleted_bytes;
         }
     }
     Ok(best)

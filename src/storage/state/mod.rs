@@ -471,7 +471,8 @@ impl Shared {
     fn import_checkpoint(&self, source: &Path, path: &Path) -> io::Result<CurrentState> {
         files::create_dirs(path)?;
         for file in &checkpoint::read_manifest(source)?.files {
-            let (from, to) = (source.join(&file.name), path.join(&file.name));
+            let from = source.join(&file.name);
+            let to = path.join(&file.name);
             // RocksDB never changes table files, so they can be shared. The other files are small, and the instance
             // needs its own copies, because it appends to them.
             let shared = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();

@@ -65,7 +65,8 @@ impl StateSnapshot {
     /// If the database cannot be read, or was missing cached writes. `Interrupted` if `keep_going` returned false.
     pub(crate) fn content_hash(&self, keep_going: &dyn Fn() -> bool) -> io::Result<[u8; 32]> {
         let mut hash = Sha256::new();
-        let (mut rows, mut continues) = (0, true);
+        let mut rows = 0;
+        let mut continues = true;
         for table in Table::ALL {
             hash_field(&mut hash, table.name().as_bytes());
             let mut options = self.read_options();

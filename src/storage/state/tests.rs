@@ -77,7 +77,8 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
 fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
     use crate::VerifyingReader;
 
-    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source_dir = TempDir::new().unwrap();
+    let target_dir = TempDir::new().unwrap();
     let state = open(&source_dir.path().join("state"));
     let value = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
     let writes = vec![Write::Put { table: Table::Entry, key: vec![1], value }];
@@ -379,7 +380,8 @@ fn deleted_shards_free_their_disk_space() {
     };
     let before = on_disk();
     assert!(before > 2_000_000, "{before}");
-    let (from, to) = (0u64.to_be_bytes().to_vec(), 1900u64.to_be_bytes().to_vec());
+    let from = 0u64.to_be_bytes().to_vec();
+    let to = 1900u64.to_be_bytes().to_vec();
     let most = Write::DeleteRange { table: Table::Entry, from, to };
     state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
     // The background thread runs its jobs in order.
@@ -403,8 +405,10 @@ fn deleted_shards_free_their_disk_space() {
 
 #[test]
 fn the_state_hash_depends_only_on_the_rows() {
-    let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (one, two) = (open(one.path()), open(two.path()));
+    let one = TempDir::new().unwrap();
+    let two = TempDir::new().unwrap();
+    let one = open(one.path());
+    let two = open(two.path());
     let empty = content_hash(&one);
     let rows =
         || [put(Table::Cell, "a", "1"), put(Table::Cell, "b", "2"), put(Table::Day, "c", "")];
@@ -429,7 +433,8 @@ fn the_state_hash_depends_only_on_the_rows() {
 
 #[test]
 fn installing_a_checkpoint_reproduces_the_source_state() {
-    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source_dir = TempDir::new().unwrap();
+    let target_dir = TempDir::new().unwrap();
     let source = open(&source_dir.path().join("state"));
     (1..=20).for_each(|index| commit(&source, index));
     let snapshots = Snapshots::open(source_dir.path()).unwrap();
@@ -472,7 +477,8 @@ fn installing_a_checkpoint_reproduces_the_source_state() {
 
 #[test]
 fn a_crash_during_checkpoint_installation_leaves_the_old_or_the_new_state() {
-    let (source_dir, target_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source_dir = TempDir::new().unwrap();
+    let target_dir = TempDir::new().unwrap();
     let source = open(&source_dir.path().join("state"));
     (1..=20).for_each(|index| commit(&source, index));
     let checkpoint = source_dir.path().join("checkpoint");
@@ -741,7 +747,8 @@ fn concurrent_prefetching_never_restores_an_older_cell_value() {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         for start in 0..2 {
-            let (state, is_over) = (&state, &is_over);
+            let state = &state;
+            let is_over = &is_over;
             scope.spawn(move || {
                 let mut first = start;
                 while !is_over.load(Ordering::Relaxed) {

@@ -91,7 +91,8 @@ impl Witness {
 
     /// Records the result of a request in the status, the metrics and the log.
     fn record_result(&self, failure: Option<&Failure>) {
-        let (witness, mut status) = (&self.key.name, self.status.lock());
+        let witness = &self.key.name;
+        let mut status = self.status.lock();
         let outcome = failure.map_or("cosigned", Failure::metric_label);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
@@ -132,7 +133,8 @@ pub(super) async fn run(cosign: Cosign) {
 /// If any witness needs to cosign, submits one ledger checkpoint to all witnesses that have not cosigned it. All get
 /// the same checkpoint, because a trust policy counts cosignatures per checkpoint.
 async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
-    let (node, proposer) = (cosign.node(), &cosign.inner.proposer);
+    let node = cosign.node();
+    let proposer = &cosign.inner.proposer;
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(()) };
     // Read the notes before the ledger, so that no note is ahead of the ledger.
     let notes = witnesses::load_checkpoints(node.state(), incarnation)?;
@@ -145,7 +147,8 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
         Leadership::Local { .. } => Duration::ZERO,
         _ => FOLLOWER_DELAY,
     };
-    let (mut asked, mut is_due) = (Vec::new(), false);
+    let mut asked = Vec::new();
+    let mut is_due = false;
     for witness in &cosign.inner.witnesses {
         let last = notes.get(&witness.key.name);
         let lag = witness.update_lag(last, size, node.now_ms());
@@ -202,7 +205,8 @@ async fn submit_checkpoint(
     mut old: u64,
     signed: &SignedCheckpoint,
 ) -> io::Result<std::result::Result<Signature, Failure>> {
-    let (object, size) = (ledger::object_ref(), signed.checkpoint.size);
+    let object = ledger::object_ref();
+    let size = signed.checkpoint.size;
     // The second attempt uses the size that the witness returned.
     for _ in 0..2 {
         // The checkpoint is the leader's, which may be ahead of this node.

@@ -108,7 +108,8 @@ mod tests {
     fn a_witness_response_must_cosign_the_checkpoint_with_the_expected_key() {
         let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 7, root: [1; 32] };
         let signed = SignedCheckpoint { checkpoint, signatures: Vec::new() };
-        let (text, secret) = (signed.checkpoint.text(), SecretKey::new(&[1; 32]));
+        let text = signed.checkpoint.text();
+        let secret = SecretKey::new(&[1; 32]);
         let key = secret.verifier_key("w".to_owned(), KeyKind::Cosigner);
         let read = |status, body: &str| {
             parse_response(&key, (5, &signed), (status, body))

@@ -117,7 +117,8 @@ impl Cluster {
 
     /// Restores this state a day later, as a cluster with the keys of `seed`.
     pub fn restore(mut self, seed: u8) -> Self {
-        (self.seed, self.now_ms) = (seed, self.now_ms + DAY_MS);
+        self.seed = seed;
+        self.now_ms += DAY_MS;
         self.event(&Event::Cluster { incarnation: format!("{seed:02x}") });
         self.announce(&[1, 2, 3]);
         self
@@ -181,7 +182,8 @@ impl Cluster {
 
     pub fn head(&mut self, shard: usize, event: fn(Head) -> Event) {
         let log = &self.logs[shard];
-        let (size, time) = (log.entries.len() as u64, |entry: &Entry| entry.leaf().unwrap().at_ms);
+        let size = log.entries.len() as u64;
+        let time = |entry: &Entry| entry.leaf().unwrap().at_ms;
         let head = Head {
             shard: shard as u64,
             size,
@@ -209,10 +211,9 @@ impl Cluster {
     pub fn hide(&mut self, shard: usize, index: u64, event: u64) {
         let entry = &mut self.logs[shard].entries[index as usize];
         let leaf = entry.leaf().unwrap();
-        (entry.salt, entry.text) = (
-            NO_SALT,
-            tallykeep_tlog::redacted_text(&leaf.id, leaf.at_ms, event, &leaf.payload).into(),
-        );
+        entry.salt = NO_SALT;
+        entry.text =
+            tallykeep_tlog::redacted_text(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
     }
 
     /// Returns the signed checkpoint of a log, with the witness's cosignature if it has one.
@@ -234,7 +235,8 @@ impl Cluster {
 
     /// Asks the witness to cosign a log. Like a public one, it accepts every log that is new to it, or has only grown.
     pub fn witness(&self, shard: usize) -> bool {
-        let (tree, origin) = (self.logs[shard].tree(), self.origin(shard));
+        let tree = self.logs[shard].tree();
+        let origin = self.origin(shard);
         let known = self.witnessed.borrow().get(&origin).map(|known| known.checkpoint.clone());
         if known.is_some_and(|known| tree.root_at(known.size) != Some(known.root)) {
             return false;
@@ -253,8 +255,8 @@ impl Cluster {
 
     /// Returns the receipt for an entry, against the log's current tree.
     pub fn receipt(&self, shard: usize, index: u64) -> Proof {
-        let (tree, entry) =
-            (self.logs[shard].tree(), self.logs[shard].entries[index as usize].clone());
+        let tree = self.logs[shard].tree();
+        let entry = self.logs[shard].entries[index as usize].clone();
         let redaction = entry.redaction_event().map(|event| self.receipt(0, event));
         let hashes = Tree::new(&tree, tree.size()).inclusion_proof(index).unwrap();
         Proof {
@@ -267,14 +269,16 @@ impl Cluster {
 
     /// Returns a bundle of the log's current entries, from the index `from` on.
     pub fn bundle(&self, shard: usize, from: u64) -> String {
-        let (log, tree) = (&self.logs[shard], self.logs[shard].tree());
+        let log = &self.logs[shard];
+        let tree = self.logs[shard].tree();
         let signed = self.signed(shard, tree.size());
         let witnessed = self.witnessed.borrow().get(&self.origin(shard)).cloned();
         let witnessed =
             witnessed.into_iter().filter(|known| shard == 0 && *known != signed).collect();
         let header =
             Header { signed, from, before: Tree::new(&tree, from).frontier().unwrap(), witnessed };
-        let (mut lines, mut events) = (vec![header.to_bytes()], Vec::new());
+        let mut lines = vec![header.to_bytes()];
+        let mut events = Vec::new();
         events.extend((from < log.expired).then_some(log.recorded.1));
         for (index, entry) in (0..).zip(&log.entries).skip(from as usize) {
             if index < log.expired {

@@ -117,7 +117,8 @@ fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
 fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
     let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
-    let (backup, archived) = (cluster.clone(), cluster.bundle(1, 0));
+    let backup = cluster.clone();
+    let archived = cluster.bundle(1, 0);
     let lost = cluster.open("lost", "b");
     cluster.log(lost, &["a", "b"]);
     cluster.witness(0);
@@ -193,7 +194,8 @@ fn a_log_of_a_replaced_ledger_must_be_complete_too() {
 #[test]
 fn an_abandoned_restore_leaves_later_periods_proven() {
     let (cluster, policy) = new_cluster(true);
-    let (abandoned, mut restored) = (cluster.clone().restore(20), restore(&cluster, 30));
+    let abandoned = cluster.clone().restore(20);
+    let mut restored = restore(&cluster, 30);
     restored.now_ms += 5 * DAY_MS;
     restored.witness(0);
     let files = [cluster.bundle(1, 0), abandoned.bundle(0, 0), restored.bundle(0, 0)];

@@ -173,11 +173,13 @@ fn a_rewritten_log_is_rejected_even_if_the_ledger_records_it() {
 fn a_receipt_from_between_two_heads_needs_the_bundle() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.add(1, cluster.now_ms, r#""type":"true""#, None);
-    let (receipt, mut forger) = (cluster.receipt(1, 2).to_text(), cluster.clone());
+    let receipt = cluster.receipt(1, 2).to_text();
+    let mut forger = cluster.clone();
     forger.logs[1].entries.pop();
     forger.add(1, forger.now_ms, r#""type":"forged""#, None);
     cluster.log(1, &["later"]);
-    let (forged, bundle) = (forger.receipt(1, 2).to_text(), cluster.bundle(1, 0));
+    let forged = forger.receipt(1, 2).to_text();
+    let bundle = cluster.bundle(1, 0);
     assert_proven(verify_witnessed(&cluster, &[receipt, bundle.clone()]), "as number 3 of 3");
     assert_rejected(
         verify_without_witness(&cluster, &[forged.clone(), cluster.bundle(0, 0)]),
@@ -204,7 +206,8 @@ fn witness_timestamps_expose_backdating_and_early_expiry() {
 
     // The operator moves the clock past the retention, expires the entries, and moves it back.
     let (mut cluster, _) = cluster_with_theft();
-    let (from_time, to_time) = (cluster.now_ms + 31 * DAY_MS, cluster.now_ms);
+    let from_time = cluster.now_ms + 31 * DAY_MS;
+    let to_time = cluster.now_ms;
     cluster.now_ms = from_time;
     cluster.expire(1, 2);
     cluster.now_ms = to_time;
@@ -225,7 +228,8 @@ fn witness_timestamps_expose_backdating_and_early_expiry() {
 #[test]
 fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
     let (mut cluster, _) = cluster_with_theft();
-    let (kept, now_ms) = (cluster.bundle(0, 0), cluster.now_ms);
+    let kept = cluster.bundle(0, 0);
+    let now_ms = cluster.now_ms;
     // This head has the correct date, so that the first event after the kept ledger is not backdated.
     cluster.head(1, Event::Head);
     cluster.set_clock(now_ms - 31 * DAY_MS);
@@ -239,7 +243,8 @@ fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
 #[test]
 fn the_age_of_postdated_entries_is_measured_by_witness_timestamps() {
     let mut cluster = Cluster::new(10);
-    let (day, now_ms) = (cluster.open("day", "a"), cluster.now_ms);
+    let day = cluster.open("day", "a");
+    let now_ms = cluster.now_ms;
     cluster.now_ms += 900 * DAY_MS;
     cluster.log(day, &["from the future"]);
     cluster.set_clock(now_ms);
@@ -286,7 +291,8 @@ fn a_period_is_not_proven_by_the_ledger_alone() {
     cluster.log(day, &["theft"]);
     cluster.now_ms += DAY_MS;
     cluster.witness(0);
-    let (policy, ledger) = (cluster.policy(true), cluster.bundle(0, 0));
+    let policy = cluster.policy(true);
+    let ledger = cluster.bundle(0, 0);
     let period = Period { since_ms: None, until_ms: Some(cluster.now_ms - DAY_MS / 2) };
     assert_rejected(verdict(&policy, &[&ledger], false, period), "the log day/1 is missing");
 }
@@ -438,7 +444,8 @@ fn a_postdated_log_head_cannot_exclude_entries_from_the_verified_period() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     cluster.log(tenant, &["first"]);
-    let (first, now_ms) = (cluster.bundle(tenant, 0), cluster.now_ms);
+    let first = cluster.bundle(tenant, 0);
+    let now_ms = cluster.now_ms;
     cluster.now_ms += 3 * DAY_MS;
     cluster.log(tenant, &["theft"]);
     cluster.now_ms = now_ms + DAY_MS;
@@ -454,7 +461,8 @@ fn a_postdated_log_head_cannot_exclude_entries_from_the_verified_period() {
 #[test]
 fn a_log_with_a_future_date_is_still_required_in_the_archive() {
     let mut cluster = Cluster::new(10);
-    let (tenant, now_ms) = (cluster.open("tenant", "a"), cluster.now_ms);
+    let tenant = cluster.open("tenant", "a");
+    let now_ms = cluster.now_ms;
     cluster.add(tenant, now_ms, r#""type":"theft""#, None);
     cluster.now_ms += 400 * DAY_MS;
     cluster.head(tenant, Event::Head);
@@ -485,7 +493,8 @@ fn a_log_cannot_be_replaced_by_another_with_the_same_name() {
     let mut backdated = cluster.clone();
     cluster.log(other, &["first"]);
     cluster.witness(0);
-    let (bundle, receipt) = (cluster.bundle(other, 0), cluster.receipt(other, 0).to_text());
+    let bundle = cluster.bundle(other, 0);
+    let receipt = cluster.receipt(other, 0).to_text();
     assert_rejected(
         verify_witnessed(&cluster, std::slice::from_ref(&bundle)),
         "another log with the same name: day/1",
@@ -638,7 +647,8 @@ fn verification_reports_that_an_entry_was_imported() {
 #[test]
 fn an_archive_must_contain_every_log_of_the_verified_period() {
     let mut cluster = Cluster::new(10);
-    let (mut files, mut ledger) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut ledger = 0;
     let named = cluster.open("tenant", "t");
     for day in 0..3 {
         cluster.now_ms = (100 + day) * DAY_MS + 700_000;
@@ -720,7 +730,8 @@ fn swapped_archive_files_are_rejected() {
 fn a_restore_that_loses_entries_is_a_fork() {
     let (cluster, copy) = cluster_with_theft();
     for (mut restored, has_lost) in [(cluster.clone(), false), (copy.with_new_witness(), true)] {
-        (restored.seed, restored.now_ms) = (20, 101 * DAY_MS);
+        restored.seed = 20;
+        restored.now_ms = 101 * DAY_MS;
         restored.event(&Event::Cluster { incarnation: "14".to_owned() });
         restored.witness(0);
         let files = [cluster.bundle(0, 0), cluster.bundle(1, 0), restored.bundle(0, 0)];

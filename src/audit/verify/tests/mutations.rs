@@ -29,7 +29,9 @@ fn cluster(seed: u8) -> Cluster {
 /// Returns variants of `text` that change, remove or duplicate a byte, insert white space, or truncate the file.
 fn byte_mutations(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (0..text.len()).flat_map(|at| {
-        let (before, byte, after) = (&text[..at], text[at], &text[at + 1..]);
+        let before = &text[..at];
+        let byte = text[at];
+        let after = &text[at + 1..];
         // Applying every mutation to every byte would take minutes, so letters and digits (mostly Base64) get only one.
         let all: [&[u8]; 7] = [
             &[byte ^ 1],
@@ -130,7 +132,8 @@ fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
     let mut header = Header::parse(first).unwrap();
     assert_eq!(header.to_bytes(), first);
     header.signed.signatures.clear();
-    let (mut entries, mut events) = (vec![header.to_bytes()], Vec::new());
+    let mut entries = vec![header.to_bytes()];
+    let mut events = Vec::new();
     for line in lines {
         match Line::parse(line.as_bytes()).unwrap() {
             Line::Event(proof) if Line::Event(proof.clone()).to_bytes() == line.as_bytes() => {
@@ -146,7 +149,8 @@ fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
 fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
     let verify = |file: &[u8]| verdict(policy, &[file], false, Period::default());
     assert_proven(verify(file.as_bytes()), "Proven");
-    let (original, mut rejected) = (unsigned_contents(file.as_bytes()), 0);
+    let original = unsigned_contents(file.as_bytes());
+    let mut rejected = 0;
     for edited in edited {
         match verify(&edited) {
             Ok(_) => {
@@ -216,8 +220,10 @@ fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
 /// A trust policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
 #[test]
 fn a_mutated_trust_policy_cannot_contain_hidden_keys_or_rules() {
-    let (policy, forger) = (cluster(10).policy(true), cluster(20));
-    let (forged, forgers) = (forger.receipt(1, 1).to_text(), forger.policy(false));
+    let policy = cluster(10).policy(true);
+    let forger = cluster(20);
+    let forged = forger.receipt(1, 1).to_text();
+    let forgers = forger.policy(false);
     let mut edited: Vec<_> =
         byte_mutations(policy.as_bytes()).chain(line_mutations(&policy)).collect();
     for (line, own) in policy.lines().zip(forgers.lines()) {

@@ -133,7 +133,8 @@ mod tests {
     #[test]
     fn csv_import_reads_extra_fields_from_the_eighth_column() {
         let row = |other: &str| {
-            let (header, other) = (HEADER.trim_end(), other.replace('"', "\"\""));
+            let header = HEADER.trim_end();
+            let other = other.replace('"', "\"\"");
             let text =
                 format!("{header},other\r\na,1970-01-01T00:00:00Z,t,a,,,{{}},\"{other}\"\r\n");
             rows(&text)

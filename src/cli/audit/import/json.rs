@@ -36,7 +36,8 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let (mut number, mut count) = (None, None);
+        let mut number = None;
+        let mut count = None;
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "entries" if number.is_some() => return Err(A::Error::duplicate_field("entries")),

@@ -81,7 +81,8 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let start = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
-    let (mut sender, mut sorter) = (Sender::new(&client, &args), Sorter::new(IMPORT_SORT_BYTES));
+    let mut sender = Sender::new(&client, &args);
+    let mut sorter = Sorter::new(IMPORT_SORT_BYTES);
     for (file, path) in args.files.iter().enumerate() {
         let failed = |source| Error::File { path: path.clone(), source };
         let (input, bytes) = open_input(path).map_err(failed)?;
@@ -135,7 +136,8 @@ fn spawn_reader(
     mut sorter: Sorter,
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
-    let (format, escape) = (args.format, args.csv_escape);
+    let format = args.format;
+    let escape = args.csv_escape;
     let (mut batcher, batches) = Batcher::new();
     let reading = spawn_blocking(move || {
         let format = rows::read_rows(input, format, escape, &mut |row| {

@@ -70,7 +70,8 @@ impl Entry {
             // Other logging systems write RFC 3339 timestamps, as the CSV export does. The nodes expect a number.
             let at_ms = parse_timestamp_ms(&time)?;
             let span = source.range_of(timestamp);
-            let (before, after) = (&text[..span.start], &text[span.end..]);
+            let before = &text[..span.start];
+            let after = &text[span.end..];
             let text = [before, at_ms.to_string().as_bytes(), after].concat();
             return Ok(Self { at_ms, id, text });
         }

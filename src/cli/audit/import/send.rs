@@ -55,7 +55,8 @@ pub(super) struct Sender<'a> {
 impl<'a> Sender<'a> {
     /// Creates a sender that begins with the validation pass.
     pub(super) fn new(client: &'a Client, args: &'a Args) -> Self {
-        let (bar, summary) = (ProgressBar::hidden(), Summary::default());
+        let bar = ProgressBar::hidden();
+        let summary = Summary::default();
         Self { client, args, pass: Pass::Validate, cursor: None, bar, summary, validated: 0 }
     }
 

@@ -37,7 +37,9 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
     let (input, bytes) = open_input(file).map_err(unread)?;
     let bar = input_progress_bar(bytes);
     let mut batches = Batches::spawn(bar.wrap_read(input), args.idempotency_key.is_some());
-    let (mut logged, mut rejected, mut last) = (0, 0, 0);
+    let mut logged = 0;
+    let mut rejected = 0;
+    let mut last = 0;
     while let Some(lines) = batches.next_batch().await.map_err(unread)? {
         let sent = send_batch(&client, args, &lines).await;
         let outcomes = sent.map_err(|error| batch_error(&error, args, last, &lines))?;
@@ -110,7 +112,8 @@ fn batch_error(
     lines: &[Line],
 ) -> Error {
     let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
-    let (from, to) = (numbers(lines.first()), numbers(lines.last()));
+    let from = numbers(lines.first());
+    let to = numbers(lines.last());
     let advice = match args.idempotency_key {
         Some(_) => "run the same command again to continue: nothing is logged twice".to_owned(),
         None => format!("lines up to {last_sent_line} are done, and none after {to} was sent"),

@@ -99,7 +99,7 @@ fn read_line(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Li
         if !is_whole {
             input.skip_until(b'\n')?;
         }
-        let text = line.strip_prefix("\u{feff}".as_bytes()).filter(|_| *number == 1);
+        let text = if *number == 1 { line.strip_prefix("\u{feff}".as_bytes()) } else { None };
         let text = text.unwrap_or(&line).trim_ascii();
         if !text.is_empty() {
             let json = if is_whole && text.len() <= LOG_LINE_BYTES_MAX {

@@ -263,7 +263,9 @@ fn check_availability(
             (docs/operations/alerts.md#tallykeepnodedown)";
         return findings.add(Critical, "down", node, message);
     }
-    if let (Some(probe), Some(failure)) = (state.probe, failure) {
+    if let Some(probe) = state.probe
+        && let Some(failure) = failure
+    {
         // The members' addresses may be unreachable from this machine by design, for example if it is behind a proxy.
         let is_optional = probe.discovered.is_some()
             && !matches!(failure, Failure::Tls(TlsRejection::Expired, _));

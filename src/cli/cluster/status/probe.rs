@@ -134,7 +134,9 @@ async fn probe_node(endpoint: &str, node: Client) -> Probe {
         get(&node, &["admin", "cluster"]),
         get(&node, &clock::PATH),
     );
-    let (endpoint, ready, clock) = (endpoint.to_owned(), ready.map(drop), clock.ok());
+    let endpoint = endpoint.to_owned();
+    let ready = ready.map(drop);
+    let clock = clock.ok();
     Probe { endpoint, discovered: None, ready, cluster, clock }
 }
 
@@ -175,7 +177,8 @@ pub(super) async fn query_other_members(
             }
             Err(error) => Failure::NoResponse(error.to_string()),
         };
-        let (ready, cluster) = (Err(failure.clone()), Err(failure));
+        let ready = Err(failure.clone());
+        let cluster = Err(failure);
         Ok(Probe { endpoint, discovered: Some(member.id), ready, cluster, clock: None })
     };
     let members = view.nodes.iter().map(|node| &node.member);

@@ -23,7 +23,8 @@ fn healthy(count: u64) -> Vec<Probe> {
             "nodes": (1..=count).map(node).collect::<Vec<_>>(), "stateHash": {"applied": 40, "hash": "00"},
             "backups": {"url": "b", "newestTime": NOW_MS - 2 * DAY_MS, "intervalMs": DAY_MS},
             "release": "0.1.0", "certificates": [], "findings": []});
-        let (time, majority_time) = (NOW_MS, Some(NOW_MS));
+        let time = NOW_MS;
+        let majority_time = Some(NOW_MS);
         Probe {
             endpoint: format!("https://n{id}:7001"),
             discovered: None,
@@ -51,7 +52,9 @@ fn node_seen_by(probes: &mut [Probe], id: usize, observer: usize) -> &mut Node {
 }
 
 fn fail(probe: &mut Probe, failure: Failure) {
-    (probe.ready, probe.cluster, probe.clock) = (Err(failure.clone()), Err(failure), None);
+    probe.ready = Err(failure.clone());
+    probe.cluster = Err(failure);
+    probe.clock = None;
 }
 
 /// Makes node `observer` report a finding about `node`.

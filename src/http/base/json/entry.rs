@@ -239,7 +239,8 @@ mod tests {
     #[test]
     fn a_long_indexed_field_is_truncated_to_a_prefix_and_its_hash() {
         let sha256 = "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
-        let (long, short) = ("m".repeat(600), "m".repeat(256));
+        let long = "m".repeat(600);
+        let short = "m".repeat(256);
         for name in ["type", "action", "userId", "ip"] {
             let mut sent = serde_json::json!({"type": "t", "action": "a"});
             sent[name] = long.clone().into();

@@ -50,7 +50,8 @@ impl Mapping {
     pub(crate) fn for_batch(rules: LogBatchParameters) -> Result<Self> {
         let members = [rules.r#type, rules.action, rules.user_id, rules.ip]
             .map(|rule| rule.map(String::from));
-        let (tenant, entries) = (rules.tenant.map(String::from), rules.entries);
+        let tenant = rules.tenant.map(String::from);
+        let entries = rules.entries;
         if entries.as_ref().is_some_and(|pointer| !pointer.starts_with('/')) {
             return Err(invalid_parameter("entries must be a JSON Pointer, such as /Records"));
         }
@@ -132,7 +133,10 @@ impl Mapping {
                 None | Some("null") => false,
                 Some(value) => !is_required || is_nonempty_string(value),
             };
-            let Some(rule) = rule.as_deref().filter(|_| !has_own) else { continue };
+            if has_own {
+                continue;
+            }
+            let Some(rule) = rule.as_deref() else { continue };
             let value = match evaluate_rule(rule, event) {
                 // `type` and `action` must be strings.
                 Some(value) if is_required && !value.starts_with(b"\"") => {

@@ -149,7 +149,8 @@ async fn an_http2_client_that_stops_reading_is_disconnected() {
     for (preface, reads_body) in [(PREFACE, true), (&no_window, false)] {
         let mut client = TcpStream::connect(running.address).await.unwrap();
         client.write_all(&[preface, &get_now(1, 0)].concat()).await.unwrap();
-        let (mut got_goaway, mut data) = (false, false);
+        let mut got_goaway = false;
+        let mut data = false;
         while let Some(frame) = read_frame(&mut client).await {
             got_goaway |= frame.kind == GOAWAY;
             data |= frame.kind == DATA;

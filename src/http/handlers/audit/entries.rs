@@ -60,16 +60,17 @@ pub(crate) async fn query_entries(api: ClientApi, scope: ObjectScope, body: Payl
     let scope = scope.query_scope(&mut filter)?;
     set_audit_details(describe_filter(&filter));
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, None)).transpose()?;
-    let (node, mut budget) = (api.cluster.clone(), PageBudget::new(&api));
+    let node = api.cluster.clone();
+    let mut budget = PageBudget::new(&api);
     let read = move |snapshot: &dyn Snapshot| {
         let mut reserve = |bytes| budget.try_reserve(bytes);
         let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut reserve);
         let page = page.map_err(Error::read_failed)?;
         let archived_ms =
             archived_until(node.state(), &scope, &filter).map_err(Error::read_failed)?;
-        match budget.error.filter(|_| page.entries.is_empty()) {
-            Some(rejection) => Err(rejection),
-            None => Ok((page, archived_ms)),
+        match budget.error {
+            Some(rejection) if page.entries.is_empty() => Err(rejection),
+            _ => Ok((page, archived_ms)),
         }
     };
     let (page, archived_ms) = api.run_query(read).await?;

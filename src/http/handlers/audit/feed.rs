@@ -110,17 +110,19 @@ async fn read_page(
     logs: VisibleLogs,
     body: &FeedBody,
 ) -> Result<Page> {
-    let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
-    let (namespace, budget) = (namespace.clone(), PageBudget::new(api));
+    let node = api.cluster.clone();
+    let FeedBody { filter, limit, start, .. } = body.clone();
+    let namespace = namespace.clone();
+    let budget = PageBudget::new(api);
     let mut sink = PageBuilder { namespace, logs, limit, budget, items: Vec::new(), bytes: 0 };
     let read = move |snapshot: &dyn Snapshot| {
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
         let feed = Feed { namespace: sink.namespace.id(), incarnation };
         let cursor = feed::page(snapshot, feed, start, &filter, &mut sink)?;
         let more = cursor.has_unread_entries(snapshot).map_err(Error::read_failed)?;
-        match sink.budget.error.filter(|_| sink.items.is_empty()) {
-            Some(rejection) => Err(rejection),
-            None => Ok(Page { items: sink.items, cursor, more }),
+        match sink.budget.error {
+            Some(rejection) if sink.items.is_empty() => Err(rejection),
+            _ => Ok(Page { items: sink.items, cursor, more }),
         }
     };
     api.run_query(read).await

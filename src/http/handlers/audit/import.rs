@@ -48,7 +48,8 @@ pub(crate) async fn import_entries(
     let (placed, progress) = match import.entries.len() {
         0 => (Vec::new(), progress),
         _ if dry_run => {
-            let (node, namespace) = (api.cluster.clone(), namespace.clone());
+            let node = api.cluster.clone();
+            let namespace = namespace.clone();
             api.run_inspection(move |source, now_ms| {
                 let view =
                     DryRunView { snapshot: &*source.snapshot_without_cells(), state: node.state() };
@@ -69,9 +70,11 @@ pub(crate) async fn import_entries(
 }
 
 fn parse_cursor(cursor: &str, dry_run: bool) -> Result<DryRunCursor> {
-    let progress = opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run);
+    if dry_run && let Some(progress) = opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX) {
+        return Ok(progress);
+    }
     let message = "cursor must come from a dry run, and is only allowed in a dry run";
-    progress.ok_or_else(|| opaque::bad_cursor(message))
+    Err(opaque::bad_cursor(message))
 }
 
 /// Assigns an entry to the daily shard for its timestamp.

@@ -52,8 +52,10 @@ pub(crate) async fn redact(
     let new: NewRedaction = body.parse_strict()?;
     set_audit_details(json!(&new));
     let at_ms = new.timestamp.map(TimeMs::get);
-    let (scope, filter) = (Scope::Object(object.clone()), Filter::default());
-    let (namespace, mut tally) = (object.namespace, Summary::default());
+    let scope = Scope::Object(object.clone());
+    let filter = Filter::default();
+    let namespace = object.namespace;
+    let mut tally = Summary::default();
     let found = find_entry(&api, scope, filter, &new.id, at_ms).await;
     let index = match found {
         Err(error) if error.code == Code::UnknownEntry => None,
@@ -111,7 +113,8 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
             redact_selected(&api, selection, &mut tally).await?;
         }
         let criteria = Criteria { filter, log, is_dry_run: new.dry_run, ..Criteria::default() };
-        let (namespace, from) = (binding.namespace.id(), from.or(Some((0, 0))));
+        let namespace = binding.namespace.id();
+        let from = from.or(Some((0, 0)));
         redact_archived(&api, namespace, criteria, from, &mut tally).await?;
         if new.dry_run { Ok(None) } else { start_erasure(&api).await.map(Some) }
     };
@@ -364,10 +367,13 @@ impl Summary {
 
     fn add_entry(&mut self, title: &str, is_under_legal_hold: bool) {
         let total = &mut self.total;
-        let (redacted, held) = (u64::from(!is_under_legal_hold), u64::from(is_under_legal_hold));
-        (total.redacted, total.held) = (total.redacted + redacted, total.held + held);
+        let redacted = u64::from(!is_under_legal_hold);
+        let held = u64::from(is_under_legal_hold);
+        total.redacted += redacted;
+        total.held += held;
         if let Some(log) = total.logs.iter_mut().rfind(|it| it.log == title) {
-            (log.redacted, log.held) = (log.redacted + redacted, log.held + held);
+            log.redacted += redacted;
+            log.held += held;
         } else if self.log.as_deref() != Some(title) {
             self.log = Some(title.to_owned());
             total.log_count += 1;

@@ -109,7 +109,7 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
         members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &request));
     let JoinRequest { http, peer, .. } = request;
     tokio::try_join!(check_port(&http), check_port(&peer))?;
-    if let Some(remove) = remove.clone().filter(|_| has_address) {
+    if has_address && let Some(remove) = remove.clone() {
         api.cluster.change_membership(remove).await?;
     }
     api.cluster.change_membership(Change::Add { id, http, peer }).await?;
@@ -118,7 +118,7 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
     let mut changed = api.cluster.change_membership(promote).await?;
     // The replaced node is still a member if it had no vote.
     let is_left = changed.members.iter().any(|member| Some(member.id) == replaces);
-    if let Some(remove) = remove.filter(|_| is_left) {
+    if is_left && let Some(remove) = remove {
         changed = api.cluster.change_membership(remove).await?;
     }
     Ok(json_response(&changed))
@@ -239,8 +239,9 @@ fn validate_request(
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
     }
-    let (id, http, peer) =
-        (assignment.as_ref().map_or(1, |node| node.id), http.clone(), peer.clone());
+    let id = assignment.as_ref().map_or(1, |node| node.id);
+    let http = http.clone();
+    let peer = peer.clone();
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
@@ -258,7 +259,8 @@ fn shared_files(api: &Api) -> Result<(&SharedFiles, &Files)> {
 /// Returns the fingerprint of the CA whose key is on disk now. Joining nodes receive that key, even in the seconds
 /// before the listeners load it.
 async fn read_ca_fingerprint(api: &Api) -> Result<Fingerprint> {
-    let (files, now_ms) = (shared_files(api)?.1.clone(), api.cluster.now_ms());
+    let files = shared_files(api)?.1.clone();
+    let now_ms = api.cluster.now_ms();
     let ca = blocking(move || Authority::load(&files, now_ms).map_err(io::Error::other)).await;
     ca.map(|ca| ca.fingerprint()).map_err(|error| Error::new(Code::CannotJoin, error.to_string()))
 }
@@ -305,7 +307,8 @@ mod tests {
             let nodes = [node(1, Leader, &[2, 3]), second, new];
             check_links(&nodes, 3, replaces).err().map(|error| error.message).unwrap_or_default()
         };
-        let (linked, cut) = (|| node(2, Follower, &[1, 3]), || node(2, Follower, &[1]));
+        let linked = || node(2, Follower, &[1, 3]);
+        let cut = || node(2, Follower, &[1]);
         assert_eq!(check(linked(), node(3, Learner, &[1, 2]), None), "");
         assert_eq!(
             check(cut(), node(3, Learner, &[1, 2]), None),

@@ -41,7 +41,8 @@ pub(crate) async fn list(State(api): ApiState) -> HttpResult {
 pub(crate) async fn create(State(api): ApiState, body: Payload) -> HttpResult {
     set_audit_details(Value::Null);
     let now_ms = api.cluster.now_ms();
-    let (token, id) = (build_token(&api, body.parse_strict()?, now_ms)?, new_id()?);
+    let token = build_token(&api, body.parse_strict()?, now_ms)?;
+    let id = new_id()?;
     let record = TokenRecord { token: token.clone(), created_ms: now_ms, last_used_day: None };
     let mut view = to_api_token(id, record);
     set_audit_details(json!(view));
@@ -180,7 +181,8 @@ fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Stri
         (Scopes::VERIFY, Class::AuditLogger),
     ] {
         if scopes.intersects(scope) && !classes.is_empty() && !classes.contains(&class) {
-            let (scope, class) = (scope.names().collect::<String>(), class.name());
+            let scope = scope.names().collect::<String>();
+            let class = class.name();
             return Err(Error::invalid_field(format!(
                 "the scope {scope} needs a binding of the class {class}, and there is none among bindings"
             )));

@@ -88,7 +88,8 @@ pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpR
     let subject = api.tail.capture_subject(&object, &identifier);
     let scope = match r#type.map(Into::into).or_else(|| object.policy_type(&identifier)) {
         Some(type_) if scope.restrictions.has_scope(Scopes::BILLING) => {
-            let (at_ms, author) = (time.map(TimeMs::get), scope.restrictions.token_name());
+            let at_ms = time.map(TimeMs::get);
+            let author = scope.restrictions.token_name();
             RefundScope::Billed { type_, at_ms, author }
         }
         Some(_) if time.is_some() => {
@@ -234,8 +235,11 @@ struct PolicyLimits {
 
 /// Looks up the policy limits for `checks` in this node's state.
 fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits> {
-    let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
-    let (mut policies, mut shared, mut own) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let state = api.cluster.state();
+    let now_ms = api.cluster.now_ms();
+    let mut policies = BTreeMap::new();
+    let mut shared = BTreeMap::new();
+    let mut own = BTreeMap::new();
     for Check { object, identifier, limits, .. } in checks {
         let CheckLimits::Policy(type_) = limits else { continue };
         let policy = match policies.entry(type_) {
@@ -243,7 +247,8 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits>
             Entry::Vacant(new) => new.insert(policy::find(state, object.namespace, type_)?),
         };
         let Some(policy) = policy else { continue };
-        let (record, mut plans) = (terms::find(state, policy, identifier, now_ms)?, vec![None]);
+        let record = terms::find(state, policy, identifier, now_ms)?;
+        let mut plans = vec![None];
         if !record.terms.is_empty() {
             let rule = Rule::new(state, policy.clone(), record)?;
             let stages = iter::successors(Some(&rule), |rule| rule.next.as_deref());
@@ -282,8 +287,9 @@ fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api:
 
 /// Returns the error for a rejected check. `type_` is the policy's type, if the check specified no limits.
 pub(crate) fn explain_rejection(rejection: Rejection, type_: Option<&str>) -> Error {
-    let (Rejection::NoPolicy, Some(type_)) = (rejection, type_) else {
-        return error::from_rejection(rejection);
+    let type_ = match type_ {
+        Some(type_) if rejection == Rejection::NoPolicy => type_,
+        _ => return error::from_rejection(rejection),
     };
     let message = format!(
         "no policy is stored for the type {type_:?}: send a config, or store one with \
@@ -320,7 +326,8 @@ fn decision_response(
         && is_guide
     {
         let wait_ms = denial.reset_time.saturating_sub(decision.now_ms).max(1);
-        (denial.retry_after, denial.retry_after_ms) = (Some(wait_ms.div_ceil(1000)), None);
+        denial.retry_after = Some(wait_ms.div_ceil(1000));
+        denial.retry_after_ms = None;
     }
     with_limit_headers(standard_headers, json_response(&shown), decision, &shown)
 }

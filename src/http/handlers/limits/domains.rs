@@ -63,7 +63,8 @@ fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Res
     let prefixes = names.map(|name| DescriptorType::from_domain(name.as_bytes()).prefix());
     let mut set =
         SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new(), confirm };
-    let (mut seen, mut patterns) = (BTreeSet::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut patterns = 0;
     for tallykeep_api_types::DomainPolicy { r#type, limits } in domains.policies {
         let type_ = String::from(r#type);
         if !set.contains_type(&type_) {

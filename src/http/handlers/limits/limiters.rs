@@ -31,13 +31,14 @@ pub(crate) async fn show(api: ClientApi, target: Target, query: LimiterParameter
         })
         .await?;
     let LimiterStatus { name, mut identifier, cell } = status;
-    let (state, namespace) = (api.cluster.state(), object.namespace);
+    let state = api.cluster.state();
+    let namespace = object.namespace;
     let load_account = |type_: &str, identifier: &str| {
         Account::load(state, namespace, type_, identifier).map_err(Error::read_failed)
     };
     // An identifier that has only metered limits has no cell.
-    if let (None, Some((type_, rest))) =
-        (&identifier, name.as_ref().and_then(|name| name.split_once(':')))
+    if identifier.is_none()
+        && let Some((type_, rest)) = name.as_ref().and_then(|name| name.split_once(':'))
         && !load_account(type_, rest)?.meters.is_empty()
     {
         identifier = Some(rest.to_owned());
@@ -147,7 +148,8 @@ mod tests {
     #[test]
     fn limiter_status_derives_reset_time_and_remaining_requests_from_the_policy() {
         let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
-        let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
+        let limit = Limit::new(5, 1_000);
+        let counter = Counter::FixedWindow(window);
         let counters = Counters(vec![LimitCounter { limit, is_guide: false, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
             let limits = tallykeep_primitives::limit::Limits::new(limits.to_vec()).ok();

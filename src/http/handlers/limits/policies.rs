@@ -91,7 +91,8 @@ pub(crate) async fn list(State(api): ApiState, query: BindingParameters) -> Http
 pub(crate) async fn show(State(api): ApiState, uri: Uri, query: BindingParameters) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
     let read = |view: &dyn View, record| {
-        let (namespace, type_) = (target.binding.namespace.id(), target.type_.clone());
+        let namespace = target.binding.namespace.id();
+        let type_ = target.type_.clone();
         to_api_policy(&api, view, StoredPolicy { namespace, type_, record })
     };
     let policy = target.read(&api, read).await?;
@@ -200,8 +201,10 @@ async fn set_plan(
         Ok((plan::find(view, policy.number, &name)?, policy))
     };
     let (old, policy) = target.read(api, read).await?;
-    if let (Some(old), Some(new), false) =
-        (old.filter(|old| old.identifiers > 0), &limits, query.confirm)
+    if !query.confirm
+        && let Some(old) = old
+        && old.identifiers > 0
+        && let Some(new) = &limits
         && let Some((key, change)) = old.limits.iter().find(|(key, _)| !new.contains_key(*key))
     {
         let message = format!(

@@ -164,10 +164,14 @@ impl AtomicRequest {
             deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
         let would_deny =
             deciding.limit_decision.allowed && decisions.iter().any(|one| one.would_deny);
-        let listed = decisions.iter().filter(|_| !self.is_single);
+        let results = if self.is_single {
+            Vec::new()
+        } else {
+            decisions.iter().map(|decision| check::to_check_result(decision, false)).collect()
+        };
         let shown = AtomicDecision {
             decision: api::Decision { would_deny, ..check::to_api_decision(deciding) },
-            results: listed.map(|decision| check::to_check_result(decision, false)).collect(),
+            results,
             policies: Vec::new(),
             reservation: reservation.map(|NewReservation { id, expires_ms }| {
                 to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
@@ -190,7 +194,8 @@ pub(crate) async fn check_atomically(
         let executed = api.proposer.execute(key, Operation::CheckAll(all)).await?;
         let (shown, deciding) = request.describe(executed.outcome)?;
         let shown = AtomicDecision { policies, ..shown };
-        let (standard, response) = (api.standard_headers, json_response(&shown));
+        let standard = api.standard_headers;
+        let response = json_response(&shown);
         let response = check::with_limit_headers(standard, response, &deciding, &shown.decision)?;
         Ok::<_, Problem>(mark_replayed(response, executed.replayed))
     };
@@ -200,7 +205,8 @@ pub(crate) async fn check_atomically(
 
 /// `GET /reservations/{reservation}`: returns the state of a reservation.
 pub(crate) async fn show(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
-    let (id, namespace) = (authorize_path(&api, &scope, &uri).await?, scope.namespace.id());
+    let id = authorize_path(&api, &scope, &uri).await?;
+    let namespace = scope.namespace.id();
     let object = scope.object.map(|object| object.id);
     let read = |view: &dyn View| reservation::find(view, namespace, object, &id);
     let record = api.cluster.read(read).await?.ok_or_else(unknown_reservation)?;
@@ -287,7 +293,8 @@ async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement
 }
 
 fn build_settlement(scope: &ObjectScope, id: [u8; 16], settlement: Settlement) -> Operation {
-    let (namespace, author) = (scope.namespace.id(), scope.restrictions.token_name());
+    let namespace = scope.namespace.id();
+    let author = scope.restrictions.token_name();
     let object = scope.object.as_ref().map(|object| object.id);
     Operation::Settle(Settle { namespace, object, id, settlement, author })
 }
@@ -314,7 +321,10 @@ async fn find_hidden(
     scope: &ObjectScope,
     ids: &[[u8; 16]],
 ) -> Result<BTreeSet<[u8; 16]>> {
-    let (None, Some(own)) = (&scope.object, scope.restrictions.prefix_limited_client()) else {
+    if scope.object.is_some() {
+        return Ok(BTreeSet::new());
+    }
+    let Some(own) = scope.restrictions.prefix_limited_client() else {
         return Ok(BTreeSet::new());
     };
     let find_all = || {

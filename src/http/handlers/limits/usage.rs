@@ -31,7 +31,8 @@ pub(crate) async fn list_usage(
     request: Request,
 ) -> HttpResult {
     let (mut parts, _) = request.into_parts();
-    let (type_, identifier) = (query.r#type.map(String::from), query.identifier.map(String::from));
+    let type_ = query.r#type.map(String::from);
+    let identifier = query.identifier.map(String::from);
     let name = type_
         .as_ref()
         .zip(identifier.as_ref())
@@ -89,7 +90,8 @@ impl UsageReader {
         limit: usize,
         cursor: Option<Cursor>,
     ) -> Result<(Vec<UsagePeriod>, Option<Cursor>)> {
-        let (query, node) = (self.query.clone(), self.api.cluster.clone());
+        let query = self.query.clone();
+        let node = self.api.cluster.clone();
         let read = move |source: &dyn tallykeep_query::SnapshotSource, now_ms| {
             let page = usage::page((source, node.state(), now_ms), &query, limit, cursor);
             let (periods, cursor) = page.map_err(Error::read_failed)?;

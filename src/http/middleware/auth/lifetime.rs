@@ -99,7 +99,8 @@ mod tests {
         let now = AtomicU64::new(1_000);
         let now_ms = || now.load(Ordering::Relaxed);
         let hour = Duration::from_secs(3600);
-        let (endless, expiring) = (bearer(None), bearer(Some(2_000)));
+        let endless = bearer(None);
+        let expiring = bearer(Some(2_000));
         for token in [&endless, &expiring] {
             assert!(timeout(hour, wait_until_invalid(token, now_ms)).await.is_err());
         }

@@ -342,7 +342,8 @@ impl Guard {
         source: IpAddr,
         id: &RequestId,
     ) -> Result<Admitted> {
-        let (uri, headers) = (request.uri(), request.headers());
+        let uri = request.uri();
+        let headers = request.headers();
         // Unknown paths need a token too. Otherwise clients without one could find out which routes exist.
         let access = target.any_route_for_path().map_or(Access::AnyToken, |route| route.access);
         let bearer = match &self.table {
@@ -515,7 +516,8 @@ mod tests {
         let node = isolated_node(dir).await;
         let proposals =
             tallykeep_propose::start_pipeline(&node, tallykeep_propose::NodeFile::default());
-        let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
+        let bindings = Bindings::default_for("script");
+        let hosts = HostNames::default();
         let auth = operators.map(|operators| Auth { operators, record_reads: true, shared: None });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)
     }

@@ -28,7 +28,8 @@ impl TokenLimiter {
     pub(super) fn new(requests_per_second: u32) -> Self {
         let rate = u64::from(requests_per_second).clamp(1, SECOND_NS);
         let interval_ns = SECOND_NS / rate;
-        let (began, paid_ns) = (Instant::now(), AtomicU64::new(0));
+        let began = Instant::now();
+        let paid_ns = AtomicU64::new(0);
         Self { began, interval_ns, burst_ns: interval_ns * rate, paid_ns }
     }
 

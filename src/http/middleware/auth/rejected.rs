@@ -114,7 +114,8 @@ impl RejectedLogins {
         if forbidden == 0 && status != StatusCode::UNAUTHORIZED {
             return;
         }
-        let (Login { token, failure }, mut counts) = (login(), Counts::default());
+        let Login { token, failure } = login();
+        let mut counts = Counts::default();
         match failure {
             _ if forbidden > 0 => counts.forbidden = forbidden,
             Some(AuthFailure::Missing) => counts.missing = 1,
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn rejected_logins_of_many_tokens_are_all_logged_eventually() {
-        let (logins, tokens) = (RejectedLogins::default(), 3 * REJECTED_LOGINS_ENTRIES_MAX);
+        let logins = RejectedLogins::default();
+        let tokens = 3 * REJECTED_LOGINS_ENTRIES_MAX;
         let mut written = vec![0; tokens];
         let mut write = || {
             let entries = logins.take();

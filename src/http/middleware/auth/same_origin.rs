@@ -215,8 +215,10 @@ mod tests {
 
     #[test]
     fn with_tokens_only_cross_origin_posts_without_a_preflight_are_rejected() {
-        let (evil, cross) = (("origin", "https://evil.example"), ("sec-fetch-site", "cross-site"));
-        let (plain, json) = (("content-type", "text/plain"), ("content-type", "application/json"));
+        let evil = ("origin", "https://evil.example");
+        let cross = ("sec-fetch-site", "cross-site");
+        let plain = ("content-type", "text/plain");
+        let json = ("content-type", "application/json");
         let cases: [(_, &[_], _); 9] = [
             ("POST", &[evil, cross, plain], false),
             ("POST", &[evil, ("content-type", "text/plain;application/json")], false),

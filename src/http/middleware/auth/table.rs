@@ -322,7 +322,8 @@ mod tests {
 
     #[test]
     fn token_usage_is_reported_once_a_day_and_retried_until_recorded() {
-        let (table, id) = (TokenTable::new(&[]), TokenId([1; 8]));
+        let table = TokenTable::new(&[]);
+        let id = TokenId([1; 8]);
         let secret = Secret::generate(&hex::encode(id.0)).unwrap();
         let all = vec![stored(id.0, &secret, None), stored([2; 8], &secret, None)];
         table.replace(|| Ok::<_, Infallible>(all)).unwrap();

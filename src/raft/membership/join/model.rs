@@ -141,7 +141,8 @@ impl Disk {
     }
 
     fn watermark(&self) -> DurableWatermark {
-        let (term, committed) = (self.term.into(), self.log.len() as u64);
+        let term = self.term.into();
+        let committed = self.log.len() as u64;
         DurableWatermark { starts: self.record.starts, term, committed }
     }
 }
@@ -164,7 +165,9 @@ impl Node {
 
     fn see_term(&mut self, term: u8) {
         if term > self.disk.term {
-            (self.disk.term, self.disk.vote, self.role) = (term, None, Role::Follower);
+            self.disk.term = term;
+            self.disk.vote = None;
+            self.role = Role::Follower;
         }
     }
 
@@ -180,7 +183,8 @@ impl Node {
 
     /// Nodes of different clusters reject each other's connections.
     fn reaches(&self, other: &Node) -> bool {
-        let (own, other) = (self.disk.record.incarnation, other.disk.record.incarnation);
+        let own = self.disk.record.incarnation;
+        let other = other.disk.record.incarnation;
         own.is_none() || other.is_none() || own == other
     }
 }
@@ -326,7 +330,8 @@ impl Scenario {
                 only_if(node.join.may_vote() && !node.is_leader())?;
                 only_if(node.disk.term < self.terms_max)?;
                 node.see_term(node.disk.term + 1);
-                (node.disk.vote, node.role) = (Some(id), Role::Candidate { has_majority: false });
+                node.disk.vote = Some(id);
+                node.role = Role::Candidate { has_majority: false };
             }
             Step::Vote { candidate: id, voter } => {
                 let [candidate, voter] = nodes.get_disjoint_mut([id, voter]).ok()?;
@@ -345,15 +350,16 @@ impl Scenario {
                 let node = &mut nodes[node];
                 only_if(node.role == Role::Candidate { has_majority: true })?;
                 node.role = Role::Leader { acknowledged: 0 };
-                let (term, incarnation) = (node.disk.term, node.disk.record.incarnation);
+                let term = node.disk.term;
+                let incarnation = node.disk.record.incarnation;
                 node.disk.log.push(term);
                 if world.cluster.is_some() && world.cluster != incarnation {
                     world.violation = Some(ONE_CLUSTER);
                 } else if world.terms_with_leader & 1 << term != 0 {
                     world.violation = Some(ONE_LEADER);
                 }
-                (world.cluster, world.terms_with_leader) =
-                    (incarnation, world.terms_with_leader | 1 << term);
+                world.cluster = incarnation;
+                world.terms_with_leader |= 1 << term;
             }
             Step::Propose(node) => {
                 let node = &mut nodes[node];
@@ -365,7 +371,8 @@ impl Scenario {
                 only_if(leader.is_leader() && follower.follows(leader))?;
                 only_if(is_whole || follower.disk.log.len() < leader.committed)?;
                 follower.see_term(leader.disk.term);
-                (follower.disk.vote, follower.role) = (Some(id), Role::Follower);
+                follower.disk.vote = Some(id);
+                follower.role = Role::Follower;
                 let entries = if is_whole { leader.disk.log.len() } else { leader.committed };
                 follower.disk.log = leader.disk.log[..entries].to_vec();
                 follower.committed = follower.committed.max(leader.committed);

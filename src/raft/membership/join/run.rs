@@ -61,7 +61,8 @@ pub(crate) async fn join_cluster(inner: &Inner, reads: &Reads) -> io::Result<Joi
                     let has_majority = !later.is_running
                         && inner.ready().is_ok()
                         && reads.barrier(deadline).await.is_ok();
-                    let (start, is_running) = (later.start, later.is_running);
+                    let start = later.start;
+                    let is_running = later.is_running;
                     inner.gate.step(Event::Rejected { start, is_running, has_majority }).await?
                 }
                 result = runner.execute_action(action) => runner.handle_result(result?).await?,

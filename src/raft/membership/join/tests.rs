@@ -23,7 +23,8 @@ fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, PeerReply) {
 
 /// Returns the state after `rounds` rounds with these replies, and the last notice.
 fn run_rounds(join: &Join, rounds: usize, replies: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
-    let (members, replies) = (&members(&[1, 2, 3]), &replies.iter().cloned().collect());
+    let members = &members(&[1, 2, 3]);
+    let replies = &replies.iter().cloned().collect();
     let round = Event::Replied(Round { members, listed: members, replies });
     (0..rounds).fold((join.clone(), None), |(join, _), _| join.step(round))
 }
@@ -57,7 +58,8 @@ fn a_restored_cluster_forms_only_if_all_nodes_share_the_backup_and_member_list()
 
 #[test]
 fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
-    let (own, begun) = (node(JoinState::New, Some("a")), peer(2, JoinState::Member, Some("a")));
+    let own = node(JoinState::New, Some("a"));
+    let begun = peer(2, JoinState::Member, Some("a"));
     let (late, _) = run_rounds(&own, 1, std::slice::from_ref(&begun));
     assert_eq!(late.record.state, JoinState::Rejoining);
     for backup in [None, Some("b")] {
@@ -70,7 +72,8 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
 #[test]
 fn a_sole_voter_waits_for_the_configured_nodes_unless_an_operator_removed_them() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
-    let (listed, replies) = (&Members::all_voters(&members.nodes), &BTreeMap::new());
+    let listed = &Members::all_voters(&members.nodes);
+    let replies = &BTreeMap::new();
     let round = Event::Replied(Round { members, listed, replies });
     let run = |join: Join| (0..9).fold(join, |join, _| join.step(round).0);
     let own = node(JoinState::Member, None);

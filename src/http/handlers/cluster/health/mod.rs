@@ -22,7 +22,8 @@ use rules::{DiskObservations, Observations};
 
 /// Returns the cluster's status as seen by this node, including the health findings.
 pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
-    let (node, monitored) = (&api.cluster, &api.monitored);
+    let node = &api.cluster;
+    let monitored = &api.monitored;
     let (view, stored) = tokio::join!(node.cluster_report(), observe_disk(api));
     let expiries: Vec<_> =
         monitored.certificates.iter().map(|one| (one.listener_name(), one.expiry())).collect();

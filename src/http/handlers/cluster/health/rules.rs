@@ -103,7 +103,8 @@ impl Findings {
         }
         let leader = view.nodes.iter().find(|node| Some(node.member.id) == view.leader);
         for node in &view.nodes {
-            let (id, peer) = (node.member.id, &node.member.peer);
+            let id = node.member.id;
+            let peer = &node.member.peer;
             if node.role == Role::Unreachable {
                 self.add(PeerUnreachable, view.id, format!("cannot reach node {id} at {peer}"));
                 continue;
@@ -224,7 +225,8 @@ impl Findings {
         let tokens = observed.disk.iter().flat_map(|stored| &stored.tokens);
         for token in tokens.filter(|token| token.scopes != Scopes::JOIN) {
             if let Some(expires_ms) = token.expires_ms.filter(|time_ms| soon.contains(time_ms)) {
-                let (name, time) = (&token.name, format_seconds(expires_ms));
+                let name = &token.name;
+                let time = format_seconds(expires_ms);
                 self.add(TokenExpires, None, format!("the token {name:?} expires at {time}"));
             }
         }

@@ -33,7 +33,8 @@ impl Fixture {
             "membership": {"term": 1, "index": 1, "committed": true}, "nodes": [node(1), node(2), node(3)],
             "stateHash": {"applied": 40, "hash": "00"}, "release": "", "certificates": [], "findings": [],
             "backups": {"url": "b", "newestTime": NOW_MS, "intervalMs": DAY_MS}});
-        let (time, certificate_ms) = (NOW_MS, NOW_MS + 30 * DAY_MS);
+        let time = NOW_MS;
+        let certificate_ms = NOW_MS + 30 * DAY_MS;
         let expiry = Expiry { certificate_ms, ca_ms: None, serial: String::new(), renew_ms: None };
         let majority_time = Some(time);
         let token = |scopes, ms| Token {
@@ -166,7 +167,8 @@ fn routine_events_produce_no_health_finding() {
 #[test]
 fn a_partitioned_node_reports_no_findings_from_stale_state() {
     let mut fixture = Fixture::healthy();
-    (fixture.own.not_ready, fixture.own.reaches_majority) = (Some("why".into()), false);
+    fixture.own.not_ready = Some("why".into());
+    fixture.own.reaches_majority = false;
     fixture.own.clock.majority_time = None;
     fixture.own.witnesses[0].1 *= 2;
     assert_eq!(fixture.kinds(), ["no_leader", "not_ready"]);
@@ -177,6 +179,7 @@ fn a_partitioned_node_reports_no_findings_from_stale_state() {
 #[test]
 fn a_failing_first_backup_is_reported_as_overdue_and_failing() {
     let mut fixture = Fixture::healthy();
-    (fixture.backups().newest_time, fixture.backups().error) = (None, Some("why".into()));
+    fixture.backups().newest_time = None;
+    fixture.backups().error = Some("why".into());
     assert_eq!(fixture.kinds(), ["backup_old", "backup_fails"]);
 }

@@ -93,7 +93,9 @@ where
     *request.headers_mut() = headers;
     let logged = OnceLock::new();
     let service = service_fn(|request: tonic::Request<M>| {
-        let (response, logged, unread) = (handle(request.into_inner()), &logged, unread.clone());
+        let response = handle(request.into_inner());
+        let logged = &logged;
+        let unread = unread.clone();
         async move {
             let response = match unread {
                 Some(error) => Err(error),

@@ -52,7 +52,8 @@ pub(crate) async fn should_rate_limit(
     header: KeyHeader,
     call: Call,
 ) -> Response {
-    let (api, scope) = (&*api, &scope);
+    let api = &*api;
+    let scope = &scope;
     let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
     let subjects = &OnceLock::new();
     let response = grpc::serve_unary(call, |request: RateLimitRequest| async move {
@@ -74,7 +75,8 @@ pub(crate) async fn should_rate_limit(
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: reports whether a request would be allowed, without
 /// counting it.
 pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
-    let (api, scope) = (&*api, &scope);
+    let api = &*api;
+    let scope = &scope;
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let request = request_with_cost(request.domain, request.descriptors, 0);
         let (rules, decisions) =
@@ -86,7 +88,8 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
 
 /// Kuadrant's `Report`: counts a request even if it exceeds the limits, and never denies it.
 pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
-    let (api, scope) = (&*api, &scope);
+    let api = &*api;
+    let scope = &scope;
     grpc::serve_unary(call, |request| async move {
         let (rules, decisions) =
             decide_request(api, scope, None, &request, GatewayMode::Report).await?;
@@ -100,7 +103,8 @@ pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: 
 
 /// Kuadrant's `Reserve`: reserves an estimated amount, until [`commit`] sets the actual amount.
 pub(crate) async fn reserve(api: ClientApi, scope: ObjectScope, call: Call) -> Response {
-    let (api, scope) = (&api, &scope);
+    let api = &api;
+    let scope = &scope;
     grpc::serve_unary(call, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
@@ -136,7 +140,8 @@ pub(crate) async fn reserve(api: ClientApi, scope: ObjectScope, call: Call) -> R
 /// Kuadrant's `Commit`: sets the actual amount of a reservation. If the reservation is unknown, the amount is counted
 /// as in [`report_cost`].
 pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
-    let (api, scope) = (&*api, &scope);
+    let api = &*api;
+    let scope = &scope;
     grpc::serve_unary(call, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
         if let Ok(id) = Uuid::try_parse(&reservation_id) {
@@ -228,7 +233,9 @@ async fn decide_request(
     }
     let decide = |checks| execute_checks(api, key, GatewayChecks { checks, mode });
     let decided = decide_with_retry(api, scope, request, HITS_MAX, decide).await;
-    if let (Err(error), true) = (&decided, mode != GatewayMode::Check) {
+    if mode != GatewayMode::Check
+        && let Err(error) = &decided
+    {
         log_uncounted_cost(None, error);
     }
     decided
@@ -256,8 +263,11 @@ async fn execute_checks(
     key: Option<IdempotencyKey>,
     hits: GatewayChecks,
 ) -> Result<Option<Vec<Decision>>> {
-    let charged = hits.checks.iter().filter(|_| hits.mode != GatewayMode::Check);
-    let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
+    let names = if hits.mode == GatewayMode::Check {
+        Vec::new()
+    } else {
+        hits.checks.iter().map(|check| check.object.name.clone()).collect()
+    };
     match api.proposer.execute(key, Operation::Hit(hits)).await?.outcome {
         Outcome::Hit { decisions, uncounted, .. } => {
             if let Some((position, rejection)) = uncounted {

@@ -49,7 +49,8 @@ impl Rules {
         let RateLimitRequest { domain, descriptors, hits_addend } = request;
         let namespace = scope.namespace.id();
         let tree = trees.get_or_build(view, namespace)?;
-        let (mut all, mut count) = (Vec::with_capacity(descriptors.len()), 0);
+        let mut all = Vec::with_capacity(descriptors.len());
+        let mut count = 0;
         for descriptor in descriptors {
             let cost = descriptor.hits_addend.unwrap_or((*hits_addend).max(1).into());
             let cost = cost.min(REQUESTS_MAX);
@@ -119,7 +120,7 @@ impl Rules {
             LimitDecision::NEVER_MS => INDEFINITE_WAIT_MS,
             retry_ms => retry_ms.saturating_sub(one.now_ms),
         });
-        let wait_ms = waits.max().filter(|_| !is_allowed);
+        let wait_ms = if is_allowed { None } else { waits.max() };
         let mut decisions = decisions.iter();
         let statuses = self.by_descriptor.iter().map(|rules| {
             let decided: Vec<_> = rules.iter().zip(&mut decisions).collect();
