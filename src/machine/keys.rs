@@ -127,7 +127,8 @@ pub fn object(object: &ObjectRef) -> Vec<u8> {
 /// Parses an object's row key into an object reference without a name.
 pub fn split_object(key: &[u8]) -> Option<ObjectRef> {
     let (namespace, id) = key.split_first_chunk()?;
-    let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
+    let namespace = NamespaceId(*namespace);
+    let id = ObjectId(id.try_into().ok()?);
     Some(ObjectRef { namespace, id, name: None })
 }
 
@@ -392,7 +393,8 @@ pub fn day_key(namespace: NamespaceId, day: u32) -> Vec<u8> {
 /// Parses a row of [`super::Table::Day`] into its day and its object.
 pub fn parse_day_row(key: &[u8], id: &[u8]) -> Option<(u32, ObjectRef)> {
     let (namespace, day) = key.split_first_chunk()?;
-    let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
+    let namespace = NamespaceId(*namespace);
+    let id = ObjectId(id.try_into().ok()?);
     Some((u32::from_be_bytes(day.try_into().ok()?), ObjectRef { namespace, id, name: None }))
 }
 

@@ -251,7 +251,7 @@ mod tests {
 
     /// The expected id was computed with Python's `hashlib` and `hmac`.
     #[test]
-    fn an_id_is_what_its_construction_says() {
+    fn object_id_matches_independently_computed_value() {
         let namespace = Namespace::new("wix-gamma-integration-RateLimiter");
         let object = namespace.object("wix:192.168.1.1");
         let digits = namespace.format_id(object.id);
@@ -261,8 +261,9 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_another_namespace_is_rejected() {
-        let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
+    fn object_id_is_rejected_if_malformed_or_from_another_namespace() {
+        let one = Namespace::new("a-RateLimiter");
+        let other = Namespace::new("b-RateLimiter");
         let digits = one.format_id(one.object("x").id);
         assert!(other.object_from_hex(&digits).is_none());
         assert!(one.object_from_hex(&"0".repeat(64)).is_none());

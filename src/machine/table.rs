@@ -219,7 +219,10 @@ impl<'a> Overlay<'a> {
     /// Ends the savepoint. Keeps the writes since then if `commit` is true, and rolls them back otherwise.
     pub(super) fn end_savepoint(&mut self, commit: bool) {
         let undo = self.undo.take().unwrap_or_default();
-        for UndoRecord { table, key, value } in undo.into_iter().rev().filter(|_| !commit) {
+        if commit {
+            return;
+        }
+        for UndoRecord { table, key, value } in undo.into_iter().rev() {
             match value {
                 Some(value) => self.table_writes(table).insert(key, value),
                 // Always the last row, because rows that were added later are gone already.

@@ -191,7 +191,8 @@ pub(crate) fn apply_report(tx: &mut Transaction, report: &ArchiveReport) -> Appl
     match report.step {
         // A rewind also applies across generations, because the next generation may use the same files.
         ArchiveStep::Rewind { to } => {
-            (record.erased, record.rewinds) = (record.erased.min(to), record.rewinds + 1);
+            record.erased = record.erased.min(to);
+            record.rewinds += 1;
         }
         ArchiveStep::Expire { .. } if !is_current => {
             return Ok(Outcome::Expired { alarm_ms: None });
@@ -236,7 +237,8 @@ fn mark_archived(
     if size <= unarchived {
         return Ok(());
     }
-    (shard.archive_generation, shard.archived) = (archive.generation, size);
+    shard.archive_generation = archive.generation;
+    shard.archived = size;
     tx.rows.write(Table::Object, keys::object(object), &record);
     // Logging an event for the ledger itself would make the ledger unarchived again.
     if shard_number != ledger::NUMBER {
@@ -287,5 +289,6 @@ fn expire_archived(
     watermark.last_day = watermark.last_day.max(shard.day);
     tx.rows.write(Table::Register, keys::watermark_key(object.namespace), &watermark);
     tx.events.push(outcome::Event::Ticked(done));
-    Ok(alarm_ms.filter(|_| shard.first_sequence + done.entries < until))
+    let has_more = shard.first_sequence + done.entries < until;
+    Ok(if has_more { alarm_ms } else { None })
 }

@@ -120,12 +120,13 @@ mod tests {
         outcomes
     }
 
-    /// Sorted entries of a few days, of which some are equal, and some differ only in their texts.
+    /// Generates sorted entries that span a few days. Some are duplicates, and some differ only in their text.
     fn entries(namespace: Namespace) -> impl Strategy<Value = Vec<ImportedEntry>> {
         prop::collection::vec((0..6u64, 0..3u8, 0..2usize), 0..24).prop_map(move |mut entries| {
             entries.sort_unstable();
             let entry = |(day, id, length): (u64, u8, usize)| {
-                let (at_ms, text) = (day * DAY_MS, "x".repeat(40 * length));
+                let at_ms = day * DAY_MS;
+                let text = "x".repeat(40 * length);
                 let body = format!(r#"{{"id":"{id}","type":"{text}"}}"#).into();
                 let (object, day) = daily_shard(&namespace, at_ms);
                 ImportedEntry { object, day, at_ms, terms: Terms::default(), body }
@@ -136,16 +137,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_dry_run_matches_the_real_import(
-            there in entries(Namespace::new("n")),
-            kept in 0..6usize,
+        fn import_dry_run_predicts_the_outcome_of_the_real_import(
+            existing in entries(Namespace::new("n")),
+            existing_max in 0..6usize,
             file in entries(Namespace::new("n")),
             request_entries in 1..5usize,
             object_max_bytes in prop::option::of(100..400u64),
             objects_max in prop::option::of(1..5u64),
             keep_expired: bool,
         ) {
-            let (namespace, mut rows) = (Namespace::new("n"), Memory::default());
+            let namespace = Namespace::new("n");
+            let mut rows = Memory::default();
             let quotas = [(namespace.id(), Quota { object_max_bytes, objects_max, exempt: None })];
             let settings =
                 Settings { retention_ms: 4 * DAY_MS, quotas: quotas.into(), ..Settings::default() };
@@ -157,9 +159,10 @@ mod tests {
                 let commands = Arc::new(vec![Command::One(Operation::Import(import))]);
                 apply(rows, Group { session: 1, sequence, acked_below: sequence, commands })
             };
-            let entries = there.into_iter().rev().step_by(3).take(kept).rev().collect();
+            let entries = existing.into_iter().rev().step_by(3).take(existing_max).rev().collect();
             apply(&mut rows, Import { keep_expired, entries });
-            let (unchanged, mut progress) = (rows.clone(), None);
+            let unchanged = rows.clone();
+            let mut progress = None;
             for entries in file.chunks(request_entries) {
                 let request = Import { keep_expired, entries: entries.to_vec() };
                 let placed;

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_sort_in_the_order_in_which_they_are_made() {
+    fn entry_ids_sort_in_creation_order() {
         let at_ms = 1_700_000_000_000;
         let mut ids: Vec<[u8; 16]> =
             (0..40_000).map(|number| build_uuid_v7(at_ms, number, [number as u8; 6])).collect();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_days_shard_has_the_date_as_its_name() {
+    fn daily_shard_is_named_after_its_date() {
         assert_eq!(day_name(19_737), "2024-01-15");
         assert_eq!(day_name(0), "1970-01-01");
         assert_eq!(parse_day("2024-01-15"), Some(19_737));

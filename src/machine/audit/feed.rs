@@ -114,7 +114,8 @@ impl Expiries {
         self.furthest.push(Expiry { number, offset, newest_ms });
         if self.furthest.len() > FEED_EXPIRIES_MAX {
             // Merges the two oldest expiries into the later one, keeping the higher offset and the newer time.
-            let (oldest, later) = (self.furthest.remove(0), &mut self.furthest[0]);
+            let oldest = self.furthest.remove(0);
+            let later = &mut self.furthest[0];
             later.offset = later.offset.max(oldest.offset);
             later.newest_ms = later.newest_ms.max(oldest.newest_ms);
         }
@@ -165,7 +166,8 @@ pub(crate) fn record_expiry(
     if shard == ledger::NUMBER || expired.is_empty() {
         return Ok(());
     }
-    let (tip, sequence) = (load_last_extent(&tx.rows, namespace)?, expired.end - 1);
+    let tip = load_last_extent(&tx.rows, namespace)?;
+    let sequence = expired.end - 1;
     let extent = find_extent(&tx.rows, tip, shard, sequence)?
         .filter(|extent| extent.sequence <= sequence)
         .ok_or_else(|| corrupt("an audit entry is missing from its feed"))?;
@@ -221,12 +223,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_expiry_is_forgotten(
+        fn feed_never_underreports_the_newest_expired_unread_entry(
             mut expired in prop::collection::vec((0..500u64, 0..500u64), 0..200),
-            descends: bool,
+            is_descending: bool,
             from in 0..500u64,
         ) {
-            if descends {
+            if is_descending {
                 expired.sort_by(|one, other| other.cmp(one));
             }
             let mut expiries = Expiries::default();

@@ -38,9 +38,11 @@ struct Lookup {
 
 /// Imports entries in order, and returns the status of each.
 pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
-    let (now_ms, retention_ms) = (tx.now_ms(), tx.settings.retention_ms);
+    let now_ms = tx.now_ms();
+    let retention_ms = tx.settings.retention_ms;
     let mut lookup = None::<Lookup>;
-    let (mut full, mut grown) = (BTreeMap::new(), BTreeSet::new());
+    let mut full = BTreeMap::new();
+    let mut grown = BTreeSet::new();
     let placed = import.entries.iter().map(|entry| {
         let known = audit::find_object(&tx.rows, &entry.object)?;
         if let Some(record) = &known {

@@ -39,7 +39,8 @@ pub(super) fn write_if_full(rows: &mut Overlay, shard: &Shard, segment: u64) -> 
     if segment >= segment_count(shard) {
         return Ok(());
     }
-    let (mut entries, mut buckets) = (EntryReader::new(shard.number), vec![Vec::new(); 256]);
+    let mut entries = EntryReader::new(shard.number);
+    let mut buckets = vec![Vec::new(); 256];
     let mut sequence = shard.first_sequence.max(segment * SEGMENT_ENTRIES);
     while sequence / SEGMENT_ENTRIES == segment {
         entries.load(rows, sequence..shard.next_sequence)?;
@@ -77,7 +78,8 @@ pub fn find_blocks(
     field: Field,
     value: &str,
 ) -> io::Result<Vec<u64>> {
-    let ((bucket, fingerprint), count) = (hash(field, value), (end - start) as usize);
+    let (bucket, fingerprint) = hash(field, value);
+    let count = (end - start) as usize;
     let key = |segment| keys::index_key(shard, bucket, segment);
     let rows = view.scan(Table::Index, &key(start), &key(end), count)?;
     if rows.len() != count {
@@ -92,8 +94,11 @@ pub fn find_blocks(
 /// If the state cannot be read; `Corruption` if a posting is missing.
 pub fn verify(view: &dyn View, shard: &Shard, sequence: u64, terms: Terms<&str>) -> io::Result<()> {
     let segment = sequence / SEGMENT_ENTRIES;
+    if segment >= segment_count(shard) {
+        return Ok(());
+    }
     for (field, term) in Field::ALL.into_iter().zip(terms) {
-        let Some(value) = term.filter(|_| segment < segment_count(shard)) else { continue };
+        let Some(value) = term else { continue };
         let (bucket, fingerprint) = hash(field, value);
         let row = view.get(Table::Index, &keys::index_key(shard.number, bucket, segment))?;
         if to_bitmap(&row.unwrap_or_default(), fingerprint) >> block_number(sequence) & 1 == 0 {

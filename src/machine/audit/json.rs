@@ -26,7 +26,9 @@ impl<'a> Iterator for Tokens<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Token<'a>> {
-        let (bytes, mut end, mut is_escaped) = (self.0.as_bytes(), 1, false);
+        let bytes = self.0.as_bytes();
+        let mut end = 1;
+        let mut is_escaped = false;
         match bytes.first()? {
             b'{' | b'}' | b'[' | b']' => {}
             b'"' => loop {
@@ -34,13 +36,15 @@ impl<'a> Iterator for Tokens<'a> {
                 if bytes[end - 1] == b'"' {
                     break;
                 }
-                (end, is_escaped) = (end + 1, true);
+                end += 1;
+                is_escaped = true;
             },
             _ => {
                 end += bytes[1..].iter().take_while(|it| !matches!(it, b',' | b']' | b'}')).count()
             }
         }
-        let (json, separator) = (&self.0[..end], bytes.get(end));
+        let json = &self.0[..end];
+        let separator = bytes.get(end);
         self.0 = &self.0[end + usize::from(matches!(separator, Some(b',' | b':')))..];
         Some(Token { json, is_name: separator == Some(&b':'), is_escaped })
     }

@@ -25,7 +25,8 @@ pub fn object_ref() -> ObjectRef {
 
 /// Appends an event to the ledger, and returns its sequence number.
 pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
-    let (object, now_ms) = (object_ref(), tx.now_ms());
+    let object = object_ref();
+    let now_ms = tx.now_ms();
     let known = audit::find_object(&tx.rows, &object)?;
     let mut record =
         known.unwrap_or_else(|| audit::new_shard_record(now_ms, NUMBER, &object, now_ms));

@@ -64,7 +64,8 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> ApplyResult<Outco
     let escaped_name = tallykeep_tlog::escape_name(name);
     match hold {
         Some(hold) => {
-            let (start_time, end_time) = (hold.start_ms, hold.end_ms);
+            let start_time = hold.start_ms;
+            let end_time = hold.end_ms;
             head::record_all_heads(tx)?;
             ledger::log(tx, &Event::Held { hold: escaped_name, start_time, end_time })?;
             holds.insert(name.clone(), hold.clone());

@@ -227,7 +227,8 @@ pub(super) fn move_expiry_alarm(
 
 /// Seals the namespace's unsealed daily shards before `day`, by recording their heads in the ledger.
 fn seal_shards_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Result<()> {
-    let (from, to) = (keys::day_key(namespace, 0), keys::day_key(namespace, day));
+    let from = keys::day_key(namespace, 0);
+    let to = keys::day_key(namespace, day);
     for (_, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
         let key = [&namespace.0[..], &id].concat();
         let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
@@ -304,7 +305,8 @@ pub(super) fn expire_shard(
         // The alarm is postponed, because shards under a legal hold could otherwise use up every tick.
         return set_alarm(tx, cutoff_ms.saturating_add(HOLD_RECHECK_MS));
     }
-    let (runs, before) = (cutoffs_per_run(shard, tx.now_ms(), cutoff_ms), shard.quota_bytes());
+    let runs = cutoffs_per_run(shard, tx.now_ms(), cutoff_ms);
+    let before = shard.quota_bytes();
     let first = shard.first_sequence;
     if until_sequence >= shard.next_sequence
         && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
@@ -380,7 +382,8 @@ fn remove_oldest_entries(
     entries_max: u64,
 ) -> io::Result<(u64, u64)> {
     let mut entries = EntryReader::new(shard.number);
-    let (mut removed, mut newest_ms) = (0, 0);
+    let mut removed = 0;
+    let mut newest_ms = 0;
     loop {
         let sequence = shard.first_sequence;
         shard.first_ms = entries.time_ms(rows, sequence)?;

@@ -97,7 +97,8 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> ApplyResult<Outco
     };
     let holds = legal_hold::list(&tx.rows)?;
     // `results` has the status of each unchanged entry, and `rows` has the entries to redact, by index.
-    let (mut results, mut rows) = (Vec::new(), BTreeMap::new());
+    let mut results = Vec::new();
+    let mut rows = BTreeMap::new();
     let mut stored = EntryReader::new(shard.number);
     for RedactedEntry { index, id } in entries.iter().take(REDACT_ENTRIES_MAX) {
         if stored.read_bytes >= REDACT_BYTES_MAX {
@@ -147,7 +148,8 @@ fn write_placeholders(
         let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
         tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload).into_bytes()
     }));
-    let (terms, mut placeholders) = (system_terms(REDACTED, REDACTED), BTreeMap::new());
+    let terms = system_terms(REDACTED, REDACTED);
+    let mut placeholders = BTreeMap::new();
     for (&(sequence, entry), body) in entries.iter().zip(&bodies) {
         placeholders.insert(sequence, EntryRecord { terms, salt: NO_SALT, body, ..entry });
         shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;

@@ -60,7 +60,8 @@ pub(crate) fn register_node_key(tx: &mut Transaction, enroll: &Enroll) -> ApplyR
     let Enroll { node, key, log, replaces, incarnation } = enroll;
     if record.incarnation != *incarnation {
         // After a restore from a backup, the stored keys belong to the nodes of the old cluster.
-        let (incarnation, needs_recovery_key) = (*incarnation, record.log.is_some());
+        let incarnation = *incarnation;
+        let needs_recovery_key = record.log.is_some();
         record = SignersRecord { incarnation, needs_recovery_key, ..SignersRecord::default() };
         archive::start_generation(tx)?;
         ledger::log(tx, &Event::Cluster { incarnation: format!("{incarnation:032x}") })?;

@@ -187,7 +187,8 @@ fn summarize_rows(
     shard: u64,
     Range { start, end }: Range<u64>,
 ) -> io::Result<(Summary, Vec<u8>)> {
-    let (from, count) = (keys::entry(shard, start), (end - start) as usize);
+    let from = keys::entry(shard, start);
+    let count = (end - start) as usize;
     let rows = match count {
         1 => Vec::from_iter(view.get(Table::Entry, &from)?.map(|row| (from, row))),
         _ => view.scan(Table::Entry, &from, &keys::entry(shard, end), count)?,
@@ -241,11 +242,15 @@ impl EntryReader {
         self.prefetch_if_sequential(view, block.start);
         if let Some(row) = view.get(Table::Summary, &keys::entry(self.shard, block.start))? {
             self.read_bytes += row.len();
-            (self.loaded, self.summary, self.texts) = (block, Summary::decode(&row)?, None);
+            self.summary = Summary::decode(&row)?;
+            self.loaded = block;
+            self.texts = None;
         } else {
             let (summary, texts) = summarize_rows(view, self.shard, wanted.clone())?;
             self.read_bytes += texts.len();
-            (self.loaded, self.summary, self.texts) = (wanted, summary, Some(texts));
+            self.loaded = wanted;
+            self.summary = summary;
+            self.texts = Some(texts);
         }
         Ok(())
     }
@@ -425,7 +430,7 @@ mod tests {
     use super::*;
     use crate::tests::memory::Memory;
 
-    /// The user and the body of an entry. Users are distinct, and some blocks have an entry without one.
+    /// Returns the user and the body of a test entry. Each user is unique, and one entry in 700 has no user.
     fn sample(sequence: u64) -> (Option<String>, String) {
         let padding = if sequence.is_multiple_of(100) { INLINE_BYTES_MAX } else { 0 };
         let body =
@@ -441,7 +446,8 @@ mod tests {
     }
 
     fn fill(count: u64) -> (Memory, Shard) {
-        let (mut rows, mut shard) = (Memory::default(), Shard { number: 1, ..Shard::default() });
+        let mut rows = Memory::default();
+        let mut shard = Shard { number: 1, ..Shard::default() };
         for sequence in 0..count {
             rows.update(|rows| push(rows, &mut shard, record(sequence, &sample(sequence))));
         }
@@ -454,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_survive_packing_and_expire_one_by_one() {
+    fn packed_entries_stay_readable_while_older_entries_expire() {
         let (mut rows, mut shard) = fill(SEGMENT_ENTRIES + 300);
         assert_eq!(rows.table(Table::Entry).count(), 300 - 256);
         for first in [1, 255, 256, 301, SEGMENT_ENTRIES - 1, SEGMENT_ENTRIES + 299] {
@@ -474,16 +480,18 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_entry_leaves_no_trace_in_rows_filters_or_the_index() {
+    fn replaced_entry_is_removed_from_rows_filters_and_index() {
         let (mut rows, shard) = fill(SEGMENT_ENTRIES + 20);
-        let (targets, new) = ([200, 201, 999, SEGMENT_ENTRIES + 16], sample(99_999));
+        let targets = [200, 201, 999, SEGMENT_ENTRIES + 16];
+        let new = sample(99_999);
         rows.update(|rows| replace(rows, &shard, &targets.map(|at| (at, record(at, &new))).into()));
         for target in targets {
             assert!(!contains(&rows, &format!("{target:05}")));
             assert_eq!(EntryReader::new(1).get(&rows, target).unwrap(), record(target, &new));
         }
-        // The filters are those of a log that never had the entries.
-        let (mut other, mut shard) = (Memory::default(), Shard { number: 1, ..Shard::default() });
+        // The rows and filters must equal those of a log that never contained the replaced entries.
+        let mut other = Memory::default();
+        let mut shard = Shard { number: 1, ..Shard::default() };
         for at in 0..SEGMENT_ENTRIES + 20 {
             let sample = sample(if targets.contains(&at) { 99_999 } else { at });
             other.update(|rows| push(rows, &mut shard, record(at, &sample)));
@@ -494,12 +502,13 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_or_missing_row_is_corruption() {
+    fn modified_or_missing_audit_row_is_reported_as_corruption() {
         let (rows, shard) = fill(260);
         for table in TABLES {
             for (key, value) in rows.table(table) {
                 for changed_at in [None, Some(0), Some(value.len() / 2), Some(value.len() - 1)] {
-                    let (mut rows, mut value) = (rows.clone(), value.to_vec());
+                    let mut rows = rows.clone();
+                    let mut value = value.to_vec();
                     rows.delete(table, key);
                     if let Some(at) = changed_at {
                         value[at] ^= 1;

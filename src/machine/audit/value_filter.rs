@@ -49,11 +49,13 @@ pub fn hash_value(path: &str, json: &str) -> u64 {
 
 /// Returns the row value of the filter of these bodies: its bits, the number of empty bodies, and a checksum.
 pub(super) fn build<'a>(bodies: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
-    let (mut hashes, mut overflow_entries) = (IndexSet::<u64, RandomState>::default(), 0u16);
+    let mut hashes = IndexSet::<u64, RandomState>::default();
+    let mut overflow_entries = 0u16;
     let mut parents = Vec::new();
     for body in bodies {
         overflow_entries += u16::from(body.is_empty());
-        let (mut path, mut is_standard) = (ROOT, false);
+        let mut path = ROOT;
+        let mut is_standard = false;
         parents.clear();
         for token in Tokens(str::from_utf8(body).unwrap_or_default()) {
             match token.json {
@@ -104,9 +106,9 @@ fn locate_bits(mut hash: u64, size: usize) -> impl Iterator<Item = (usize, u8)> 
 mod tests {
     use super::*;
 
-    /// A build that computes other bits would hide the entries that earlier builds have stored.
+    /// Filters are stored on disk. If a later release set different bits, its queries would miss existing entries.
     #[test]
-    fn the_bits_are_part_of_the_format() {
+    fn value_filter_encoding_is_stable() {
         let body = r#"{"id":"a","details":{"a":[1e23,1e-7,5e-324,2.98023223876953125e-8],"s":"\u00e9\u007f\u001f\b\f\n\/\u2028","b":{"c":true}}}"#;
         let expected = "004010802000380008004aa02100000040100020000000600000001200010000\
             20200208008002000200019000000000000800009080408c01000010001000040001c84f4aef";
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn few_absent_values_pass_and_a_full_filter_loses_no_value() {
+    fn value_filter_has_few_false_positives_and_no_false_negatives() {
         let build = |count: usize| {
             let values = Vec::from_iter((0..count).map(|value| value.to_string()));
             build([format!(r#"{{"a":[{}]}}"#, values.join(",")).as_bytes()])

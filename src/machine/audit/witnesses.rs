@@ -50,7 +50,9 @@ pub fn load_checkpoints(
 
 /// Stores each witness's cosigned checkpoint, unless a larger checkpoint is already stored for that witness.
 pub(crate) fn store_checkpoints(tx: &mut Transaction, new: &CosignedNotes) -> ApplyResult<Outcome> {
-    let (incarnation, size, at_ms) = (new.incarnation, new.size, tx.now_ms());
+    let incarnation = new.incarnation;
+    let size = new.size;
+    let at_ms = tx.now_ms();
     let mut notes = load_checkpoints(&tx.rows, incarnation)?;
     for (name, note) in &new.notes {
         if notes.get(name).is_none_or(|last| last.size <= size) {

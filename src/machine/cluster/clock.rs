@@ -107,7 +107,9 @@ impl Clock {
 /// Sets the cluster's clock to the Unix time `to_ms`. The change is recorded in the ledger, unless it only skips a gap
 /// that is short enough to need no confirmation.
 pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> ApplyResult<Outcome> {
-    let (from_ms, confirmed_ms, to_ms) = (tx.now_ms(), tx.confirmed_ms(), to_ms.min(TIME_MS_MAX));
+    let from_ms = tx.now_ms();
+    let confirmed_ms = tx.confirmed_ms();
+    let to_ms = to_ms.min(TIME_MS_MAX);
     let by_ms = from_ms.abs_diff(to_ms);
     if to_ms < from_ms {
         crate::audit::head::record_all_heads(tx)?;
@@ -118,7 +120,8 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> ApplyResult<Outcome> {
     clock.moves += 1;
     if to_ms < from_ms {
         clock.offset_ms = clock.offset_ms.saturating_sub_unsigned(by_ms);
-        (clock.set_backs, clock.set_back_to_ms) = (clock.set_backs.wrapping_add(1), to_ms);
+        clock.set_backs = clock.set_backs.wrapping_add(1);
+        clock.set_back_to_ms = to_ms;
         // The remaining skipped time is how long the cluster was really down.
         let left_ms = clock.unconfirmed_ms.saturating_sub(by_ms);
         let is_tolerated = clock.try_accept_time_gap(registers.steady_ms, left_ms);
@@ -135,8 +138,12 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> ApplyResult<Outcome> {
             clock.unconfirmed_ms = clock.unconfirmed_ms.saturating_add(by_ms);
         }
     }
-    let (from_time, to_time, confirmed_time) = (from_ms, to_ms, confirmed_ms);
-    ledger::log(tx, &tallykeep_tlog::Event::ClockMoved { from_time, to_time, confirmed_time })?;
+    let event = tallykeep_tlog::Event::ClockMoved {
+        from_time: from_ms,
+        to_time: to_ms,
+        confirmed_time: confirmed_ms,
+    };
+    ledger::log(tx, &event)?;
     Ok(Outcome::Done)
 }
 

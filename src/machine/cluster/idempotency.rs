@@ -154,13 +154,15 @@ fn is_final_denial(
     }
     // A key with a time to live covers the attempts of one call, which may overlap. If a later attempt were admitted, it
     // would bill a request that the caller has denied, or create a reservation that is never settled.
-    if key.ttl_ms.is_some() && as_reservation(operation).is_some() {
-        return Ok(true);
-    }
-    for check in operation.checks().iter().filter(|_| key.ttl_ms.is_some()) {
-        let rule = catch_rejection(Rule::for_check(&tx.rows, check, tx.now_ms()))?;
-        if rule.is_ok_and(|rule| rule.is_metered()) {
+    if key.ttl_ms.is_some() {
+        if as_reservation(operation).is_some() {
             return Ok(true);
+        }
+        for check in operation.checks() {
+            let rule = catch_rejection(Rule::for_check(&tx.rows, check, tx.now_ms()))?;
+            if rule.is_ok_and(|rule| rule.is_metered()) {
+                return Ok(true);
+            }
         }
     }
     // A gateway's stated cost is counted even if it is denied.
@@ -180,7 +182,8 @@ impl KeyStore {
         operations: &[Operation],
     ) -> ApplyResult<Outcome> {
         let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
-        let (now_ms, settings) = (tx.steady_ms(), tx.settings.idempotency);
+        let now_ms = tx.steady_ms();
+        let settings = tx.settings.idempotency;
         let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
         let known = stored.filter(|record| now_ms < record.expires_ms);
         let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
@@ -293,7 +296,8 @@ impl KeyStore {
             let mut used = KeyUsage::load(rows, &client)?;
             used.remove_expired(now_ms);
             used.write(rows, &client);
-            (totals.alarms, totals.from_ms) = (totals.alarms.saturating_sub(1), at_ms);
+            totals.alarms = totals.alarms.saturating_sub(1);
+            totals.from_ms = at_ms;
             if removed >= limit {
                 break;
             }

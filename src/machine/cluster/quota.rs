@@ -80,7 +80,8 @@ impl StorageUse {
 
     /// Rolls the totals back to an earlier copy. Quota warnings are kept.
     pub(crate) fn restore(&mut self, earlier: Self) {
-        (self.namespaces, self.has_changed) = (earlier.namespaces, earlier.has_changed);
+        self.namespaces = earlier.namespaces;
+        self.has_changed = earlier.has_changed;
     }
 
     /// Returns a rejection if growing an object from `old_bytes` (`None` if it is new) to `new_bytes` would exceed a
@@ -166,7 +167,8 @@ impl StorageUse {
         max: u64,
         rejected: bool,
     ) {
-        let (namespace, name) = (target.namespace, object.and(target.name.clone()));
+        let namespace = target.namespace;
+        let name = object.and(target.name.clone());
         let before = self.near.get(&(namespace, object));
         let is_rejected = rejected || before.is_some_and(|before| before.is_rejected);
         let near = NearQuota { namespace, object, name, used, max, is_rejected };
@@ -200,7 +202,7 @@ mod tests {
     const QUOTA: Quota = Quota { object_max_bytes: Some(1000), objects_max: Some(5), exempt: None };
 
     #[test]
-    fn a_quota_is_reported_once_a_batch_from_four_fifths_on() {
+    fn quota_warning_starts_at_80_percent_and_is_emitted_once_per_batch() {
         let (mut usage, quotas, object) = setup(QUOTA);
         let memory = Memory::default();
         let finish = |usage: &mut StorageUse| {

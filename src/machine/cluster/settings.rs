@@ -69,7 +69,8 @@ impl Default for KeySettings {
 /// and there are no quotas.
 impl Default for Settings {
     fn default() -> Self {
-        let (idempotency, quotas) = (KeySettings::default(), Quotas::new());
+        let idempotency = KeySettings::default();
+        let quotas = Quotas::new();
         Self {
             retention_ms: u64::MAX,
             usage_retention_ms: USAGE_RETENTION_MS_DEFAULT,
@@ -282,7 +283,8 @@ impl SettingsRecord {
         let Seed { node, incarnation, voters, file } = seed;
         let mut after = self.clone();
         if self.incarnation != Some(*incarnation) {
-            (after.incarnation, after.awaited) = (Some(*incarnation), voters.clone());
+            after.incarnation = Some(*incarnation);
+            after.awaited = voters.clone();
             after.bindings.clear();
         }
         after.bindings.insert(*node, file.bindings.clone());
@@ -360,7 +362,9 @@ pub(crate) fn configure(
     if before.settings.lock_forbids_change(settings) {
         return Err(Rejection::RetentionLocked.into());
     }
-    let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
+    let settings = settings.clone();
+    let awaited = BTreeSet::new();
+    let files = BTreeMap::new();
     store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
 }
 

@@ -170,7 +170,8 @@ impl TokenTotals {
 /// Stores a token, and removes expired tokens to free their names and capacity. A token that has expired only because
 /// of a clock jump that no operator has confirmed is kept, unless the new token replaces it.
 pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> ApplyResult<Outcome> {
-    let (now_ms, confirmed_ms) = (tx.now_ms(), tx.confirmed_ms());
+    let now_ms = tx.now_ms();
+    let confirmed_ms = tx.confirmed_ms();
     let is_taken = |stored_token: &StoredToken| {
         stored_token.id == new.id || stored_token.record.token.name == new.token.name
     };
@@ -242,7 +243,8 @@ pub(crate) fn record_uses(tx: &mut Transaction, uses: &[(TokenId, u32)]) -> Appl
     // The clock may have been set back since a use.
     let today = utc_day(tx.now_ms().saturating_add(TOKEN_USE_AHEAD_MS_MAX));
     for &(id, day) in uses {
-        let (key, day) = (keys::token_key(id), Some(day.min(today)));
+        let key = keys::token_key(id);
+        let day = Some(day.min(today));
         let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
         if let Some(record) = record.filter(|record| record.last_used_day < day) {
             tx.rows.write(Table::Register, key, &TokenRecord { last_used_day: day, ..record });
@@ -271,7 +273,8 @@ fn remove(tx: &mut Transaction, id: TokenId) {
 }
 
 fn update_totals(tx: &mut Transaction, tokens: u64) {
-    (tx.tokens.tokens, tx.tokens.changes) = (tokens, tx.tokens.changes + 1);
+    tx.tokens.tokens = tokens;
+    tx.tokens.changes += 1;
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
 
@@ -294,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scopes_have_names() {
+    fn token_scopes_list_their_names_and_detect_overlap() {
         assert_eq!(Scopes::ALL.names().collect::<Vec<_>>(), Scopes::NAMES);
         let some = Scopes::CHECK.union(Scopes::ADMIN);
         assert_eq!(some.names().collect::<Vec<_>>(), ["check", "admin"]);

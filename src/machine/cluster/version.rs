@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_batch_is_rejected_with_its_version() {
+    fn batch_with_unsupported_version_is_rejected() {
         let bytes = codec::encode_versioned(3, &raise(3));
         assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
         let error = Batch::decode(&bytes, 2).unwrap_err().to_string();
@@ -110,15 +110,15 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_kept_and_never_goes_back() {
+    fn cluster_version_is_persisted_and_never_decreases() {
         let mut rows = Memory::default();
         let mut machine = Machine::load(&rows).unwrap();
         assert_eq!(machine.version(), VERSION_MIN);
-        for (to, then) in [(3, 3), (2, 3), (3, 3)] {
+        for (to, expected) in [(3, 3), (2, 3), (3, 3)] {
             let (outcomes, effects) = machine.apply(&rows, &raise(to)).unwrap();
             rows.apply(&effects);
-            assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Raised { version: then }])]);
-            assert_eq!(machine.version(), then);
+            assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Raised { version: expected }])]);
+            assert_eq!(machine.version(), expected);
             assert_eq!(Machine::load(&rows).unwrap(), machine);
         }
         assert!(check_version(machine.version(), 3).is_ok());
