@@ -3,22 +3,25 @@
 # A test suite that needs more than Rust: scripts/suite.sh NAME [ARGUMENT...]
 #
 # CONTRIBUTING.md lists the suites. Arguments go to the suite's runner, pytest or `node --test`. The nodes run
-# TALLYKEEP_BIN, or a build with cargo's test profile.
+# TALLYKEEP_BIN, or a build with the cargo profile TALLYKEEP_PROFILE (default: dev).
 
 source "$(dirname "$0")/lib.sh"
 
-export PYTHONDONTWRITEBYTECODE=1
+# The tests start many Python processes, which share compiled modules here instead of in the source tree.
+export PYTHONPYCACHEPREFIX=$target/pycache
+# Runs one test file per core, each with its own cluster. To debug a test, pass `-n 0`.
+parallel=(--numprocesses auto --maxprocesses 6 --dist loadfile)
 # A command that runs pytest in namespaces of its own, if a suite needs them.
 isolated=()
 
-# Runs tests/e2e/$1 in the virtual environment target/$1. The nodes are started by the Python client's test support.
+# Runs tests/e2e/$1 in the virtual environment target/$1.
 pytest_in() {
   [ ! -e "tests/e2e/$1/requirements.txt" ] || python_install "$target/$1" "tests/e2e/$1/requirements.txt"
-  "${isolated[@]}" "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/e2e/$1" "${@:2}"
+  "${isolated[@]}" "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider "tests/e2e/$1" "${@:2}"
 }
 
-# One file at a time: each starts nodes.
-node_test() { node --test --test-concurrency=1 --test-reporter=spec "$@"; }
+# Runs one test file per core.
+node_test() { node --test --test-concurrency="$(node -p 'os.availableParallelism()')" --test-reporter=spec "$@"; }
 
 install_python_client() {
   python_install "$target/clients/python" clients/python/requirements.txt
@@ -37,9 +40,9 @@ suite=${1:-}
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume)$ ]] || need_program release
-# Its files do not fit into memory.
+# The volume suite's files do not fit into memory.
 [ "$suite" != volume ] || export TMPDIR=${TMPDIR:-/var/tmp}
-[ "$suite" = monitoring ] || need_program test
+[ "$suite" = monitoring ] || need_program "${TALLYKEEP_PROFILE:-dev}"
 keep_temporary_files_in_memory
 
 case $suite in
@@ -55,7 +58,7 @@ case $suite in
     install_python_client
     cd clients/python
     "$python" -m mypy
-    "$python" -m pytest "$@"
+    "$python" -m pytest "${parallel[@]}" "$@"
     ;;
   flood)
     npm_install clients/js
@@ -75,11 +78,12 @@ case $suite in
     node_test "$@"
     ;;
   chaos)
-    python3 -m unittest discover tools/chaos
+    python_install "$tools/python" tools/requirements.txt
+    "$tools/python/bin/python" -m unittest discover tools/chaos
     tools/chaos.sh --quick "$@"
     ;;
-  # aics-tlog asks for Python 3.12, and runs with 3.11 too.
-  evidence) PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in evidence "$@" ;;
+  # aics-tlog declares that it requires Python 3.12, but it also works with 3.11.
+  evidence) PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in evidence "${parallel[@]}" "$@" ;;
   openapi | litellm) pytest_in "$suite" "$@" ;;
   generated)
     need go go-nocgo=1.26.3
@@ -114,13 +118,15 @@ case $suite in
   install)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the installation page: the test needs root, on Debian" && exit; fi
     scripts/package.sh deb
-    TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) unshare --net python3 -m unittest discover tests/e2e/install "$@"
+    python_install "$target/install" tests/e2e/install/requirements.txt
+    TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) \
+      unshare --net "$target/install/bin/python" -m unittest discover tests/e2e/install "$@"
     ;;
   year)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the test of a year: it needs root, on Debian" && exit; fi
     npm_install clients/js
     isolated=(unshare --net --mount --pid --kill-child --mount-proc)
-    PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s -o "pythonpath=tests/e2e/install tools/compare" "$@"
+    PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s "$@"
     ;;
   helm)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the Helm chart: the test needs root, on Debian" && exit; fi

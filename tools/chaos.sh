@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 #
-# Builds the program and runs tools/chaos, which breaks three real nodes and checks what clients saw. See --help.
+# Builds the program and runs tools/chaos, which injects faults into three nodes and checks all responses. See --help.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 
 [[ " $* " =~ \ (-h|--help|--list)\  ]] || need_program release
-exec python3 -B tools/chaos --binary "${TALLYKEEP_BIN:-}" --output "$target/chaos" "$@"
+python_install "$tools/python" tools/requirements.txt
+exec "$tools/python/bin/python" -B tools/chaos --binary "${TALLYKEEP_BIN:-}" --output "$target/chaos" "$@"

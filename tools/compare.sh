@@ -4,10 +4,12 @@
 
 source "$(dirname "$0")/../scripts/lib.sh"
 
-[[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B tools/compare --help
+python_install "$tools/python" tools/requirements.txt
+python=$tools/python/bin/python
+[[ ! " $* " =~ \ (-h|--help)\  ]] || exec "$python" -B tools/compare --help
 need_program release
 output=$target/bench
-measure=(python3 -B tools/compare "$@" --binary "$TALLYKEEP_BIN" --output "$output")
+measure=("$python" -B tools/compare "$@" --binary "$TALLYKEEP_BIN" --output "$output")
 [[ " $* " != *" --scale "* ]] || exec "${measure[@]}"
 
 conda_install bench valkey-server=9.1.0 etcd=3.4.16 postgresql=18.6 wrk=4.2.0 ||
@@ -24,6 +26,6 @@ npm install --prefix "$output/node" --save-exact --ignore-scripts --no-audit --n
   "$output"/node/tallykeep-client-*.tgz ioredis@6.2.0 pg@8.23.1 >&2
 python_install "$output/python" tools/compare/applications/requirements.txt
 "$output/python/bin/pip" install --quiet --disable-pip-version-check --force-reinstall \
-  --constraint clients/python/requirements.txt clients/python
+  "$(grep ^httptools== clients/python/requirements.txt)" clients/python
 
 exec "${measure[@]}"

@@ -1,56 +1,15 @@
-"""Configures, runs and inspects three tallykeep nodes."""
+"""Extends the three-node cluster with the methods that only the benchmarks need."""
 
-import contextlib
 import json
-import os
 import re
-import shutil
-import ssl
-import time
-import urllib.error
-import urllib.request
-from pathlib import Path
 
-from processes import Servers, free_address, run_program, wait_until
-from run import ROOT
+from tallykeep_testing import nodes
+from tallykeep_testing.nodes import NODES, RESPONSE_TIMEOUT_S, free_addresses
 
-NODES = (1, 2, 3)
-READY_TIMEOUT_S = 600
-RESPONSE_TIMEOUT_S = 10
-# A disk is quiet once what it holds has not changed for so long; it may never be, under load.
-QUIET_S = 2
-QUIET_TIMEOUT_S = 90
+__all__ = ["NODES", "RESPONSE_TIMEOUT_S", "Nodes", "free_addresses"]
 
 
-def free_addresses():
-    """An address for each of three nodes."""
-    return {node: free_address() for node in NODES}
-
-
-class Nodes(Servers):
-    """Three nodes on cluster/node*.toml, but for their addresses and the settings that are given.
-
-    `relay` takes the address at which a node listens for the others, and gives the one at which
-    they reach it."""
-
-    def __init__(self, binary, directory, http, relay=None):
-        super().__init__(directory)
-        self.binary = binary
-        self.http = http
-        self.ca = self.token = None
-        peers = free_addresses()
-        reached = {node: relay(peer) if relay else peer for node, peer in peers.items()}
-        self.texts, self.overrides = {}, {}
-        for node in NODES:
-            text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
-            # The first is where it listens.
-            text = text.replace(f'"127.0.0.1:710{node}"', f'"{peers[node]}"', 1)
-            for one in NODES:
-                text = text.replace(f'"127.0.0.1:700{one}"', f'"{http[one]}"')
-                text = text.replace(f'"127.0.0.1:710{one}"', f'"{reached[one]}"')
-            self.texts[node] = text
-        shutil.copy(ROOT / "cluster/wrangler.toml", directory)
-
+class Nodes(nodes.Nodes):
     def secure(self):
         """Enables TLS for clients and peers, and tokens. Call it before `configure`."""
         hosts = [f"--node={node}=127.0.0.1" for node in NODES]
@@ -64,120 +23,16 @@ class Nodes(Servers):
                 f'[tls.peers]\nca = "certs/ca.crt"\n{pair}[tls.clients]\n{pair}{auth}'
             )
 
-    def urls(self):
-        return [f"{'https' if self.ca else 'http'}://{address}" for address in self.http.values()]
-
-    def command(self, *arguments):
-        """Runs a command of tallykeep against the nodes, as their operator; gives its output."""
-        access = {"TALLYKEEP_ENDPOINT": ",".join(self.urls())}
-        if self.ca:
-            access |= {"TALLYKEEP_CA": str(self.ca), "TALLYKEEP_TOKEN": self.token}
-        return run_program([self.binary, *arguments], environment=access, directory=self.directory)
-
-    def get(self, node, path):
-        """Returns the body of a node's response. Raises `OSError` unless the status is 200."""
-        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        request = urllib.request.Request(self.urls()[node - 1] + path, headers=headers)
-        context = self.ca and ssl.create_default_context(cafile=self.ca)
-        with urllib.request.urlopen(
-            request, timeout=RESPONSE_TIMEOUT_S, context=context
-        ) as response:
-            return response.read().decode()
-
-    def configure(self, **settings):
-        """Writes the nodes' files, and overrides `settings` from their next start on. `__` separates
-        a table from its setting, as in `storage__limiter_cache_bytes`."""
-        self.overrides = {
-            f"TALLYKEEP__{name.upper()}": str(value) for name, value in settings.items()
-        }
-        for node, text in self.texts.items():
-            (self.directory / f"node{node}.toml").write_text(text, encoding="utf-8")
-
-    def start(self, environment=None):
-        """Starts all nodes, and returns the seconds until all were ready."""
-        began = time.monotonic()
-        for node in NODES:
-            self.launch(node, environment)
-        self.wait_until(
-            lambda: all(map(self.is_ready, NODES)), READY_TIMEOUT_S, "all nodes are ready"
-        )
-        return time.monotonic() - began
-
-    def launch(self, node, environment=None):
-        """Starts a node, without waiting until it is ready."""
-        command = [self.binary, "serve", "--log-format", "json"]
-        command += ["--config", self.directory / f"node{node}.toml", "--data", self.data(node)]
-        share = max(1, (os.cpu_count() or 1) // len(NODES))  # as scripts/cluster.sh does
-        threads = {"TOKIO_WORKER_THREADS": os.environ.get("TOKIO_WORKER_THREADS", str(share))}
-        self.spawn(node, command, threads | self.overrides | (environment or {}))
-
-    def wipe(self, node):
-        """Removes the data of a stopped node.
-
-        The directory is renamed, because deleting large files can slow down a disk for seconds."""
-        self.data(node).rename(self.directory / f"taken-{time.monotonic_ns()}")
-
-    def is_ready(self, node):
-        try:
-            self.get(node, "/readyz")
-        except urllib.error.HTTPError:
-            return False
-        return True
-
-    def memory_bytes(self, node, figure="VmRSS"):
-        """Returns a node's resident memory: the current (VmRSS) or the peak (VmHWM)."""
-        (pid,) = self.pids(node)
-        status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
-        return int(re.search(rf"(?m)^{figure}:\s*(\d+) kB", status)[1]) * 1024
-
     def counts_bytes(self):
-        """The memory for the counts of limiters, of the node where they take most."""
+        """Returns the maximum size of any node's limiter cache."""
         metrics = "".join(self.get(node, "/metrics") for node in NODES)
         return max(map(int, re.findall(r"(?m)^tallykeep_limiter_cache_bytes (\d+)$", metrics)))
-
-    def max_memory_bytes(self, figure):
-        """Returns the maximum resident memory of any node."""
-        return max(self.memory_bytes(node, figure) for node in NODES)
-
-    def disk_bytes(self, node):
-        """Returns a node's disk use. Hard links count once."""
-        return sum(found.st_blocks * 512 for found in self._files(node, "**/*"))
 
     def rows_bytes(self):
         """Returns the maximum size of any node's SST files, without RocksDB's fixed overhead."""
         return max(
-            sum(found.st_size for found in self._files(node, "state/**/*.sst")) for node in NODES
+            sum(stat.st_size for stat in self._files(node, "state/**/*.sst")) for node in NODES
         )
-
-    def _files(self, node, pattern):
-        """Returns the `stat` result of each distinct file that matches `pattern`."""
-        files = {}
-        for path in self.data(node).glob(pattern):
-            with contextlib.suppress(FileNotFoundError):
-                found = path.lstat()
-                files[found.st_ino] = found
-        return files.values()
-
-    def wait_until_quiet(self):
-        """Waits until the disks are quiet: compactions have ended. Gives up after a while."""
-        last, since = None, time.monotonic()
-        deadline = since + QUIET_TIMEOUT_S
-        while time.monotonic() - since < QUIET_S and time.monotonic() < deadline:
-            # Heartbeats are no writes; a few pages of a log may be.
-            now = [self.disk_bytes(node) >> 20 for node in NODES]
-            if now != last:
-                last, since = now, time.monotonic()
-            time.sleep(0.2)
-
-    def leader(self):
-        """The id of the node that leads; waits for one."""
-
-        def find_leader():
-            nodes = json.loads(self.get(1, "/admin/cluster"))["nodes"]
-            leaders = [node["id"] for node in nodes if node["role"] == "leader"]
-            return leaders[0] if len(leaders) == 1 else None
-
-        return wait_until(find_leader, READY_TIMEOUT_S, "one node leads")
 
     def events(self, message, offsets):
         """Yields the fields of each line with this message in any node's log, after `offsets`."""

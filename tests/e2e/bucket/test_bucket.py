@@ -1,4 +1,4 @@
-"""The archive in MinIO: the SQL of docs/guide/search.md, and erasure where files cannot be destroyed."""
+"""Tests the archive in MinIO: the SQL of docs/guide/search.md, and erasure in versioned buckets."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ from pathlib import Path
 import boto3
 import pytest
 
-from support.cluster import BINARY, ROOT, running_cluster
-from support.http import send
-from support.ports import free_ports
-from support.wait import wait_for
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.cluster import running_cluster
+from tallykeep_testing.http import send
+from tallykeep_testing.markdown import code_blocks
+from tallykeep_testing.ports import free_address
+from tallykeep_testing.wait import wait_for
 
 PAGE = (ROOT / "docs/guide/search.md").read_text()
 ENTRIES = [json.loads(line) for line in re.findall(r'(?m)^\{"type":"order".*', PAGE)]
-MAKE_VIEW, ASK, CONVERT = re.findall(r"```sh\n(duckdb .*?)```", PAGE, re.DOTALL)
-ANSWER = re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)[-1]
+MAKE_VIEW, QUERY, CONVERT = (
+    block for block in code_blocks(PAGE, "sh") if block.startswith("duckdb ")
+)
+EXPECTED_OUTPUT = code_blocks(PAGE, "text")[-1]
 DAY_MS = 24 * 60 * 60 * 1000
 NOW_MS = int(time.time() * 1000)
 ARCHIVE = '[archive]\nurl = "s3://audit-logs/prod"\n'
@@ -30,8 +34,8 @@ ARCHIVE = '[archive]\nurl = "s3://audit-logs/prod"\n'
 
 @pytest.fixture
 def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
-    """A bucket that is not created yet. The environment has what nodes need to reach it."""
-    address, secret = f"127.0.0.1:{free_ports(1)[0]}", "a-test-secret"
+    """Starts MinIO, exports its credentials, and yields a bucket that the test must create."""
+    address, secret = free_address(), "a-test-secret"
     for name in (
         "AWS_ACCESS_KEY_ID",
         "AWS_SECRET_ACCESS_KEY",
@@ -55,8 +59,8 @@ def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
             server.kill()
 
 
-def having(bucket, text: str) -> list[str]:
-    """The keys of the archive's files that contain a text."""
+def find_files(bucket, text: str) -> list[str]:
+    """Returns the keys of the archive files that contain `text`."""
     files = bucket.objects.filter(Prefix="prod/")
     return [it.key for it in files if text.encode() in gzip.decompress(it.get()["Body"].read())]
 
@@ -73,13 +77,13 @@ def archive(bucket, node: str, days_ago: int, entries: list[dict], batch: int = 
         assert all(it.get("imported") for it in json.loads(response.content)["results"]), (
             response.content
         )
-    return wait_for("the day is archived", lambda: having(bucket, entries[-1]["id"]))[0]
+    return wait_for("the day is archived", lambda: find_files(bucket, entries[-1]["id"]))[0]
 
 
 def run(node: str, line: str) -> tuple[int, str]:
     command = [BINARY, *line.split(), "--endpoint", node]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
-    return done.returncode, done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    return result.returncode, result.stdout + result.stderr
 
 
 def expire(node: str) -> None:
@@ -99,9 +103,9 @@ def select(sql: str) -> list[str]:
     return shell(f"duckdb -csv -noheader ~/audit.duckdb <<'END'\n{sql};\nEND").splitlines()
 
 
-def test_the_view_counts_each_entry_once_and_opens_only_the_requested_days(bucket) -> None:
+def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket) -> None:
     bucket.create()
-    # Values on which a reader that guesses types, or a strict one, would fail.
+    # These values would break a strict JSON reader, or one that infers column types.
     odd = {"order": "none", "n": 2**70, "\ud83d": ["\ud83d"], "long": "x" * 900_000}
     with running_cluster(1, ARCHIVE) as cluster:
         node = cluster.endpoints[0]
@@ -109,7 +113,8 @@ def test_the_view_counts_each_entry_once_and_opens_only_the_requested_days(bucke
         archive(bucket, node, 4, [{"type": "odd", "details": odd, "\udc00": "\udc00"}])
         key = archive(bucket, node, 3, ENTRIES)
         counted = json.loads(send("POST", f"{node}/count", {"intervalMs": DAY_MS}).content)
-    # Another incarnation, an overlapping segment, and a named log that resembles a day.
+    # Add files that must not change the counts: a copy in another incarnation, an overlapping
+    # segment, and a named log whose name resembles a day.
     _, _, incarnation, log, name = key.split("/")
     lines = gzip.decompress(bucket.Object(key).get()["Body"].read()).splitlines(keepends=True)
     for copy, text in [
@@ -133,7 +138,7 @@ def test_the_view_counts_each_entry_once_and_opens_only_the_requested_days(bucke
     bucket.put_object(Key=old, Body=b"this is not gzip")
     with pytest.raises(subprocess.CalledProcessError):
         select(by_day.format("entries"))
-    assert shell(ASK) == ANSWER
+    assert shell(QUERY) == EXPECTED_OUTPUT
     assert select(f"SELECT count(*) FROM entries WHERE day = '{log[:10]}'") == [str(len(ENTRIES))]
     for _ in range(2):
         shell(CONVERT)
@@ -141,7 +146,7 @@ def test_the_view_counts_each_entry_once_and_opens_only_the_requested_days(bucke
 
 
 @pytest.mark.parametrize("is_locked", [True, False])
-def test_erasure_names_the_files_whose_versions_remain(bucket, is_locked: bool) -> None:
+def test_erasure_reports_files_whose_old_versions_remain(bucket, is_locked: bool) -> None:
     bucket.create(ObjectLockEnabledForBucket=is_locked)
     client = bucket.meta.client
     if is_locked:
@@ -150,35 +155,37 @@ def test_erasure_names_the_files_whose_versions_remain(bucket, is_locked: bool) 
         client.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration=lock)
     with running_cluster(1, ARCHIVE + '[backups]\nurl = "s3://audit-logs/backups"\n') as cluster:
         node = cluster.endpoints[0]
-        # So much that the file is uploaded in parts.
+        # The file is large enough to need a multipart upload.
         large = [{"details": {"text": os.urandom(40_000).hex()}} for _ in range(300 * is_locked)]
-        hers = archive(bucket, node, 3, [*large, {"userId": "alice@"}])
-        other = archive(bucket, node, 4, [{"userId": "bob@"}])
+        alice_file = archive(bucket, node, 3, [*large, {"userId": "alice@"}])
+        bob_file = archive(bucket, node, 4, [{"userId": "bob@"}])
         expire(node)
-        # Without Object Lock, the files are older than the versioning.
+        # Without Object Lock, this tests files that were written before versioning was enabled.
         bucket.Versioning().enable()
         for count in 1, 0:
-            code, said = run(node, "redact --user alice@ --reason r --yes")
-            assert code == 1 and hers in said and other not in said, said
-            assert f"{count} entries were" in said and "s3://audit-logs/backups/" in said, said
-    assert (having(bucket, "alice@"), having(bucket, "bob@")) == ([], [other])
+            code, output = run(node, "redact --user alice@ --reason r --yes")
+            assert code == 1 and alice_file in output and bob_file not in output, output
+            assert f"{count} entries were" in output and "s3://audit-logs/backups/" in output, (
+                output
+            )
+    assert (find_files(bucket, "alice@"), find_files(bucket, "bob@")) == ([], [bob_file])
     for file in bucket.objects.all():
         head = client.head_object(Bucket=bucket.name, Key=file.key, ChecksumMode="ENABLED")
         assert head.get("ChecksumSHA256"), file.key
 
 
-def test_erasure_takes_several_steps_and_ends_if_the_leader_cannot_edit_a_file(bucket) -> None:
+def test_large_erasure_finishes_and_reports_unreadable_archive_file(bucket) -> None:
     bucket.create()
     with running_cluster(3, ARCHIVE) as cluster:
         node = cluster.endpoints[1]
         archive(bucket, node, 3, [{"userId": "alice@"}] * 51_000, batch=500)
         expire(node)
-        key = having(bucket, "d3-000000")[0]
+        key = find_files(bucket, "d3-000000")[0]
         broken = bucket.put_object(Key=key.replace(key.split("/")[2], "other"), Body=b"broken")
         assert "51000 entries would" in run(node, "redact --user alice@ --reason r --dry-run")[1]
-        code, said = run(node, "redact --user alice@ --reason r --yes")
-        assert code == 1 and "51000 entries were" in said and broken.key in said, said
+        code, output = run(node, "redact --user alice@ --reason r --yes")
+        assert code == 1 and "51000 entries were" in output and broken.key in output, output
         broken.delete()
-        assert having(bucket, "alice@") == []
-        code, said = run(node, "redact --user alice@ --reason r --yes")
-        assert code == 0 and said.startswith("0 entries were"), said
+        assert find_files(bucket, "alice@") == []
+        code, output = run(node, "redact --user alice@ --reason r --yes")
+        assert code == 0 and output.startswith("0 entries were"), output

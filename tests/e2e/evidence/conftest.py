@@ -1,4 +1,4 @@
-"""What the tests of this folder share."""
+"""Fixtures for the evidence tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from moto.server import ThreadedMotoServer
 
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
-    """An empty bucket. The environment has what nodes need to write to it."""
+    """Starts an S3 emulator, exports its credentials, and yields an empty bucket."""
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()

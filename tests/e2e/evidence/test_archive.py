@@ -1,4 +1,4 @@
-"""The audit log is archived in S3, which an emulator plays."""
+"""Tests the audit log's archive against an S3 emulator."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ import subprocess
 import time
 from pathlib import Path
 
-from support.cluster import BINARY, running_cluster
-from support.http import get, send
-from support.wait import wait_for
+from tallykeep_testing import BINARY
+from tallykeep_testing.cluster import running_cluster
+from tallykeep_testing.http import get, send
+from tallykeep_testing.wait import wait_for
 
 DAY_MS = 24 * 60 * 60 * 1000
 
 
-def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> None:
+def test_s3_archive_verifies_after_redaction_and_expiry(bucket, tmp_path: Path) -> None:
     with running_cluster(3, '[archive]\nurl = "s3://audit/prod"\n') as cluster:
         node = cluster.endpoints[0]
         at_ms = int(time.time() * 1000) - 3 * DAY_MS
-        # So much that the file is uploaded in parts, although it is compressed.
+        # Even after compression, the file is large enough to need a multipart upload.
         entries = [
             {
                 "id": f"e{number:03}",
@@ -31,20 +32,22 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             }
             for number in range(400)
         ]
-        for place in range(0, len(entries), 10):
-            answer = send("POST", f"{node}/admin/import", {"entries": entries[place : place + 10]})
-            assert json.loads(answer.content)["results"][9]["imported"], answer.content
+        for start in range(0, len(entries), 10):
+            response = send(
+                "POST", f"{node}/admin/import", {"entries": entries[start : start + 10]}
+            )
+            assert json.loads(response.content)["results"][9]["imported"], response.content
 
-        def texts() -> bytes:
+        def read_archive() -> bytes:
             return b"".join(
-                gzip.decompress(one.get()["Body"].read()) for one in bucket.objects.all()
+                gzip.decompress(file.get()["Body"].read()) for file in bucket.objects.all()
             )
 
         def command(*arguments: str) -> None:
             subprocess.run([BINARY, *arguments, "--endpoint", node], check=True, timeout=120)
 
-        wait_for("the whole day is archived", lambda: b'"e399"' in texts(), timeout_s=180)
-        assert all(one.key.startswith("prod/python/") for one in bucket.objects.all())
+        wait_for("the whole day is archived", lambda: b'"e399"' in read_archive(), timeout_s=180)
+        assert all(file.key.startswith("prod/python/") for file in bucket.objects.all())
         day = time.strftime("%Y-%m-%d", time.gmtime(at_ms / 1000))
         command(
             "redact",
@@ -58,9 +61,9 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             "--reason",
             "r",
         )
-        assert entries[7]["details"]["text"].encode() not in texts()
+        assert entries[7]["details"]["text"].encode() not in read_archive()
 
-        # The day is read back, and then expires.
+        # The leader reads the day back from the archive before it lets the entries expire.
         command("settings", "set", "--retention", "1d", "--yes")
         query = {"startTime": 0, "limit": 0}
         wait_for(
@@ -68,10 +71,10 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             lambda: b"archivedUntil" in send("POST", f"{node}/query", query).content,
         )
         (tmp_path / "policy").write_bytes(get(f"{node}/ledger/tlog/policy").content)
-    for one in bucket.objects.all():
-        path = tmp_path / "archive" / one.key
+    for file in bucket.objects.all():
+        path = tmp_path / "archive" / file.key
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(one.get()["Body"].read())
+        path.write_bytes(file.get()["Body"].read())
     verify = [BINARY, "verify", "--trust-policy", tmp_path / "policy", tmp_path / "archive"]
     verified = subprocess.run(verify, capture_output=True, text=True)
     assert verified.returncode == 0, verified

@@ -1,4 +1,4 @@
-"""Programs that we did not write verify the audit log, with the commands of docs/guide/evidence.md."""
+"""Verifies the audit log with third-party programs, using the commands of docs/guide/evidence.md."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ from pathlib import Path
 import pytest
 from aics_tlog import HttpTileReader, audit_tiles, parse_checkpoint, parse_note
 
-from support.cluster import BINARY, ROOT, Cluster, running_cluster
-from support.http import get, send
-from support.wait import wait_for
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.cluster import Cluster, running_cluster
+from tallykeep_testing.http import fetch, send
+from tallykeep_testing.markdown import code_blocks
+from tallykeep_testing.wait import wait_for
 
 PAGE = (ROOT / "docs/guide/evidence.md").read_text()
-GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, CHECK, CHECK_AGAIN, FIND_LEAF = re.findall(
-    r"```sh\n(.*?)```", PAGE, re.DOTALL
+GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, CHECK, CHECK_AGAIN, FIND_LEAF = code_blocks(
+    PAGE, "sh"
 )
-[MAKE_LEAF] = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+[MAKE_LEAF] = code_blocks(PAGE, "python")
 
-# How a folder is verified that has a log's files in `tlog`, and an older checkpoint.
+# Each verifier's commands, for a directory with a log in `tlog` and a checkpoint in `older`.
 PROGRAMS = {
     "aics-tlog": CHECK
     + CHECK_AGAIN.replace("--old-checkpoint checkpoint", "--old-checkpoint older")
@@ -38,7 +40,7 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Runs commands of the page for a day with another URL. `verify` is verify.go."""
+    """Runs the guide's commands against the log at a given URL. `verify` is built from verify.go."""
     tools, installed = tmp_path_factory.mktemp("tools"), Path(sys.executable).parent
     environment = os.environ | {
         "PATH": f"{tools}:{installed}:{os.environ['PATH']}",
@@ -60,7 +62,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
             text=True,
         )
 
-    # The library is a part of the go command's source.
+    # The go command vendors the tlog library, so no download is needed.
     (tools / "src").mkdir()
     build = f"""
         ln -s "$(go env GOROOT)/src/cmd/vendor/golang.org" src
@@ -73,7 +75,6 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """Three nodes."""
     with running_cluster(3) as cluster:
         yield cluster
 
@@ -81,15 +82,8 @@ def cluster() -> Iterator[Cluster]:
 def log(day: str, count: int) -> list[str]:
     """Logs entries in one batch, and returns their ids."""
     entries = [{"type": "payment", "action": "captured"}] * count
-    answer = send("POST", f"{day}/log/batch", {"entries": entries})
-    return [result["id"] for result in json.loads(answer.content)["results"]]
-
-
-def fetch(url: str) -> bytes:
-    """Returns a file of a log."""
-    answer = get(url)
-    assert answer.status == 200, answer.content
-    return answer.content
+    response = send("POST", f"{day}/log/batch", {"entries": entries})
+    return [result["id"] for result in json.loads(response.content)["results"]]
 
 
 def download(log_url: str, folder: Path) -> None:
@@ -97,19 +91,21 @@ def download(log_url: str, folder: Path) -> None:
     checkpoint = fetch(f"{log_url}/tlog/checkpoint")
     (folder / "checkpoint").write_bytes(checkpoint)
     tree = parse_checkpoint(parse_note(checkpoint).text)
-    # Keeps what it has verified.
+    # The reader saves each verified tile in its cache directory.
     reader = HttpTileReader(f"{log_url}/tlog", cache_dir=folder, cache_partials=True)
     audit_tiles(reader, tree.size, tree.root)
 
 
-def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
+def test_evidence_guide_commands_verify_the_log_and_reject_another_cluster(
+    cluster: Cluster, run: Run, tmp_path: Path
+) -> None:
     day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
     log(day, 300)
 
     def output(commands: str) -> str:
-        done = run(commands, tmp_path, day)
-        assert done.returncode == 0, done
-        return done.stdout
+        result = run(commands, tmp_path, day)
+        assert result.returncode == 0, result
+        return result.stdout
 
     output(GET_POLICY)
     assert '"size": 300' in output(CHECK)
@@ -123,20 +119,20 @@ def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
     assert '"ok": true' in output(FIND_LEAF)
 
     assert '"log":"2026-12-21"' in output(GET_LEDGER)
-    done = run(CHECK, tmp_path, f"{cluster.endpoints[0]}/ledger")
-    assert done.returncode == 0, done
+    result = run(CHECK, tmp_path, f"{cluster.endpoints[0]}/ledger")
+    assert result.returncode == 0, result
 
     # The nodes' keys come from the kept trust policy, so another cluster's log is rejected.
     with running_cluster(1) as forger:
         day = f"{forger.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
         log(day, 1)
-        done = run(CHECK, tmp_path, day)
-        assert done.returncode == 1 and '"ok": false' in done.stdout, done
+        result = run(CHECK, tmp_path, day)
+        assert result.returncode == 1 and '"ok": false' in result.stdout, result
 
 
 @pytest.fixture(scope="module")
 def files(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A log that grew after its leader was killed, with a redacted entry and the first keys."""
+    """Downloads a log after a failover and a redaction, with the trust policy from before both."""
     folder, path = tmp_path_factory.mktemp("files"), "/do/AUDIT_LOGGER/name/files"
     leader = cluster.leader()
     before, after = (cluster.endpoints[id - 1] + path for id in (leader, leader % 3 + 1))
@@ -149,20 +145,20 @@ def files(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     cluster.signal(leader, signal.SIGKILL)
     wait_for("there is a new leader", lambda: log(after, 300))
     redact = after.replace("/do/", "/admin/redactions/")
-    answer = send("POST", redact, {"id": redacted, "reason": "a request"})
-    assert answer.status == 200, answer.content
+    response = send("POST", redact, {"id": redacted, "reason": "a request"})
+    assert response.status == 200, response.content
     download(after, folder / "tlog")
     cluster.start(leader)
     cluster.wait_ready(leader)
     return folder
 
 
-def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
+def test_log_remains_verifiable_after_entries_expire(run: Run, tmp_path: Path) -> None:
     with running_cluster(3, 'retention = "6s"\n') as cluster:
         day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/tenant"
         log(day, 300)
-        done = run(GET_POLICY + CHECK, tmp_path, day)
-        assert done.returncode == 0, done
+        result = run(GET_POLICY + CHECK, tmp_path, day)
+        assert result.returncode == 0, result
 
         def oldest() -> object:
             # As long as there are new entries, only the old ones expire, one by one.
@@ -172,48 +168,48 @@ def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
 
         first = oldest()
         wait_for("the first entries have expired", lambda: oldest() != first)
-        # The log has grown, and still begins with all that was in it.
-        done = run(CHECK_AGAIN, tmp_path, day)
-        assert done.returncode == 0, done
+        # The log has grown, and is still consistent with the earlier checkpoint.
+        result = run(CHECK_AGAIN, tmp_path, day)
+        assert result.returncode == 0, result
 
         def verify_with_go(log_url: str, folder: Path) -> None:
             folder.mkdir()
             (folder / "policy").write_bytes(fetch(f"{log_url}/tlog/policy"))
             download(log_url, folder)
-            done = run(f"verify {folder} checkpoint", tmp_path)
-            assert done.returncode == 0, done
+            result = run(f"verify {folder} checkpoint", tmp_path)
+            assert result.returncode == 0, result
 
         verify_with_go(day, tmp_path / "day")
 
         ledger = f"{cluster.endpoints[0]}/ledger"
         wait_for("the log has expired", lambda: b'"action":"expired"' in fetch(ledger))
-        done = run(CHECK, tmp_path, ledger)
-        assert done.returncode == 0, done
+        result = run(CHECK, tmp_path, ledger)
+        assert result.returncode == 0, result
         verify_with_go(ledger, tmp_path / "ledger")
 
 
-def change(data: bytes, at: int) -> bytes:
+def corrupt_byte(data: bytes, at: int) -> bytes:
     """Changes one byte, to one that is valid base64."""
     return data[:at] + (b"B" if data[at : at + 1] == b"A" else b"A") + data[at + 1 :]
 
 
 ALTERATIONS = {
     "nothing": ("policy", lambda data: data),
-    "a hash": ("tile/0/000", lambda data: change(data, 17 * 32)),
-    "an entry": ("tile/entries/000", lambda data: change(data, data.index(b"=\n") - 9)),
-    "the root": ("checkpoint", lambda data: change(data, data.index(b"=\n") - 9)),
-    "a signature less": ("checkpoint", lambda data: data[: data.rindex("\u2014".encode())]),
+    "a hash": ("tile/0/000", lambda data: corrupt_byte(data, 17 * 32)),
+    "an entry": ("tile/entries/000", lambda data: corrupt_byte(data, data.index(b"=\n") - 9)),
+    "the root": ("checkpoint", lambda data: corrupt_byte(data, data.index(b"=\n") - 9)),
+    "a missing signature": ("checkpoint", lambda data: data[: data.rindex("\u2014".encode())]),
 }
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("altered", ALTERATIONS)
-def test_what_was_altered_is_rejected(
+def test_third_party_verifiers_reject_altered_files(
     program: str, altered: str, files: Path, run: Run, tmp_path: Path
 ) -> None:
     shutil.copytree(files, tmp_path, dirs_exist_ok=True)
     name, alter = ALTERATIONS[altered]
     file = tmp_path / "tlog" / name
     file.write_bytes(alter(file.read_bytes()))
-    done = run(PROGRAMS[program], tmp_path, f"file://{tmp_path}")
-    assert (done.returncode == 0) == (altered == "nothing"), done
+    result = run(PROGRAMS[program], tmp_path, f"file://{tmp_path}")
+    assert (result.returncode == 0) == (altered == "nothing"), result

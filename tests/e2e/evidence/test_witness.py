@@ -1,4 +1,4 @@
-"""A witness that we did not write cosigns the ledger, and catches an operator who has all three machines."""
+"""A third-party witness cosigns the ledger, and detects a rollback of all three machines."""
 
 from __future__ import annotations
 
@@ -12,26 +12,27 @@ from pathlib import Path
 
 import pytest
 
-from support.cluster import BINARY, Cluster
-from support.http import get, send
-from support.ports import free_ports
-from support.wait import wait_for
+from tallykeep_testing import BINARY
+from tallykeep_testing.cluster import Cluster
+from tallykeep_testing.http import fetch, get, send
+from tallykeep_testing.ports import free_address
+from tallykeep_testing.wait import wait_for
 
 NAME = "witness.example/w1"
 
 
 class Witness:
-    """aics-witness, which knows no log yet."""
+    """An aics-witness process, which initially has no log configured."""
 
     def __init__(self, folder: Path) -> None:
         self._config = folder / "witness.json"
-        address = f"127.0.0.1:{free_ports(1)[0]}"
+        address = free_address()
         self.url = f"http://{address}"
         self.key = self.run("init", "--name", NAME, "--listen", address).strip()
         self.process = subprocess.Popen(self._command("serve"))
 
     def run(self, *arguments: str) -> str:
-        """Runs one of its commands, and returns the output."""
+        """Runs an aics-witness command, and returns the output."""
         return subprocess.check_output(self._command(*arguments), text=True)
 
     def _command(self, *arguments: str) -> list[str]:
@@ -40,7 +41,7 @@ class Witness:
 
 @pytest.fixture
 def witness(tmp_path: Path) -> Iterator[Witness]:
-    """A witness that runs."""
+    """Starts a witness, and waits until it is healthy."""
     witness = Witness(tmp_path)
     try:
         wait_for("the witness runs", lambda: get(f"{witness.url}/healthz").status == 200)
@@ -52,44 +53,32 @@ def witness(tmp_path: Path) -> Iterator[Witness]:
 
 @pytest.fixture
 def cluster(tmp_path: Path, witness: Witness) -> Iterator[Cluster]:
-    """Three nodes with that witness, which do not run yet. Their data are in `nodes`."""
+    """Configures three nodes with the witness, in the directory `nodes`, without starting them."""
     (tmp_path / "nodes").mkdir()
     settings = '[ledger]\ninterval = "1s"\n'
     settings += f'[[ledger.witnesses]]\nurl = "{witness.url}"\nkey = "{witness.key}"\n'
     cluster = Cluster(tmp_path / "nodes", 3, settings)
     yield cluster
-    cluster.end()
+    cluster.kill_all()
 
 
-def start(cluster: Cluster) -> None:
-    for id in cluster.ids:
-        cluster.start(id)
-    for id in cluster.ids:
-        cluster.wait_ready(id)
-
-
-def wait_outcome(cluster: Cluster, outcome: str) -> None:
+def wait_for_outcome(cluster: Cluster, outcome: str) -> None:
     metric = f'tallykeep_witness_requests_total{{outcome="{outcome}",witness="{NAME}"}}'.encode()
     nodes = cluster.endpoints
     wait_for(outcome, lambda: any(metric in get(f"{node}/metrics").content for node in nodes))
 
 
-def test_rolling_back_all_three_disks_is_caught(
+def test_witness_detects_rollback_of_all_three_disks(
     witness: Witness, cluster: Cluster, tmp_path: Path
 ) -> None:
     node = cluster.endpoints[0]
     log = f"{node}/do/AUDIT_LOGGER/name/payments"
 
-    def fetch(url: str) -> bytes:
-        answer = get(url)
-        assert answer.status == 200, answer.content
-        return answer.content
-
     def append(action: str) -> None:
         assert send("POST", f"{log}/log", {"type": "t", "action": action}).status == 200
 
     def verify(*kept: str) -> subprocess.CompletedProcess[str]:
-        """What an auditor does, who has kept the trust policy and these files."""
+        """Verifies fresh bundles against the saved trust policy and the files in `kept`."""
         (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
         (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
         command = [
@@ -103,32 +92,32 @@ def test_rolling_back_all_three_disks_is_caught(
         ]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
-    start(cluster)
+    cluster.start_all()
     policy = wait_for("the nodes have keys", lambda: fetch(f"{node}/ledger/tlog/policy"))
     (tmp_path / "policy").write_bytes(policy)
-    wait_outcome(cluster, "rejected")
+    wait_for_outcome(cluster, "rejected")
     key = policy.decode().split()[1]
     witness.run("add-log", "--origin", key.partition("+")[0], "--vkey", key)
     witness.process.send_signal(signal.SIGHUP)
     append("first")
     wait_for("the first entry is witnessed", lambda: verify().returncode == 0)
 
-    cluster.end()
+    cluster.kill_all()
     shutil.copytree(tmp_path / "nodes", tmp_path / "earlier")
-    start(cluster)
+    cluster.start_all()
     append("theft")
     wait_for("the theft is witnessed", lambda: verify().returncode == 0)
     assert b"theft" in (tmp_path / "log.bundle").read_bytes()
     shutil.copy(tmp_path / "ledger.bundle", tmp_path / "kept.bundle")
 
-    cluster.end()
+    cluster.kill_all()
     shutil.rmtree(tmp_path / "nodes")
     shutil.copytree(tmp_path / "earlier", tmp_path / "nodes")
-    start(cluster)
-    # The ledger is shorter than what was witnessed.
-    wait_outcome(cluster, "conflict")
+    cluster.start_all()
+    # The rolled-back ledger is shorter than the witnessed checkpoint.
+    wait_for_outcome(cluster, "conflict")
     append("harmless")
-    # Now it is longer, and has other events.
+    # Grow the ledger beyond the witnessed size, with different events.
     for number in range(10):
         send("POST", f"{log}{number}/log", {"type": "t", "action": "filler"})
     wait_for("the witness has evidence of the fork", lambda: json.loads(witness.run("evidence")))

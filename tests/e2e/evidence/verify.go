@@ -1,8 +1,8 @@
-// Verifies a log with the library with which the go command verifies modules:
+// Verifies a log with the library that the go command uses to verify modules:
 //
 //	verify FOLDER OLDER-CHECKPOINT
 //
-// FOLDER has the log's trust policy, its checkpoint and its tiles. Every entry must be in the tree, and the tree must begin
+// FOLDER contains the log's trust policy, its checkpoint and its tiles. Every entry must be in the tree, and the tree must begin
 // with the older one.
 package main
 
@@ -74,7 +74,7 @@ func verified(checkpoint, policy []byte) (tree tlog.Tree) {
 	return tlog.Tree{N: must(strconv.ParseInt(lines[1], 10, 64)), Hash: must(tlog.ParseHash(lines[2]))}
 }
 
-// witness is a key of c2sp.org/tlog-cosignature, which the library does not know. It signs the time, too.
+// witness is a key of c2sp.org/tlog-cosignature, which the library does not support. It also signs a timestamp.
 type witness struct {
 	name string
 	id   uint64
@@ -95,7 +95,7 @@ func (witness witness) Verify(text, signature []byte) bool {
 	return ed25519.Verify(witness.key, []byte(signed), signature[8:])
 }
 
-// folder has tiles where c2sp.org/tlog-tiles puts them. It is a tlog.TileReader.
+// folder is a tlog.TileReader for a directory in the layout of c2sp.org/tlog-tiles.
 type folder string
 
 func (folder) Height() int                     { return 8 }
@@ -112,7 +112,7 @@ func (files folder) ReadTiles(tiles []tlog.Tile) (data [][]byte, _ error) {
 	return data, nil
 }
 
-// entries reads the first entries, as many as size.
+// entries reads the first size entries of the log.
 func (files folder) entries(size int64) (entries [][]byte) {
 	for first := int64(0); first < size; first += 256 {
 		rest := files.tile(tlog.Tile{H: 8, L: -1, N: first / 256, W: int(min(256, size-first))})

@@ -1,18 +1,18 @@
-// The JavaScript client under a flood. application.py says what this reads and prints.
+// Floods the JavaScript client with checks. application.py documents the input and the output.
 
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client } from "../../clients/js/dist/index.js";
+import { Client } from "../../../clients/js/dist/index.js";
 
-const order = JSON.parse(process.argv[2]);
-const client = new Client({ endpoints: order.endpoints, token: order.token ?? undefined });
-const limits = order.policy ? undefined : { requests: 100, windowMs: 3_600_000 };
+const config = JSON.parse(process.argv[2]);
+const client = new Client({ endpoints: config.endpoints, token: config.token ?? undefined });
+const limits = config.policy ? undefined : { requests: 100, windowMs: 3_600_000 };
 const outcomes = { attacker: {}, user: {}, crowd: {} };
 const memoryBytes = [];
 
 async function check(role, suffix = "") {
-  const outcome = await client.check({ identifier: `${order.name} ${role}${suffix}`, type: order.type, limits }).then(
+  const outcome = await client.check({ identifier: `${config.name} ${role}${suffix}`, type: config.type, limits }).then(
     ({ allowed, counted }) => `${allowed ? "allowed" : "denied"} by the ${counted ? "cluster" : "process"}`,
     (error) => `${error.name} ${error.code ?? error.message}`,
   );
@@ -30,8 +30,8 @@ async function flood() {
 }
 
 async function crowd() {
-  for (let thousand = 0; thousand < order.crowd / 1000; thousand++) {
-    if (thousand === 0 || thousand === order.crowd / 2000) measureMemory();
+  for (let thousand = 0; thousand < config.crowd / 1000; thousand++) {
+    if (thousand === 0 || thousand === config.crowd / 2000) measureMemory();
     const calls = Array.from({ length: 1000 }, (_, number) => check("crowd", ` ${thousand} ${number}`));
     for (let call = 0; call < 5; call++) calls.push(check("attacker"));
     await Promise.all(calls);
@@ -46,9 +46,9 @@ function measureMemory() {
   memoryBytes.push(heapUsed + external);
 }
 
-while (!(await client.check({ identifier: `${order.name} first`, type: order.type, limits })).counted) await sleep(100);
+while (!(await client.check({ identifier: `${config.name} first`, type: config.type, limits })).counted) await sleep(100);
 console.log("ready");
 await once(process.stdin, "data");
-await (order.crowd ? crowd() : flood());
+await (config.crowd ? crowd() : flood());
 console.log(JSON.stringify({ ...outcomes, memory_bytes: memoryBytes }));
 process.exit();

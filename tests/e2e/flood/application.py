@@ -1,11 +1,11 @@
-"""A Python client under a flood: `application.py ORDER threads|asyncio`.
+"""Floods the Python client with checks: `application.py CONFIG threads|asyncio`.
 
-ORDER is JSON: `endpoints`, `token`, `type`, a `name` that begins all identifiers, whether the type's `policy` is the limit,
+CONFIG is JSON: `endpoints`, `token`, `type`, a `name` that prefixes all identifiers, whether the type's `policy` is the limit,
 and the size of the `crowd`, or 0. The program prints "ready" once the cluster has decided a check, and begins when it reads a
 line. At the end it prints, as JSON, how often each role has had each outcome.
 
 - The flood: in 10 s an `attacker` makes 5,001 checks of a limit of 100, and a `user` makes 10.
-- The crowd, instead: so many identifiers make one check each, and the attacker makes one for every 200 of them.
+- If `crowd` is set, that many identifiers make one check each, and the attacker makes one for every 200 of them.
   `memory_bytes` is measured at the start, halfway, and at the end."""
 
 import asyncio
@@ -18,22 +18,22 @@ from pathlib import Path
 
 import tallykeep
 
-ORDER = json.loads(sys.argv[1])
+CONFIG = json.loads(sys.argv[1])
 IS_BLOCKING = sys.argv[2] == "threads"
-LIMIT = {} if ORDER["policy"] else {"requests": 100, "window_ms": 3_600_000}
+LIMIT = {} if CONFIG["policy"] else {"requests": 100, "window_ms": 3_600_000}
 
 client = (tallykeep.Client if IS_BLOCKING else tallykeep.AsyncClient)(
-    ORDER["endpoints"], token=ORDER["token"]
+    CONFIG["endpoints"], token=CONFIG["token"]
 )
-# Enough for the flood to keep its pace while answers take seconds.
+# The flood needs this many threads to keep its rate when responses take seconds.
 threads = ThreadPoolExecutor(1_000)
 outcomes = {role: collections.Counter() for role in ("attacker", "user", "crowd")}
 memory_bytes = []
 
 
-async def ask(name, in_thread=True):
+async def send_check(name, in_thread=True):
     def call():
-        return client.check(f"{ORDER['name']} {name}", ORDER["type"], **LIMIT)
+        return client.check(f"{CONFIG['name']} {name}", CONFIG["type"], **LIMIT)
 
     if not IS_BLOCKING:
         return await call()
@@ -42,7 +42,7 @@ async def ask(name, in_thread=True):
 
 async def check(role, suffix="", in_thread=True):
     try:
-        result = await ask(role + suffix, in_thread)
+        result = await send_check(role + suffix, in_thread)
         outcome = f"{'allowed' if result.allowed else 'denied'} by the {'cluster' if result.counted else 'process'}"
     except Exception as error:
         outcome = f"{type(error).__name__} {getattr(error, 'code', error)}"
@@ -61,9 +61,9 @@ async def flood():
 
 
 async def crowd():
-    # One after the other, which takes a fraction of the time: in a known outage, checks return at once.
-    for number in range(ORDER["crowd"]):
-        if number in (0, ORDER["crowd"] // 2):
+    # Sequential calls are much faster than threads here, because checks return immediately in a known outage.
+    for number in range(CONFIG["crowd"]):
+        if number in (0, CONFIG["crowd"] // 2):
             measure_memory()
         if number % 200 == 0:
             await check("attacker", in_thread=False)
@@ -78,11 +78,11 @@ def measure_memory():
 
 
 async def main():
-    while not (await ask("first")).counted:
+    while not (await send_check("first")).counted:
         await asyncio.sleep(0.1)
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
-    await (crowd() if ORDER["crowd"] else flood())
+    await (crowd() if CONFIG["crowd"] else flood())
     print(json.dumps(outcomes | {"memory_bytes": memory_bytes}), flush=True)
 
 

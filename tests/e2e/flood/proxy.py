@@ -1,4 +1,4 @@
-"""A proxy in front of a node, which makes the node slow or lets it fail."""
+"""A proxy that injects delays and errors in front of a node."""
 
 import asyncio
 import contextlib
@@ -9,31 +9,31 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Fault:
-    """What a node does wrong."""
+    """The delays and errors that a proxy injects."""
 
-    # Added to each request.
+    # The latency that is added to each request.
     delay_s: float = 0
-    # The node works on one request at a time, and takes so long for it, and for each of its checks.
+    # Requests are served one at a time. Each takes `request_s`, plus `check_s` per check.
     request_s: float = 0
     check_s: float = 0
-    # The status and the code of an error, and which requests get it: each, every second, ...
+    # The status and code of an error, which one in every `error_every` requests receives.
     error: tuple[int, str] | None = None
     error_every: int = 1
 
 
 class Proxy:
-    """Forwards to the node at `host`, with the `fault` that it has at the moment."""
+    """Forwards requests to the node at `host`, and applies the current `fault`."""
 
     def __init__(self, host):
         self.fault = Fault()
         self._host = host
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._requests = 0
         # The event loop does not keep a task alive.
         self._tasks = []
 
     async def listen(self, stack):
-        """Gives its URL, and listens until `stack` is closed."""
+        """Returns the proxy's URL, and listens until `stack` is closed."""
         server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         stack.callback(server.close)
         return f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -47,7 +47,7 @@ class Proxy:
             while True:
                 request, fault = await _read_message(reader), self.fault
                 await asyncio.sleep(fault.delay_s)
-                async with self._turn:
+                async with self._lock:
                     if reader.at_eof():
                         return
                     await asyncio.sleep(
@@ -58,7 +58,7 @@ class Proxy:
                 writer.write(_problem(*fault.error) if fails else await self._forward(request))
 
     async def _forward(self, request):
-        # On a new connection, because the node closes those that have waited for long.
+        # Use a new connection, because the node closes idle ones.
         reader, writer = await asyncio.open_connection(*self._host.split(":"))
         with contextlib.closing(writer):
             # A client that learned the members would bypass the fault.

@@ -1,7 +1,7 @@
-"""Whatever is wrong with the nodes, a flood gets at most one more limit, and other users pass (docs/guide/clients.md).
+"""Under any fault, an attacker gets at most twice the limit, and other users are allowed (docs/guide/clients.md).
 
-Each client meets each scenario in a process of its own, several at a time, with default options. A slow machine only
-changes who decides a check, and no assertion depends on that."""
+Each client runs each scenario in a process of its own, several at a time, with default options. A slow machine only
+changes whether the cluster or the fallback decides a check, and no assertion depends on that."""
 
 import asyncio
 import contextlib
@@ -15,29 +15,30 @@ from pathlib import Path
 import pytest
 
 from proxy import Fault, Proxy
-from support.cluster import BINARY, running_cluster
+from tallykeep_testing import BINARY
+from tallykeep_testing.cluster import running_cluster
 
 HERE = Path(__file__).parent
 LIMIT = 100
 POLICY = f'[[policies]]\ntype = "stored"\nlimits = ["{LIMIT}/1h"]\n'
-# Longer than the timeout of a call.
+# A stall lasts longer than the client's timeout.
 STALL_S = 5.2
 TIMEOUT_S = 1200
-# With more, two cores would be so busy that each scenario became an outage.
+# With more concurrent floods, two cores would be so busy that each scenario became an outage.
 FLOODS_AT_ONCE = 8
 MIB = 1024**2
 
 
 @dataclass(frozen=True)
 class Scenario:
-    # Which cluster: "healthy", "two dead", "all dead", or "tokens", where a token may make one request a second.
+    # The cluster to use: "healthy", "two dead", "all dead", or "tokens", where a token may make one request a second.
     cluster: str = "healthy"
     fault: Fault | None = None
-    # Whether checks have no limit of their own.
+    # Whether checks use a stored policy instead of an inline limit.
     policy: bool = False
-    # Whether the application stands still once, with requests in flight.
+    # Whether the application is suspended once, with requests in flight.
     stalls: bool = False
-    # Whether a crowd of identifiers comes, instead of the flood.
+    # Whether to check many distinct identifiers, instead of flooding a single one.
     crowd: bool = False
 
     @property
@@ -57,19 +58,19 @@ FLOODS = {
     "two nodes dead": Scenario("two dead"),
     "all nodes dead": Scenario("all dead"),
     "overloaded": Scenario(fault=OVERLOADED),
-    # Outages begin and end all the time, and none may bring a new allowance.
+    # Outages start and end repeatedly, which must not reset the fallback's count.
     "quota full at times": Scenario(fault=Fault(error=(507, "objects_full"), error_every=2)),
     "token over its rate": Scenario("tokens"),
     "policy, nodes queue": Scenario(fault=QUEUE, policy=True),
     "policy, all nodes dead": Scenario("all dead", policy=True),
 }
 SCENARIOS = FLOODS | {"crowd": Scenario("all dead", crowd=True)}
-# Half of each is more than a process has counts for. Python would take a minute for a million.
+# Half of each number already exceeds the fallback's capacity. Python is too slow for a million.
 CROWDS = {"js": 1_000_000, "threads": 250_000, "asyncio": 250_000}
 CLIENTS = {
-    "js": lambda order: ["node", "--expose-gc", HERE / "application.mjs", order],
-    "threads": lambda order: [sys.executable, HERE / "application.py", order, "threads"],
-    "asyncio": lambda order: [sys.executable, HERE / "application.py", order, "asyncio"],
+    "js": lambda config: ["node", "--expose-gc", HERE / "application.mjs", config],
+    "threads": lambda config: [sys.executable, HERE / "application.py", config, "threads"],
+    "asyncio": lambda config: [sys.executable, HERE / "application.py", config, "asyncio"],
 }
 
 
@@ -90,7 +91,7 @@ class Application:
 
     async def start(self, cluster, token, stack):
         self.proxies = [Proxy(host) for host in cluster.hosts] if self.scenario.fault else []
-        order = {
+        config = {
             "endpoints": [await proxy.listen(stack) for proxy in self.proxies] or cluster.endpoints,
             "token": token,
             "type": "stored" if self.scenario.policy else "login",
@@ -100,20 +101,20 @@ class Application:
         }
         with self.log.open("wb") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *CLIENTS[self.client](json.dumps(order)),
+                *CLIENTS[self.client](json.dumps(config)),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
             )
-        stack.push_async_callback(self._end)
+        stack.push_async_callback(self._kill)
 
     async def read_line(self):
         line = await self.process.stdout.readline()
-        assert line, f"{self.name} has ended: {self.log.read_text()[-4000:]}"
+        assert line, f"{self.name} has exited: {self.log.read_text()[-4000:]}"
         return line
 
     async def flood(self):
-        """Lets the fault and the flood begin, and gives the application's report."""
+        """Injects the fault, starts the flood, and returns the application's report."""
         for proxy in self.proxies:
             proxy.fault = self.scenario.fault
         self.process.stdin.write(b"\n")
@@ -124,13 +125,13 @@ class Application:
             self.process.send_signal(signal.SIGCONT)
         return json.loads(await self.read_line())
 
-    async def _end(self):
+    async def _kill(self):
         with contextlib.suppress(ProcessLookupError):
             self.process.kill()
         await self.process.wait()
 
 
-async def run_all(wanted, folder):
+async def run_all(selected, folder):
     operator = folder / "operator.token"
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
         clusters = {
@@ -157,29 +158,31 @@ async def run_all(wanted, folder):
             )
 
         applications = {
-            (name, client): Application(name, client, folder) for name, client in wanted
+            (name, client): Application(name, client, folder) for name, client in selected
         }
-        for one in applications.values():
+        for application in applications.values():
             token = (
-                tokens[one.client].read_text().strip() if one.scenario.cluster == "tokens" else None
+                tokens[application.client].read_text().strip()
+                if application.scenario.cluster == "tokens"
+                else None
             )
-            await one.start(clusters[one.scenario.cluster], token, stack)
-        for one in applications.values():
-            assert await one.read_line() == b"ready\n"
-        clusters["all dead"].end()
+            await application.start(clusters[application.scenario.cluster], token, stack)
+        for application in applications.values():
+            assert await application.read_line() == b"ready\n"
+        clusters["all dead"].kill_all()
         for node in (1, 2):
             clusters["two dead"].signal(node, signal.SIGKILL)
-        turns = asyncio.Semaphore(FLOODS_AT_ONCE)
+        slots = asyncio.Semaphore(FLOODS_AT_ONCE)
 
-        async def in_turn(one):
-            # The crowds take longest, so they begin at once.
-            async with contextlib.nullcontext() if one.scenario.crowd else turns:
-                return await one.flood()
+        async def run_flood(application):
+            # The crowd scenarios take longest, so they do not wait for a slot.
+            async with contextlib.nullcontext() if application.scenario.crowd else slots:
+                return await application.flood()
 
         return dict(
             zip(
                 applications,
-                await asyncio.gather(*map(in_turn, applications.values())),
+                await asyncio.gather(*map(run_flood, applications.values())),
                 strict=True,
             )
         )
@@ -187,19 +190,19 @@ async def run_all(wanted, folder):
 
 @pytest.fixture(scope="module")
 def reports(request, tmp_path_factory):
-    """What the application of each selected test has printed, by scenario and client."""
-    wanted = [
+    """Runs the applications of all selected tests, and returns their reports by scenario and client."""
+    selected = [
         (item.callspec.params["name"], item.callspec.params["client"])
         for item in request.session.items
     ]
-    return asyncio.run(run_all(wanted, tmp_path_factory.mktemp("flood")))
+    return asyncio.run(run_all(selected, tmp_path_factory.mktemp("flood")))
 
 
-def passed(outcomes, checks, scenario):
-    """How many of the `checks` of a role were allowed. Fails if one has thrown."""
+def count_allowed(outcomes, checks, scenario):
+    """Returns the number of allowed checks. Fails if any check raised an exception."""
     deciders = ["process"] if scenario.is_outage else ["process", "cluster"]
     assert set(outcomes) <= {
-        f"{result} by the {who}" for result in ("allowed", "denied") for who in deciders
+        f"{result} by the {decider}" for result in ("allowed", "denied") for decider in deciders
     }, outcomes
     assert sum(outcomes.values()) == checks, outcomes
     return sum(count for outcome, count in outcomes.items() if outcome.startswith("allowed"))
@@ -207,24 +210,24 @@ def passed(outcomes, checks, scenario):
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", FLOODS)
-def test_a_flood_gets_at_most_one_more_limit_and_others_pass(reports, name, client):
+def test_attacker_gets_at_most_twice_the_limit_and_other_users_are_allowed(reports, name, client):
     report, scenario = reports[name, client], FLOODS[name]
     print(report)
     assert (
         LIMIT
-        <= passed(report["attacker"], 5_001, scenario)
+        <= count_allowed(report["attacker"], 5_001, scenario)
         <= (1 if scenario.is_outage else 2) * LIMIT
     )
-    assert passed(report["user"], 10, scenario) == 10
+    assert count_allowed(report["user"], 10, scenario) == 10
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", ["crowd"])
-def test_a_crowd_of_identifiers_neither_fills_the_memory_nor_evicts_a_count(reports, name, client):
+def test_fallback_bounds_memory_and_keeps_counts_with_many_identifiers(reports, name, client):
     report, scenario = reports[name, client], SCENARIOS[name]
     print(report)
-    assert passed(report["attacker"], CROWDS[client] // 200, scenario) == LIMIT
-    assert passed(report["crowd"], CROWDS[client], scenario) >= 90_000
+    assert count_allowed(report["attacker"], CROWDS[client] // 200, scenario) == LIMIT
+    assert count_allowed(report["crowd"], CROWDS[client], scenario) >= 90_000
     start, halfway, end = report["memory_bytes"]
     assert end - start < 100 * MIB
     assert end - halfway < 16 * MIB

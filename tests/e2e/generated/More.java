@@ -4,7 +4,7 @@ import tallykeep.*;
 import tallykeep.api.*;
 import tallykeep.model.*;
 
-/** Calls whose bodies have several forms, and some of each other kind. more.go prints the same. */
+/** Calls the routes with polymorphic bodies, and a sample of the others. more.go prints the same output. */
 public class More {
   static Check check(String type, Object cost) {
     return new Check().identifier("carol").type(type).cost(cost);

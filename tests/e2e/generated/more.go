@@ -1,4 +1,4 @@
-// Calls whose bodies have several forms, and some of each other kind. More.java prints the same.
+// Calls the routes with polymorphic bodies, and a sample of the others. More.java prints the same output.
 package main
 
 import (
@@ -12,13 +12,13 @@ import (
 	tk "example/tallykeep"
 )
 
-func must[T any](answer T, _ *http.Response, err error) T {
+func must[T any](response T, _ *http.Response, err error) T {
 	if failure, ok := err.(*tk.GenericOpenAPIError); ok {
 		log.Panic(err, string(failure.Body()))
 	} else if err != nil {
 		log.Panic(err)
 	}
-	return answer
+	return response
 }
 
 func check(kind string, cost any) tk.Check {

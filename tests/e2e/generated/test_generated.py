@@ -14,40 +14,42 @@ from pathlib import Path
 
 import pytest
 
-from support.installed import InstalledCluster, installed_cluster
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.markdown import code_blocks
 
 HERE = Path(__file__).parent
-PAGE = (HERE.parents[1] / "docs/guide/generated-clients.md").read_text()
+PAGE = (ROOT / "docs/guide/generated-clients.md").read_text()
 GENERATOR = str(files("openapi_generator_cli") / "openapi-generator.jar")
-# These programs end before a better compiler would pay off.
+# These programs are too short-lived to benefit from the optimizing JIT compiler.
 QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 CODE_ONLY = ["--global-property", "apiDocs=false,modelDocs=false,modelTests=false"]
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
-    """The output of a command that must succeed."""
+    """Runs a command that must succeed, and returns its output."""
     environment = os.environ | environment
-    ended = subprocess.run(
+    result = subprocess.run(
         command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=900
     )
-    assert ended.returncode == 0, ended.stdout[-5000:] + ended.stderr[-5000:]
-    return ended.stdout
+    assert result.returncode == 0, result.stdout[-5000:] + result.stderr[-5000:]
+    return result.stdout
 
 
 def block(language: str) -> str:
-    """The page's only block of code in this language."""
-    [text] = re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
-    return str(text)
+    """Returns the guide's only code block in `language`."""
+    [text] = code_blocks(PAGE, language)
+    return text
 
 
 def generate(language: str, folder: Path) -> None:
-    """Runs the page's command. Documentation and tests would only take time."""
+    """Runs the guide's generator command, skipping documentation and tests to save time."""
     [words] = re.findall(rf"^openapi-generator-cli (.* -g {language} .*)", PAGE, re.MULTILINE)
     run("java", *QUICK_JVM, "-jar", GENERATOR, *shlex.split(words), *CODE_ONLY, cwd=folder)
 
 
 def build_go(folder: Path) -> list[list[str]]:
-    """The commands that start the page's program, and `more.go`."""
+    """Builds, and returns the commands that run, the guide's program and `more.go`."""
     (folder / "main.go").write_text(block("go"))
     run("go", "mod", "init", "example", cwd=folder)
     for program, source in ("main", folder / "main.go"), ("more", HERE / "more.go"):
@@ -56,9 +58,9 @@ def build_go(folder: Path) -> list[list[str]]:
 
 
 def build_java(folder: Path) -> list[list[str]]:
-    """The commands that start the page's program, and `More.java`."""
+    """Builds, and returns the commands that run, the guide's program and `More.java`."""
     (folder / "Main.java").write_text(block("java"))
-    # The generator's jar has all that its clients need, except for this marker.
+    # The generator's jar contains all dependencies of the client, except for this annotation.
     (folder / "Generated.java").write_text(
         "package javax.annotation;"
         "public @interface Generated { String value(); String date(); String comments(); }"
@@ -76,14 +78,14 @@ def node() -> Iterator[InstalledCluster]:
         yield cluster
 
 
-def without_what_varies(output: str) -> str:
-    """Replaces times, waits and ids."""
+def normalize(output: str) -> str:
+    """Replaces times, waits and ids with placeholders."""
     output = re.sub(r"\b\d{13} [1-9]\d?$", "TIME WAIT", output, flags=re.MULTILINE)
     return re.sub(r"[-0-9a-f]{36}", "ID", re.sub(r"\b\d{13}\b", "TIME", output))
 
 
 @pytest.mark.parametrize(("language", "build"), [("go", build_go), ("java", build_java)])
-def test_a_generated_client_works(
+def test_generated_client_compiles_and_calls_the_api_over_tls(
     language: str, build: Callable[[Path], list[list[str]]], node: InstalledCluster, tmp_path: Path
 ) -> None:
     commands = re.findall(r"^tallykeep (.*)", PAGE, re.MULTILINE)
@@ -102,12 +104,12 @@ def test_a_generated_client_works(
     with installed_cluster(1) as other, pytest.raises(AssertionError, match="x509|SSLHandshake"):
         run(*main, cwd=tmp_path, **settings | {"TALLYKEEP_CA": str(other.ca)})
 
-    began_ms = time.time() * 1000
+    started_ms = time.time() * 1000
     output = run(*main, cwd=tmp_path, **settings)
-    assert without_what_varies(output) == without_what_varies(block("text"))
-    # A second of tolerance, for the cluster's clock.
+    assert normalize(output) == normalize(block("text"))
+    # The cluster's clock may differ from ours by up to a second.
     for reset_ms in re.findall(r"\b\d{13}\b", output):
-        assert began_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000
+        assert started_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000
     [entry] = map(json.loads, node.run("query", "--type", "login", "--json").splitlines())
     assert output.endswith(f"logged {entry['id']}\n")
     assert (entry["userId"], entry["details"]) == ("alice", {"attempt": 2})

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-ROOT = Path(__file__).parents[2]
-TALLYKEEP = Path(os.environ["TALLYKEEP_BIN"])
+from tallykeep_testing import BINARY
+from tallykeep_testing.wait import wait_for
+
+TALLYKEEP = Path(BINARY)
 TIMEOUT_S = 600
 
 T = TypeVar("T")
@@ -22,25 +22,16 @@ class CommandError(Exception):
 
 def run(*command: str | Path, stdin: bytes = b"") -> str:
     """Returns a command's standard output, or raises `CommandError`."""
-    done = subprocess.run(command, input=stdin, capture_output=True, timeout=TIMEOUT_S)
-    if done.returncode != 0:
-        raise CommandError((done.stdout + done.stderr).decode())
-    return done.stdout.decode()
+    result = subprocess.run(command, input=stdin, capture_output=True, timeout=TIMEOUT_S)
+    if result.returncode != 0:
+        raise CommandError((result.stdout + result.stderr).decode())
+    return result.stdout.decode()
 
 
 def succeeds(*command: str | Path) -> bool:
     return subprocess.run(command, capture_output=True, timeout=TIMEOUT_S).returncode == 0
 
 
-def wait_for(condition: Callable[[], T]) -> T:
-    """Returns the first result of `condition` that is true. A failed command counts as false."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            if result := condition():
-                return result
-            assert time.monotonic() < deadline, "timed out"
-        except CommandError:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(1)
+def wait_until(description: str, condition: Callable[[], T]) -> T:
+    """Calls `wait_for` with a timeout that suits Kubernetes. A failed command counts as false."""
+    return wait_for(description, condition, TIMEOUT_S, interval_s=1, retry_on=(CommandError,))

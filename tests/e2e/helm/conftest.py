@@ -1,4 +1,4 @@
-"""One sandbox and one Kubernetes for all tests."""
+"""Fixtures for the sandbox and the Kubernetes cluster that all tests share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The container images that the machines have. There is no registry."""
+"""Builds the container images, which each machine imports because there is no registry."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import re
 import shutil
 from pathlib import Path
 
-from commands import ROOT, TALLYKEEP, run
+from commands import TALLYKEEP, run
+from tallykeep_testing import ROOT
 
 PAUSE = "registry.example/pause:1"
 # The page installs the chart's default tag, and upgrades to another.

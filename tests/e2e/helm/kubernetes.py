@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 import images
-from commands import run, succeeds, wait_for
+from commands import run, succeeds, wait_until
 from sandbox import ADDRESS, Sandbox
 
 MACHINES = (1, 2, 3)
@@ -28,7 +28,10 @@ def start(sandbox: Sandbox) -> None:
     start_services(sandbox)
     create_volumes(sandbox)
     nodes = [f"node/machine{number}" for number in MACHINES]
-    wait_for(lambda: succeeds("kubectl", "wait", "--for=condition=Ready", *nodes))
+    wait_until(
+        "all machines are ready",
+        lambda: succeeds("kubectl", "wait", "--for=condition=Ready", *nodes),
+    )
 
 
 def start_control_plane(sandbox: Sandbox) -> None:
@@ -52,7 +55,7 @@ def start_control_plane(sandbox: Sandbox) -> None:
         --kubelet-preferred-address-types=InternalIP --token-auth-file=tokens
         --service-account-issuer=test --service-account-key-file=accounts.key
         --service-account-signing-key-file=accounts.key""")
-    wait_for(lambda: succeeds("kubectl", "get", "--raw=/readyz"))
+    wait_until("the API server is ready", lambda: succeeds("kubectl", "get", "--raw=/readyz"))
     common = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
     start(f"kube-scheduler {common}")
     start(f"""kube-controller-manager {common} --service-account-private-key-file=accounts.key
@@ -111,11 +114,11 @@ def start_machine(sandbox: Sandbox, number: int, archives: list[Path]) -> None:
         "localStorageCapacityIsolation": False,
     }
 
-    # Both programs write to fixed paths, so the machine gets its own.
+    # containerd and the kubelet write to fixed paths, so each machine gets private mounts.
     machine = sandbox.hold_mounts(name, "/run", "/var/lib", "/var/log")
     config = sandbox.write(f"{name}/containerd.toml", containerd_config)
     sandbox.start(f"{name}-containerd", *machine, "containerd", f"--config={config}")
-    wait_for(lambda: succeeds(*machine, "ctr", "version"))
+    wait_until("containerd is ready", lambda: succeeds(*machine, "ctr", "version"))
     for archive in archives:
         run(*machine, "ctr", "--namespace=k8s.io", "images", "import", archive)
     config = sandbox.write(f"{name}/kubelet.json", json.dumps(kubelet_config))

@@ -23,9 +23,9 @@ CLIENTS = [(False, 0.01)] * 3 + [(True, 0.01)] * 6 + [(True, 1 + n / 2) for n in
 
 
 @contextmanager
-def no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
+def assert_no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
     """Fails unless every check that is sent during the block is allowed, and counted once."""
-    trust, is_over = ssl.create_default_context(cafile=ca), threading.Event()
+    trust, stop = ssl.create_default_context(cafile=ca), threading.Event()
     failures: list[str] = []
 
     def send_checks(keeps_connection: bool, pause_s: float) -> int:
@@ -34,7 +34,7 @@ def no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
         connection = HTTPSConnection(host, 7001, context=trust, timeout=60)
         body = json.dumps({"type": "load", "identifier": str(uuid4()), "config": LIMIT})
         sent, remaining = 0, LIMIT["requests"]
-        while not is_over.wait(pause_s):
+        while not stop.wait(pause_s):
             sent += 1
             try:
                 connection.request("POST", "/check", body, {"Authorization": f"Bearer {token}"})
@@ -57,7 +57,7 @@ def no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
             spinner = stack.enter_context(subprocess.Popen(["sha256sum", "/dev/zero"]))
             stack.callback(spinner.kill)
         threads = stack.enter_context(ThreadPoolExecutor(len(CLIENTS)))
-        stack.callback(is_over.set)
+        stack.callback(stop.set)
         clients = [threads.submit(send_checks, *client) for client in CLIENTS]
         yield
     sent = [client.result() for client in clients]

@@ -6,11 +6,12 @@ import os
 import re
 import shutil
 import subprocess
-import textwrap
 import time
 from pathlib import Path
 
-from commands import ROOT, TALLYKEEP, TIMEOUT_S, CommandError
+from commands import TALLYKEEP, TIMEOUT_S, CommandError
+from tallykeep_testing import ROOT
+from tallykeep_testing.markdown import code_blocks, code_spans
 
 # Gives the next command the variables that this one has exported, as one terminal would.
 SCRIPT = "touch .exported; . ./.exported\n{}\nexport -p > .exported"
@@ -25,9 +26,12 @@ class Page:
 
     def __init__(self, path: str, folder: Path) -> None:
         text = (ROOT / path).read_text()
-        block = re.compile(r"(?ms)^ *```sh\n(.*?)^ *```")
-        in_text = re.findall(r"`((?:docker|helm|kubectl|tallykeep)\s[^`]+)`", block.sub("", text))
-        self.commands = {textwrap.dedent(it).strip() for it in block.findall(text) + in_text}
+        inline = [
+            span
+            for span in code_spans(text)
+            if re.match(r"(docker|helm|kubectl|tallykeep)\s", span)
+        ]
+        self.commands = {command.strip() for command in code_blocks(text, "sh") + inline}
         self.not_run = set(self.commands)
         self.folder = folder
         for name in ("cluster/docker", "cluster/helm"):
@@ -42,7 +46,7 @@ class Page:
         return found[0]
 
     def run(self, part: str, replace: dict[str, str] | None = None) -> str:
-        """Runs what `find` returns, with the reader's replacements. Returns its output."""
+        """Runs the command that contains `part`, after applying `replace`. Returns its output."""
         script = command = self.find(part)
         for old, new in (replace or {}).items():
             assert old in script, f"{old!r} is not in {script}"
@@ -54,9 +58,9 @@ class Page:
     def shell(self, script: str) -> str:
         """Runs a script in the reader's terminal. Raises `CommandError` if any command fails."""
         started = time.monotonic()
-        # A file, because a pipe would stay open while a background job runs.
+        # Capture the output in a file, because a pipe would stay open while a background job runs.
         with open(self.folder / ".output", "w+") as file:
-            done = subprocess.run(
+            result = subprocess.run(
                 ["bash", "-euo", "pipefail", "-c", SCRIPT.format(script)],
                 cwd=self.folder,
                 env=os.environ | {"PATH": f"{self.folder}/bin:{os.environ['PATH']}"},
@@ -68,6 +72,6 @@ class Page:
             file.seek(0)
             output = file.read()
         print(f"$ {script}\n{output}({time.monotonic() - started:.0f} s)\n", flush=True)
-        if done.returncode != 0:
+        if result.returncode != 0:
             raise CommandError(output)
         return output

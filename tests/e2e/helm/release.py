@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from commands import ROOT, run
+from commands import run
+from tallykeep_testing import ROOT
 
 CHART = ROOT / "cluster/helm"
 REQUIRED = {

@@ -13,13 +13,13 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from commands import run, wait_for
+from commands import run, wait_until
 
 # The only address of the sandbox, besides loopback. Pods reach it too.
 ADDRESS = "10.0.0.1"
 
-# The kubelet insists on these values. It reads them from plain files, and the machine keeps its own.
-PRETENDED_SYSCTLS = {
+# The kubelet requires these values. They are faked with plain files, so the host is unchanged.
+FAKE_SYSCTLS = {
     "kernel/keys/root_maxbytes": 25_000_000,
     "kernel/keys/root_maxkeys": 1_000_000,
     "kernel/panic": 10,
@@ -64,7 +64,10 @@ class Sandbox:
     def hold_mounts(self, name: str, *folders: str) -> list[str]:
         """Creates a mount namespace in which `folders` are empty. Returns a command that enters it."""
         holder = self.start(name, "unshare", "--mount", "sleep", "infinity")
-        wait_for(lambda: Path(f"/proc/{holder.pid}/comm").read_text() == "sleep\n")
+        wait_until(
+            "the namespace exists",
+            lambda: Path(f"/proc/{holder.pid}/comm").read_text() == "sleep\n",
+        )
         enter = ["nsenter", "--mount", f"--target={holder.pid}"]
         for folder in folders:
             run(*enter, "mount", "-t", "tmpfs", "none", folder)
@@ -76,7 +79,7 @@ class Sandbox:
         for path in ("/proc/sys", "/proc/sys/net"):
             run("mount", "--bind", path, path)
         make_read_only("/proc/sys")
-        for name, value in PRETENDED_SYSCTLS.items():
+        for name, value in FAKE_SYSCTLS.items():
             run("mount", "--bind", self.write(f"sysctl/{name}", f"{value}\n"), f"/proc/sys/{name}")
 
     def _create_network(self) -> None:

@@ -1,4 +1,4 @@
-"""The chart's values and manifests. test_manual.py runs its pods."""
+"""Tests the chart's values and manifests. test_manual.py runs its pods."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from commands import TALLYKEEP, CommandError, run
 from release import CHART, REQUIRED, Release
 
-# Takes the other branch of each condition in the templates.
+# These values select the non-default branch of each condition in the templates.
 UNUSUAL = REQUIRED | {
     "replicas": 1,
     "image": {"repository": "registry.example:5000/tallykeep", "tag": "1", "pullPolicy": "Never"},
@@ -34,7 +34,9 @@ UNUSUAL = REQUIRED | {
 
 
 @pytest.mark.parametrize("values", [REQUIRED, UNUSUAL], ids=["required", "unusual"])
-def test_manifests_are_valid_and_restricted(release: Release, values: dict[str, Any]) -> None:
+def test_chart_manifests_are_valid_and_meet_restricted_pod_security(
+    release: Release, values: dict[str, Any]
+) -> None:
     run("helm", "lint", "--strict", CHART, "--values=-", stdin=json.dumps(values).encode())
     release.apply_strictly(values)
     with pytest.raises(CommandError, match="would violate PodSecurity"):
@@ -43,7 +45,7 @@ def test_manifests_are_valid_and_restricted(release: Release, values: dict[str, 
         release.apply_strictly(values | {"resources": {"limit": {}}})
 
 
-def test_the_default_image_has_the_programs_version() -> None:
+def test_chart_app_version_matches_the_binary() -> None:
     version = run(TALLYKEEP, "--version").split()[1]
     assert f"appVersion: {version}\n" in run("helm", "show", "chart", CHART)
 
@@ -65,6 +67,6 @@ def test_the_default_image_has_the_programs_version() -> None:
         ({"persistence": {"size": "20GB"}}, "/persistence/size"),
     ],
 )
-def test_bad_values_are_rejected(values: dict[str, Any], message: str) -> None:
+def test_chart_rejects_invalid_values(values: dict[str, Any], message: str) -> None:
     with pytest.raises(CommandError, match=message):
         run("helm", "template", CHART, "--values=-", stdin=json.dumps(REQUIRED | values).encode())

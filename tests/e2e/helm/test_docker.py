@@ -1,4 +1,4 @@
-"""The Dockerfile and the Compose file, by the commands of docs/operations/containers.md.
+"""Tests the Dockerfile and the Compose file with the commands of docs/operations/containers.md.
 
 The engine is real. Without a registry, a locally made Debian stands in for both base images, and the
 first stage takes the program under test instead of compiling it.
@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from commands import ROOT, TALLYKEEP, run, succeeds, wait_for
+from commands import TALLYKEEP, run, succeeds, wait_until
 from page import Page
 from sandbox import Sandbox
+from tallykeep_testing import ROOT
 
 COMPOSE = "docker compose -f cluster/docker/compose.yaml"
 
@@ -53,13 +54,13 @@ def engine(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     enter = sandbox.hold_mounts("docker", "/run", "/opt")
     path = f"PATH={runtime.parent}:{os.environ['PATH']}"
     sandbox.start("dockerd", *enter, "env", path, "dockerd", f"--config-file={file}")
-    wait_for(lambda: succeeds("docker", "info"))
+    wait_until("Docker is ready", lambda: succeeds("docker", "info"))
 
 
 def create_base_images(folder: Path) -> None:
     builder, base = re.findall(r"(?m)^FROM (\S+)", (ROOT / "cluster/docker/Dockerfile").read_text())
     root = shutil.copy(os.environ["DEBIAN_ROOT"], folder / "root.tar")
-    # A TALLYKEEP_BIN that is no release build may need conda-forge's RocksDB.
+    # A TALLYKEEP_BIN that is not a release build may need conda-forge's RocksDB.
     for library in re.findall(r"=> (/(?!lib|usr/lib)\S+)", run("env", "-i", "ldd", TALLYKEEP)):
         run("tar", "--append", "--dereference", "-f", root, library)
     run("docker", "import", root, "minimal")
@@ -81,7 +82,7 @@ def replace_compiler(clone: Path) -> None:
 
 
 @pytest.mark.usefixtures("engine")
-def test_the_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
+def test_docker_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
     page = Page("docs/operations/containers.md", tmp_path)
     create_base_images(tmp_path)
     replace_compiler(tmp_path)
@@ -91,7 +92,7 @@ def test_the_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
     (image,) = re.findall(r"-t (\S+)", page.find("docker build"))
     assert run("docker", "run", "--rm", image, "--version") == run(TALLYKEEP, "--version")
 
-    # It returns when all health checks have passed.
+    # The command returns when all health checks have passed.
     assert "Pulling" not in page.run("docker compose")
     assert "can lose a node" in page.shell("tallykeep status")
     page.shell("tallykeep policy put login 5/1m --endpoint http://127.0.0.1:7001")

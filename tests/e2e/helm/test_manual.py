@@ -1,4 +1,4 @@
-"""Every command of docs/operations/kubernetes.md, in the life of one cluster on real pods."""
+"""Runs every command of docs/operations/kubernetes.md against one cluster of real pods."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 import images
-from commands import TALLYKEEP, CommandError, run, succeeds, wait_for
-from load import no_request_fails
+from commands import TALLYKEEP, CommandError, run, succeeds, wait_until
+from load import assert_no_request_fails
 from page import Page
 from release import REQUIRED, Release
 from sandbox import ADDRESS, Sandbox
 
 # The page names these commands, but does not tell the reader to run them as they are.
-ONLY_NAMED = {
+ONLY_MENTIONED = {
     "helm template",
     "helm uninstall",
     "kubectl cp",
@@ -35,7 +35,7 @@ production = Release("tallykeep")
 
 
 @pytest.mark.usefixtures("cluster")
-def test_every_command_of_the_page(sandbox: Sandbox, tmp_path: Path) -> None:
+def test_every_command_in_the_kubernetes_guide_succeeds(sandbox: Sandbox, tmp_path: Path) -> None:
     page = Page("docs/operations/kubernetes.md", tmp_path)
     install_with_own_ca_and_token(page)
     install(page)
@@ -48,11 +48,11 @@ def test_every_command_of_the_page(sandbox: Sandbox, tmp_path: Path) -> None:
     restore_from_the_bucket(page)
     lose_two_volumes(page)
     reinstall(page)
-    assert page.not_run == ONLY_NAMED
+    assert page.not_run == ONLY_MENTIONED
 
 
-def test_no_command_waits_for_the_deletion_of_a_pod(tmp_path: Path) -> None:
-    """A pod returns with the same name. If kubectl misses the moment between, it waits for ever."""
+def test_kubernetes_guide_never_waits_for_pod_deletion(tmp_path: Path) -> None:
+    """A pod is recreated with the same name, so kubectl may miss the deletion and wait forever."""
     commands = "\n".join(Page("docs/operations/kubernetes.md", tmp_path).commands)
     deletions = re.findall(r"kubectl delete .*\bpod.*", commands)
     assert deletions and all("--wait=false" in command for command in deletions)
@@ -76,7 +76,7 @@ def command_version(page: Page) -> int:
 
 def wait_for_rollout() -> None:
     production.kubectl("rollout", "status", "statefulset/tallykeep")
-    wait_for(lambda: production.ready_pods() == PODS)
+    wait_until("the expected pods are ready", lambda: production.ready_pods() == PODS)
 
 
 def install_with_own_ca_and_token(page: Page) -> None:
@@ -92,7 +92,10 @@ def install_with_own_ca_and_token(page: Page) -> None:
     release.kubectl("apply", "-f-", stdin=release.helm("template", REQUIRED | values).encode())
     release.kubectl("rollout", "status", "statefulset/tallykeep")
     assert "operator" not in release.kubectl("get", "secrets")
-    wait_for(lambda: page.run("tallykeep status --token-file", {"kubectl": "kubectl -n own"}))
+    wait_until(
+        "the cluster is healthy",
+        lambda: page.run("tallykeep status --token-file", {"kubectl": "kubectl -n own"}),
+    )
     run("kubectl", "delete", "namespace", "own", "--wait=false")
 
 
@@ -119,19 +122,19 @@ def delete_drill(page: Page) -> None:
 def upgrade_under_load(page: Page) -> None:
     version = command_version(page)
     token = (page.folder / "checkout.token").read_text().strip()
-    with no_request_fails(SERVICE, page.folder / "certs/ca.crt", token):
+    with assert_no_request_fails(SERVICE, page.folder / "certs/ca.crt", token):
         page.run("image.tag=")
     for pod in production.get("pods")["items"]:
         (container,) = pod["status"]["containerStatuses"]
         assert container["image"].endswith(f":{images.NEW_TAG}") and container["restartCount"] == 0
     assert production.settings()["telemetry"]["slow_request"] == "500ms"
     if not images.OLD_BIN:
-        wait_for(lambda: command_version(page) > version)
+        wait_until("the new version is active", lambda: command_version(page) > version)
 
 
 def correct_an_invalid_setting(page: Page) -> None:
     page.shell(f"{UPGRADE} --set settings.telemetry.slow_request=soon")
-    wait_for(lambda: "soon" in production.kubectl("logs", "tallykeep-3"))
+    wait_until("the error is logged", lambda: "soon" in production.kubectl("logs", "tallykeep-3"))
     assert "slow_request" in page.run("kubectl logs")
     assert production.ready_pods() == PODS[:2]
     call(page, "policy put second 5/1m")
@@ -145,7 +148,7 @@ def lose_one_volume(page: Page) -> None:
     cached = socket.gethostbyname(name)
     page.run("kubectl delete pvc/data-tallykeep-2")
     wait_for_rollout()
-    # The other nodes need not wait for DNS caches.
+    # The old address still reaches the node, so its peers need not wait for DNS caches to expire.
     socket.create_connection((cached, 7101), timeout=60).close()
     page.run("tallykeep status --token-file")
     assert "second" in page.shell(
@@ -161,18 +164,20 @@ def back_up_to_a_bucket(page: Page, sandbox: Sandbox) -> None:
     s3 = ("curl", "-fsS", "--aws-sigv4", "aws:amz:eu-central-1:s3")
     s3 += ("--user", f"{BUCKET_SECRET}:{BUCKET_SECRET}")
     s3 += ("--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD")
-    wait_for(lambda: succeeds(*s3, "--request", "PUT", f"{url}/backups"))
+    wait_until("the bucket is created", lambda: succeeds(*s3, "--request", "PUT", f"{url}/backups"))
 
     minio = f"--from-literal AWS_ENDPOINT={url} --from-literal AWS_ALLOW_HTTP=true"
     page.run("s3://backups", {"…": BUCKET_SECRET, "eu-central-1": f"eu-central-1 {minio}"})
-    wait_for(lambda: ".tar</Key>" in run(*s3, f"{url}/backups"))
+    wait_until("a backup is uploaded", lambda: ".tar</Key>" in run(*s3, f"{url}/backups"))
 
 
 def drill(page: Page) -> None:
-    """A second drill in the same folder, now of a cluster that has a bucket."""
+    """Runs a second restore drill in the same directory, now that backups go to a bucket."""
     call(page, "policy put third 5/1m")
     page.run("tallykeep backup")
-    wait_for(lambda: "drill" not in run("kubectl", "get", "namespaces"))
+    wait_until(
+        "the first drill is deleted", lambda: "drill" not in run("kubectl", "get", "namespaces")
+    )
     assert "third" in page.run("kubectl create namespace drill")
     assert Release("drill").settings().get("backups") is None
     delete_drill(page)
@@ -205,7 +210,7 @@ def lose_two_volumes(page: Page) -> None:
     page.run("--unsafe-forget-others")
     skip = {"kubectl rollout status statefulset/tallykeep": ""}
     page.run("--reset-then-reuse-values --set maintenance=false\nkubectl delete", skip)
-    wait_for(lambda: production.ready_pods() == ["tallykeep-3"])
+    wait_until("the expected pods are ready", lambda: production.ready_pods() == ["tallykeep-3"])
     page.run("tallykeep backup")
     page.run("tallykeep restore --check")
     call(page, "log --type=late --action=salvage-me")
@@ -241,7 +246,7 @@ def reinstall(page: Page) -> None:
     settings = more | {"allowed_hosts": ["tally.example"]}
     tag = f"--set=image.tag={images.NEW_TAG}"
     production.helm("install", REQUIRED | {"settings": settings}, tag, "--wait")
-    assert "fourth" in wait_for(lambda: call(page, "policy list"))
-    in_force = production.settings()
-    assert all(more[table].items() <= in_force[table].items() for table in more)
-    assert {"tally.example", "tallykeep"} < set(in_force["allowed_hosts"])
+    assert "fourth" in wait_until("the cluster responds", lambda: call(page, "policy list"))
+    effective = production.settings()
+    assert all(more[table].items() <= effective[table].items() for table in more)
+    assert {"tally.example", "tallykeep"} < set(effective["allowed_hosts"])

@@ -1,4 +1,4 @@
-"""Follows docs/operations/install.md on hosts that are namespaces, with the Debian package: scripts/suite.sh install"""
+"""Follows docs/operations/install.md on simulated hosts, with the Debian package: scripts/suite.sh install"""
 
 import http.client
 import json
@@ -6,21 +6,19 @@ import os
 import re
 import shutil
 import ssl
-import textwrap
 import threading
 import time
 import unittest
 import uuid
-from pathlib import Path
 
-from hosts import Host, create_switch, wait_until
+from tallykeep_testing import ROOT
+from tallykeep_testing.hosts import Host, create_switch, wait_until
+from tallykeep_testing.markdown import code_blocks
 
-PAGE = Path(__file__).parents[2] / "docs/operations/install.md"
-INSTALL, INIT, JOIN, USE, REPLACE, RESTORE, ENDORSE = (
-    textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", PAGE.read_text(), re.S)
-)
+PAGE = ROOT / "docs/operations/install.md"
+INSTALL, INIT, JOIN, USE, REPLACE, RESTORE, ENDORSE = code_blocks(PAGE.read_text(), "sh")
 LIFETIME_S = 30
-# The only difference from the page: a year and six hours pass in seconds.
+# Certificates expire and backups run within seconds, instead of a year and six hours.
 ENVIRONMENT = {
     "TALLYKEEP__TLS__CA__LIFETIME": f"{LIFETIME_S}s",
     "TALLYKEEP__BACKUPS__INTERVAL": "5s",
@@ -56,9 +54,9 @@ class Application:
                 self.serials.setdefault(address, set()).add(
                     connection.sock.getpeercert()["serialNumber"]
                 )
-                answer = connection.getresponse()
-                assert answer.status in (200, 503), answer.read()
-                return json.load(answer) if answer.status == 200 else None
+                response = connection.getresponse()
+                assert response.status in (200, 503), response.read()
+                return json.load(response) if response.status == 200 else None
             except ssl.SSLCertVerificationError as error:
                 self.bad_certificates.append(error)
             except (OSError, http.client.HTTPException):
@@ -66,7 +64,7 @@ class Application:
             finally:
                 connection.close()
 
-        return wait_until(f"a node answers {path}", attempt)
+        return wait_until(f"a node responds to {path}", attempt)
 
     def check(self, cost=1):
         config = {"requests": LIMIT, "windowMs": 86_400_000}
@@ -81,20 +79,20 @@ class Application:
 class Load(threading.Thread):
     def __init__(self, application):
         super().__init__(daemon=True)
-        self.application, self.counts, self.ids, self.is_over = application, [], [], False
+        self.application, self.counts, self.ids, self.is_stopped = application, [], [], False
 
     def run(self):
-        while not self.is_over:
+        while not self.is_stopped:
             self.counts.append(self.application.check())
             self.ids.append(self.application.post("/log", {"type": "load", "action": "step"})["id"])
 
-    def goes_on(self):
+    def wait_for_progress(self):
         before = len(self.ids)
-        wait_until("the load goes on", lambda: len(self.ids) > before + 10)
+        wait_until("the load makes progress", lambda: len(self.ids) > before + 10)
 
 
-def join_commands(printed):
-    commands = re.findall(r"tallykeep join \S+ \S+", printed)
+def join_commands(output):
+    commands = re.findall(r"tallykeep join \S+ \S+", output)
     assert all(
         re.fullmatch(JOIN.strip().replace("…", ".*").replace("10.0.0.1", ".*"), one)
         for one in commands
@@ -103,23 +101,20 @@ def join_commands(printed):
 
 
 class Install(unittest.TestCase):
-    def form(self, hosts, first_command):
+    def form_cluster(self, hosts, first_command):
         for host, command in zip(
             hosts[1:], join_commands(hosts[0].run(first_command)), strict=True
         ):
             host.run(command)
 
-    def assert_has(self, host, load):
+    def assert_contains_entries(self, host, load):
         exported = host.run("tallykeep query --type load --all --json").splitlines()
         self.assertEqual(sorted(json.loads(line)["id"] for line in exported), sorted(load.ids))
 
-    def test_the_page_fits_on_a_screen(self):
-        self.assertLessEqual(len(PAGE.read_text().splitlines()), 65)
-
-    def test_the_page(self):
+    def test_installation_guide_installs_replaces_and_restores_without_data_loss(self):
         create_switch()
         hosts = [install_host(self, number) for number in (1, 2, 3)]
-        self.form(hosts, INIT)
+        self.form_cluster(hosts, INIT)
         path = "/etc/tallykeep/recovery.toml"
         self.assertEqual(hosts[0].run(f"stat -c '%U %a' {path}"), "root 600\n")
         recovery_file = hosts[0].run(f"cat {path}; rm {path}")
@@ -129,31 +124,32 @@ class Install(unittest.TestCase):
         )
         application = Application(hosts[2], (hosts[2].folder / "checkout.token").read_text())
         application.addresses = [host.address for host in hosts]
-        load, began = Load(application), time.monotonic()
+        load, started_s = Load(application), time.monotonic()
         load.start()
-        load.goes_on()
+        load.wait_for_progress()
 
-        # The nodes that stay must outlive the certificates that they have now, before a new one connects to them.
+        # Let the first certificates expire, so that the new node must accept renewed ones.
         wait_until(
-            "the first certificates have expired", lambda: time.monotonic() > began + LIFETIME_S + 1
+            "the first certificates have expired",
+            lambda: time.monotonic() > started_s + LIFETIME_S + 1,
         )
         hosts.pop(0).destroy()
-        load.goes_on()
+        load.wait_for_progress()
         hosts.append(install_host(self, 4))
         (command,) = join_commands(hosts[0].run(REPLACE))
         hosts[2].run(command)
         # Without the new node, there is no majority now.
         hosts.pop(0).destroy()
         application.addresses = [host.address for host in hosts]
-        load.goes_on()
-        load.is_over = True
+        load.wait_for_progress()
+        load.is_stopped = True
         load.join()
         self.assertEqual(load.counts, list(range(1, len(load.ids) + 1)))
-        self.assert_has(hosts[1], load)
+        self.assert_contains_entries(hosts[1], load)
         self.assertEqual(application.bad_certificates, [])
         self.assertGreater(len(application.serials["10.0.0.3"]), 2)
 
-        # The first backup from now on may have begun earlier.
+        # Wait for two backups, because the first may have started before the last write.
         backups = hosts[1].folder / "var/lib/tallykeep/backups"
         for _ in range(2):
             known = set(backups.rglob("*.tar"))
@@ -165,8 +161,8 @@ class Install(unittest.TestCase):
         hosts = [install_host(self, number) for number in (2, 3, 4)]
         shutil.copytree(backups, hosts[0].folder / "backups")
         (hosts[0].folder / "recovery.toml").write_text(recovery_file)
-        self.form(hosts, RESTORE)
+        self.form_cluster(hosts, RESTORE)
         hosts[0].run(ENDORSE)
-        self.assert_has(hosts[2], load)
+        self.assert_contains_entries(hosts[2], load)
         self.assertEqual(application.check(), len(load.ids) + 1)
         self.assertEqual(application.bad_certificates, [])

@@ -15,11 +15,11 @@ import pytest
 import yaml
 
 from provider import Provider
-from support.http import get
-from support.installed import InstalledCluster, installed_cluster
-from support.ports import free_ports
-from support.readme import find_block, run_command
-from support.wait import wait_for
+from tallykeep_testing.http import get
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.ports import free_ports
+from tallykeep_testing.readme import find_block, run_command
+from tallykeep_testing.wait import wait_for
 
 MODELS = {
     "gpt": "openai/gpt-4o-mini",
@@ -30,7 +30,7 @@ MODELS = {
     "dall-e": "openai/dall-e-3",
     "gpt-image": "openai/gpt-image-1",
     "moderation": "openai/omni-moderation-latest",
-    # LiteLLM knows nothing of these.
+    # LiteLLM has no metadata for these models.
     "own": "hosted_vllm/own",
     "own-embed": "hosted_vllm/own-embed",
     "described": "hosted_vllm/described",
@@ -52,7 +52,7 @@ def provider() -> Iterator[Provider]:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.is_closed.set()
-        server.has_enough.set()
+        server.stop_streams.set()
         server.shutdown()
 
 
@@ -60,7 +60,7 @@ def provider() -> Iterator[Provider]:
 def proxy(
     node: InstalledCluster, provider: Provider, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
-    """The proxy's address."""
+    """Starts the proxy, and yields its address."""
     folder = tmp_path_factory.mktemp("proxy")
     base = f"http://127.0.0.1:{provider.server_port}"
     models = [
@@ -85,10 +85,9 @@ def proxy(
     (folder / "budgets.py").write_text(module)
     shutil.copy(Path(__file__).with_name("hooks.py"), folder)
     environment = os.environ | {
-        "PYTHONPATH": str(Path(__file__).parents[2] / "clients/python/src"),
         "TALLYKEEP_URL": run_command(node, "tokens create"),
         "LITELLM_LOCAL_MODEL_COST_MAP": "True",
-        # Where requests are passed through to.
+        # The pass-through routes forward to these URLs.
         **{f"{name}_API_BASE": base for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
         **{f"{name}_API_KEY": "none" for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
     }
@@ -98,13 +97,13 @@ def proxy(
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
 
-    def answers() -> bool:
+    def is_ready() -> bool:
         if process.poll() is not None:
             pytest.fail((folder / "log").read_text()[-4000:])
         return get(f"http://127.0.0.1:{port}/health/liveliness").status == 200
 
     try:
-        wait_for("the proxy answers", answers, timeout_s=600)
+        wait_for("the proxy is ready", is_ready, timeout_s=600)
         yield f"127.0.0.1:{port}"
     finally:
         process.kill()

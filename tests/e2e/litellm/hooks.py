@@ -1,4 +1,4 @@
-"""Keys for the proxy that need no database."""
+"""Authenticates the proxy's API keys without a database."""
 
 from fastapi import Request
 from litellm.proxy._types import UserAPIKeyAuth

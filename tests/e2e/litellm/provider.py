@@ -1,7 +1,7 @@
-"""A provider of models on loopback, in the dialects of OpenAI, Anthropic and Google.
+"""A fake model provider that implements the APIs of OpenAI, Anthropic and Google.
 
-Words in a prompt say what it does: `refuse` is a 500, `hang` never answers, `endless` goes on with
-a stream until it is told to stop, `slow` takes its time, and `break` ends it early with an error.
+Keywords in the prompt select a fault: `refuse` returns a 500, `hang` never responds, `endless`
+streams until the test stops it, `slow` delays the response, and `break` ends a stream with an error.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-# What each answer costs.
+# The number of tokens that each response reports.
 TOKENS = 25
 CHAT_USAGE = {"prompt_tokens": 5, "completion_tokens": 20, "total_tokens": TOKENS}
 USAGE = {"input_tokens": 5, "output_tokens": 20}
 HEAD = {"id": "x", "created": 1, "model": "gpt-4o-mini"}
 
 Json = dict[str, Any]
-Answer = tuple[Json, list[Json]]
+Responses = tuple[Json, list[Json]]
 
 
-def chat(body: Json) -> Answer:
-    """The whole answer, and the events of its stream."""
+def chat(body: Json) -> Responses:
+    """Returns the non-streaming response, and the events of the streaming one."""
 
     def choice(text: str, end: str | None) -> Json:
         message = {"role": "assistant", "content": text}
@@ -44,27 +44,27 @@ def chat(body: Json) -> Answer:
     return HEAD | whole, events
 
 
-def responses(body: Json) -> Answer:
+def responses(body: Json) -> Responses:
     text = {"type": "output_text", "text": "word", "annotations": []}
     message = {"type": "message", "id": "m", "role": "assistant", "status": "completed"}
-    begun = HEAD | {"object": "response", "created_at": 1, "status": "queued", "output": []}
-    whole = begun | {"status": "completed", "output": [message | {"content": [text]}]}
+    initial = HEAD | {"object": "response", "created_at": 1, "status": "queued", "output": []}
+    whole = initial | {"status": "completed", "output": [message | {"content": [text]}]}
     whole["usage"] = USAGE | {"total_tokens": TOKENS}
     delta = {"item_id": "m", "output_index": 0, "content_index": 0, "delta": "word "}
-    return begun if body.get("background") else whole, [
-        {"type": "response.created", "response": begun},
+    return initial if body.get("background") else whole, [
+        {"type": "response.created", "response": initial},
         *[{"type": "response.output_text.delta"} | delta] * 5,
         {"type": "response.completed", "response": whole},
     ]
 
 
-def messages(_: Json) -> Answer:
-    begun = HEAD | {"type": "message", "role": "assistant", "model": "claude-haiku-4-5"}
-    begun |= {"content": [], "usage": USAGE | {"output_tokens": 1}}
+def messages(_: Json) -> Responses:
+    initial = HEAD | {"type": "message", "role": "assistant", "model": "claude-haiku-4-5"}
+    initial |= {"content": [], "usage": USAGE | {"output_tokens": 1}}
     end = {"stop_reason": "end_turn"}
     delta = {"type": "text_delta", "text": "word "}
-    return begun | end | {"content": [{"type": "text", "text": "word"}], "usage": USAGE}, [
-        {"type": "message_start", "message": begun},
+    return initial | end | {"content": [{"type": "text", "text": "word"}], "usage": USAGE}, [
+        {"type": "message_start", "message": initial},
         {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}},
         *[{"type": "content_block_delta", "index": 0, "delta": delta}] * 5,
         {"type": "content_block_stop", "index": 0},
@@ -73,20 +73,20 @@ def messages(_: Json) -> Answer:
     ]
 
 
-def content(_: Json) -> Answer:
+def content(_: Json) -> Responses:
     part = {"index": 0, "content": {"role": "model", "parts": [{"text": "word "}]}}
     usage = {"promptTokenCount": 5, "candidatesTokenCount": 20, "totalTokenCount": TOKENS}
     whole = {"candidates": [part | {"finishReason": "STOP"}], "usageMetadata": usage}
     return whole, [*[{"candidates": [part]}] * 5, whole]
 
 
-def embeddings(_: Json) -> Answer:
+def embeddings(_: Json) -> Responses:
     data = [{"object": "embedding", "index": 0, "embedding": [0.5]}]
     usage = {"prompt_tokens": TOKENS, "total_tokens": TOKENS}
     return HEAD | {"object": "list", "data": data, "usage": usage}, []
 
 
-def images(body: Json) -> Answer:
+def images(body: Json) -> Responses:
     details = {"input_tokens_details": {"image_tokens": 0, "text_tokens": 5}}
     usage = (
         {} if "dall-e" in body["model"] else {"usage": USAGE | details | {"total_tokens": TOKENS}}
@@ -94,20 +94,20 @@ def images(body: Json) -> Answer:
     return {"created": 1, "data": [{"b64_json": "AA=="}]} | usage, []
 
 
-def moderations(_: Json) -> Answer:
+def moderations(_: Json) -> Responses:
     return HEAD | {"results": []}, []
 
 
-def interactions(_: Json) -> Answer:
+def interactions(_: Json) -> Responses:
     return {"id": "x", "status": "completed", "usage": {"total_tokens": TOKENS}}, []
 
 
-def count(_: Json) -> Answer:
+def count(_: Json) -> Responses:
     return {"input_tokens": TOKENS}, []
 
 
-# By a part of the path.
-DIALECTS = {
+# Maps a substring of the request path to the function that builds its response.
+BUILDERS = {
     "count_tokens": count,
     "interactions": interactions,
     "completions": chat,
@@ -121,14 +121,14 @@ DIALECTS = {
 
 
 class Provider(ThreadingHTTPServer):
-    """Counts the calls that it gets."""
+    """The provider's HTTP server, which records the body of each request."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.calls: list[str] = []
         self.is_closed = threading.Event()
         # Ends the streams that are `endless`.
-        self.has_enough = threading.Event()
+        self.stop_streams = threading.Event()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -138,7 +138,7 @@ class Handler(BaseHTTPRequestHandler):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
         self.server.calls.append(text)
         body = json.loads(text)
-        whole, events = next(of for part, of in DIALECTS.items() if part in self.path)(body)
+        whole, events = next(build for part, build in BUILDERS.items() if part in self.path)(body)
         with suppress(OSError):
             if "slow" in text and body.get("model") != "down":
                 self.server.is_closed.wait(0.3)
@@ -166,7 +166,7 @@ class Handler(BaseHTTPRequestHandler):
             events = [*events[:4], *([error] if "break" in text else [])]
         for event in events:
             self.event(event)
-        while "endless" in text and not self.server.has_enough.wait(0.05):
+        while "endless" in text and not self.server.stop_streams.wait(0.05):
             self.event(events[-1])
         if "completions" in self.path:
             self.wfile.write(b"data: [DONE]\n\n")
@@ -176,4 +176,4 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(f"{name}data: {json.dumps(event)}\n\n".encode())
 
     def log_message(self, *_: object) -> None:
-        """Is quiet."""
+        """Suppresses the access log."""

@@ -17,33 +17,33 @@ from websockets import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
 from provider import TOKENS, Json, Provider
-from support.installed import InstalledCluster
-from support.readme import run_command
-from support.wait import wait_for
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.readme import run_command
+from tallykeep_testing.wait import wait_for
 
-# As in the README's policy.
+# The token limit of the README's policy.
 BUDGET = 4_000
-# The bound of each answer. With a short prompt, a call reserves a little more.
-LONGEST = 500
-RESERVED = range(LONGEST + 1, LONGEST + 50)
+# The maximum output tokens of each call. With a short prompt, a call reserves a little more.
+OUTPUT_TOKENS_MAX = 500
+RESERVED = range(OUTPUT_TOKENS_MAX + 1, OUTPUT_TOKENS_MAX + 50)
 LONG = " word" * BUDGET
 CHAT = "/v1/chat/completions"
 
 
 def request(route: str, text: str = "hi", is_stream: bool = False) -> tuple[str, Json]:
-    """The path and the body for a route, such as `messages gpt`."""
+    """Returns the path and the body for a route, such as `messages gpt`."""
     api, model = route.split()
-    chat = {"messages": [{"role": "user", "content": text}], "max_tokens": LONGEST}
-    responses = {"input": text, "max_output_tokens": LONGEST}
+    chat = {"messages": [{"role": "user", "content": text}], "max_tokens": OUTPUT_TOKENS_MAX}
+    responses = {"input": text, "max_output_tokens": OUTPUT_TOKENS_MAX}
     if api in ("generate", "/gemini"):
         method = "streamGenerateContent?alt=sse" if is_stream else "generateContent"
         return f"{api.removeprefix('generate')}/v1beta/models/{model}:{method}", {
             "contents": [{"role": "user", "parts": [{"text": text}]}],
-            "generationConfig": {"maxOutputTokens": LONGEST},
+            "generationConfig": {"maxOutputTokens": OUTPUT_TOKENS_MAX},
         }
     path, body = {
         "chat": (CHAT, chat),
-        "completions": ("/v1/completions", {"prompt": text, "max_tokens": LONGEST}),
+        "completions": ("/v1/completions", {"prompt": text, "max_tokens": OUTPUT_TOKENS_MAX}),
         "messages": ("/v1/messages", chat),
         "responses": ("/v1/responses", responses),
         "/openai": ("/openai/v1/chat/completions", chat),
@@ -61,14 +61,16 @@ ROUTED = [
     "completions instruct",
     "completions gpt",
 ]
-PASSED = ["/openai gpt-4o-mini", "/anthropic claude-haiku-4-5", "/gemini gemini-2.5-flash"]
-ENDING_EARLY = ["messages claude", "generate gemini", *PASSED[1:]]
-each_route = pytest.mark.parametrize("route", ROUTED + PASSED)
-whole_and_stream = pytest.mark.parametrize("is_stream", [False, True], ids=["whole", "stream"])
+PASS_THROUGH = ["/openai gpt-4o-mini", "/anthropic claude-haiku-4-5", "/gemini gemini-2.5-flash"]
+ENDING_EARLY = ["messages claude", "generate gemini", *PASS_THROUGH[1:]]
+each_route = pytest.mark.parametrize("route", ROUTED + PASS_THROUGH)
+with_and_without_streaming = pytest.mark.parametrize(
+    "is_stream", [False, True], ids=["whole", "stream"]
+)
 
 
 class Caller:
-    """Has a key of its own."""
+    """A client of the proxy with a unique API key, and therefore a separate budget."""
 
     def __init__(self, proxy: str, node: InstalledCluster, pool: httpcore2.ConnectionPool) -> None:
         self._proxy = proxy
@@ -99,23 +101,23 @@ class Caller:
 
     def read_counts(self) -> dict[str, int]:
         """Returns the count of each limit, by name."""
-        look = {"identifier": self.identifier, "type": "llm", "cost": 0}
+        peek = {"identifier": self.identifier, "type": "llm", "cost": 0}
         token = urlsplit(self._node.url).username
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-        url, body = f"{self._node.endpoints[0]}/check", json.dumps(look).encode()
+        url, body = f"{self._node.endpoints[0]}/check", json.dumps(peek).encode()
         response = self._pool.request("POST", url, headers=headers, content=body)
         limits = json.loads(response.content)["limits"]
         return {limit["name"]: limit["limit"] - limit["remaining"] for limit in limits}
 
-    def counted(self) -> tuple[int, int]:
-        """Tokens and slots."""
+    def read_usage(self) -> tuple[int, int]:
+        """Returns the numbers of counted tokens and of occupied concurrency slots."""
         counts = self.read_counts()
         return counts["tokens"], counts["slots"]
 
-    def settled(self) -> int:
-        """The tokens that are counted once no reservation is left."""
-        wait_for("no slot is held", lambda: self.counted()[1] == 0, timeout_s=60)
-        return self.counted()[0]
+    def wait_for_settlement(self) -> int:
+        """Waits until all reservations are settled, and returns the counted tokens."""
+        wait_for("no slot is held", lambda: self.read_usage()[1] == 0, timeout_s=60)
+        return self.read_usage()[0]
 
 
 @pytest.fixture
@@ -125,69 +127,79 @@ def caller(proxy: str, node: InstalledCluster, provider: Provider) -> Iterator[C
         yield Caller(proxy, node, pool)
 
 
-def test_the_command_in_the_readme_shows_a_call(caller: Caller, node: InstalledCluster) -> None:
+def test_readme_command_lists_the_callers_limiter(caller: Caller, node: InstalledCluster) -> None:
     assert caller.post(*request("chat gpt")) == 200
     # The table shortens long names.
     assert f"llm:{caller.identifier[:32]}" in run_command(node, "--name-prefix llm:")
 
 
 @each_route
-@whole_and_stream
-@pytest.mark.parametrize("more", [{}, {"no-log": True}], ids=["logged", "no-log"])
-def test_a_response_counts_what_it_has_used(
-    caller: Caller, route: str, is_stream: bool, more: Json
+@with_and_without_streaming
+@pytest.mark.parametrize("extra", [{}, {"no-log": True}], ids=["logged", "no-log"])
+def test_model_call_is_charged_its_reported_token_usage(
+    caller: Caller, route: str, is_stream: bool, extra: Json
 ) -> None:
     path, body = request(route, is_stream=is_stream)
-    assert caller.post(path, body | more) == 200
-    # Such a stream has no usage in it.
-    assert caller.settled() in (RESERVED if route.startswith("/openai") and is_stream else [TOKENS])
+    assert caller.post(path, body | extra) == 200
+    # A pass-through OpenAI stream reports no usage, so the reserved amount is charged.
+    assert caller.wait_for_settlement() in (
+        RESERVED if route.startswith("/openai") and is_stream else [TOKENS]
+    )
     assert caller.read_counts()["calls"] == 1
 
 
 @each_route
-def test_a_prompt_beyond_the_budget_reaches_no_model(
+def test_prompt_over_budget_is_rejected_before_reaching_the_model(
     caller: Caller, provider: Provider, route: str
 ) -> None:
     assert caller.post(*request(route, LONG)) == 422
-    assert (provider.calls, caller.counted()) == ([], (0, 0))
+    assert (provider.calls, caller.read_usage()) == ([], (0, 0))
 
 
 @each_route
-@whole_and_stream
-def test_an_error_of_the_model_costs_a_call_and_no_tokens(
+@with_and_without_streaming
+def test_model_error_is_charged_one_call_and_no_tokens(
     caller: Caller, provider: Provider, route: str, is_stream: bool
 ) -> None:
     caller.post(*request(route, "refuse", is_stream))
-    assert (len(provider.calls), caller.settled(), caller.read_counts()["calls"]) == (1, 0, 1)
+    assert (len(provider.calls), caller.wait_for_settlement(), caller.read_counts()["calls"]) == (
+        1,
+        0,
+        1,
+    )
 
 
 @each_route
-def test_a_broken_stream_stays_counted_and_frees_its_slot(caller: Caller, route: str) -> None:
+def test_broken_stream_is_charged_and_frees_its_concurrency_slot(
+    caller: Caller, route: str
+) -> None:
     caller.post(*request(route, "break", is_stream=True))
-    # Some streams that end early are whole to LiteLLM, which reports what they had.
-    assert caller.settled() in (range(1, TOKENS) if route in ENDING_EARLY else RESERVED)
+    # LiteLLM treats some truncated streams as complete, and reports their partial usage.
+    assert caller.wait_for_settlement() in (range(1, TOKENS) if route in ENDING_EARLY else RESERVED)
 
 
 @each_route
-def test_a_caller_who_leaves_a_stream_frees_its_slot(
+def test_disconnecting_from_a_stream_frees_its_concurrency_slot(
     caller: Caller, provider: Provider, route: str
 ) -> None:
-    provider.has_enough.clear()
+    provider.stop_streams.clear()
     connection = caller.begin(*request(route, "endless", is_stream=True))
     with connection.getresponse() as response:
         assert response.read(1)
-        reserved, slots = caller.counted()
+        reserved, slots = caller.read_usage()
     connection.close()
     assert (reserved in RESERVED, slots) == (True, 1)
     if route in ("responses gpt", "responses own"):
-        provider.has_enough.set()  # LiteLLM reads these to their end.
-    # Of what it passes through, LiteLLM does not say that it was left. It reports what had come.
-    assert caller.settled() in (range(1, BUDGET) if route in PASSED[1:] else [reserved])
+        provider.stop_streams.set()  # LiteLLM reads these to their end.
+    # On pass-through routes, LiteLLM reports the partial usage instead of the disconnection.
+    assert caller.wait_for_settlement() in (
+        range(1, BUDGET) if route in PASS_THROUGH[1:] else [reserved]
+    )
     assert caller.read_counts()["calls"] == 1
 
 
 @pytest.mark.parametrize(
-    ("route", "more"),
+    ("route", "extra"),
     [
         ("chat gpt", {"n": 10}),
         ("chat gpt", {"max_tokens": "5000"}),
@@ -215,16 +227,16 @@ def test_a_caller_who_leaves_a_stream_frees_its_slot(
     ],
     ids=lambda value: str(value)[:50],
 )
-def test_no_argument_hides_tokens(
-    caller: Caller, provider: Provider, route: str, more: Json
+def test_request_arguments_cannot_bypass_the_token_estimate(
+    caller: Caller, provider: Provider, route: str, extra: Json
 ) -> None:
     path, body = request(route)
-    assert caller.post(path, body | more) == 422
+    assert caller.post(path, body | extra) == 422
     assert provider.calls == []
 
 
 @pytest.mark.parametrize(
-    "more",
+    "extra",
     [
         {"stream": True, "extra_body": {"stream_options": {"include_usage": False}}},
         {"stream": True, "additional_drop_params": ["stream_options"]},
@@ -232,85 +244,97 @@ def test_no_argument_hides_tokens(
     ],
     ids=str,
 )
-def test_a_call_that_hides_its_usage_pays_what_was_reserved(caller: Caller, more: Json) -> None:
+def test_call_without_reported_usage_is_charged_the_reserved_tokens(
+    caller: Caller, extra: Json
+) -> None:
     path, body = request("chat gpt")
-    assert caller.post(path, body | more) == 200
-    assert caller.settled() > LONGEST
+    assert caller.post(path, body | extra) == 200
+    assert caller.wait_for_settlement() > OUTPUT_TOKENS_MAX
 
 
 @pytest.mark.parametrize("route", ROUTED)
-def test_a_caller_cannot_do_without_the_usage(caller: Caller, route: str) -> None:
+def test_stream_is_charged_even_if_the_caller_disables_usage_reporting(
+    caller: Caller, route: str
+) -> None:
     path, body = request(route, is_stream=True)
     assert caller.post(path, body | {"stream_options": {"include_usage": False}}) == 200
-    assert caller.settled() in (TOKENS, *RESERVED)
+    assert caller.wait_for_settlement() in (TOKENS, *RESERVED)
 
 
-@pytest.mark.parametrize("route", ["chat gpt", "responses gpt", "messages claude", *PASSED])
+@pytest.mark.parametrize("route", ["chat gpt", "responses gpt", "messages claude", *PASS_THROUGH])
 @pytest.mark.parametrize("field", ["metadata", "litellm_metadata"])
-def test_nobody_can_name_another_payer(caller: Caller, route: str, field: str) -> None:
+def test_forged_metadata_cannot_charge_another_api_key(
+    caller: Caller, route: str, field: str
+) -> None:
     path, body = request(route)
     for forged in ({"user_api_key_hash": "other"}, {"tag": "x"}):
         assert caller.post(path, body | {field: forged, "user": "other"}) == 200
-    assert caller.settled() == 2 * TOKENS
+    assert caller.wait_for_settlement() == 2 * TOKENS
 
 
-@whole_and_stream
-def test_calls_with_one_id_are_counted_apart(caller: Caller, is_stream: bool) -> None:
+@with_and_without_streaming
+def test_calls_with_the_same_call_id_are_charged_separately(
+    caller: Caller, is_stream: bool
+) -> None:
     path, body = request("chat gpt", is_stream=is_stream)
     same = (path, body | {"litellm_call_id": "same"}, {"x-litellm-call-id": "same"})
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(lambda _: caller.post(*same), range(4))) == [200] * 4
-    assert caller.settled() == 4 * TOKENS
+    assert caller.wait_for_settlement() == 4 * TOKENS
 
 
 @pytest.mark.parametrize(
     "route", ["chat gpt", "messages gpt", "responses claude", "completions instruct"]
 )
-@pytest.mark.parametrize("more", [{}, {"num_retries": 2}, {"max_retries": 2}], ids=str)
-def test_each_attempt_that_times_out_stays_counted(
-    caller: Caller, provider: Provider, route: str, more: Json
+@pytest.mark.parametrize("extra", [{}, {"num_retries": 2}, {"max_retries": 2}], ids=str)
+def test_each_timed_out_model_attempt_is_charged(
+    caller: Caller, provider: Provider, route: str, extra: Json
 ) -> None:
     path, body = request(route, "hang")
-    assert caller.post(path, body | {"timeout": 1} | more) == 408
-    attempts = caller.settled() // LONGEST
+    assert caller.post(path, body | {"timeout": 1} | extra) == 408
+    attempts = caller.wait_for_settlement() // OUTPUT_TOKENS_MAX
     assert 1 <= attempts <= 3
     # On a slow machine, an attempt can time out before it has arrived.
     assert len(provider.calls) <= attempts
 
 
-@whole_and_stream
+@with_and_without_streaming
 @pytest.mark.parametrize(
     "route", ["chat down", "messages down", "responses down", "chat gemini-down"]
 )
-def test_only_the_fallback_that_responds_costs(caller: Caller, route: str, is_stream: bool) -> None:
+def test_model_fallback_charges_only_the_model_that_responds(
+    caller: Caller, route: str, is_stream: bool
+) -> None:
     path, body = request(route, is_stream=is_stream)
     assert caller.post(path, body | {"fallbacks": ["claude"], "num_retries": 1}) == 200
-    assert caller.settled() == TOKENS
+    assert caller.wait_for_settlement() == TOKENS
 
 
-@whole_and_stream
-def test_a_tool_that_litellm_runs_does_not_count_twice(caller: Caller, is_stream: bool) -> None:
+@with_and_without_streaming
+def test_call_with_a_tool_run_by_litellm_is_charged_once(caller: Caller, is_stream: bool) -> None:
     path, body = request("responses claude", is_stream=is_stream)
     search = {"type": "file_search", "vector_store_ids": ["v"]}
     mcp = {"type": "mcp", "server_url": "litellm_proxy", "require_approval": "never"}
     for tool in (search, mcp):
         assert caller.post(path, body | {"tools": [tool]}) == 200
     assert caller.post(CHAT, request("chat gpt", is_stream=is_stream)[1] | {"tools": [mcp]}) == 200
-    assert caller.settled() == 3 * TOKENS
+    assert caller.wait_for_settlement() == 3 * TOKENS
 
 
-def test_several_models_at_once_cost_each(caller: Caller) -> None:
+def test_call_to_several_models_is_charged_for_each_model(caller: Caller) -> None:
     assert caller.post(*request("chat gpt,claude,gpt")) == 200
-    assert caller.settled() == 3 * TOKENS
+    assert caller.wait_for_settlement() == 3 * TOKENS
 
 
-@whole_and_stream
-@pytest.mark.parametrize("failing", ["down", "gpt"], ids=["model fails", "budget refuses"])
-def test_a_model_that_fails_frees_no_other(caller: Caller, failing: str, is_stream: bool) -> None:
+@with_and_without_streaming
+@pytest.mark.parametrize("failing", ["down", "gpt"], ids=["model fails", "budget denies"])
+def test_failing_model_does_not_release_another_models_reservation(
+    caller: Caller, failing: str, is_stream: bool
+) -> None:
     path, body = request(f"chat {failing},described", "slow", is_stream)
-    body["max_tokens"] = None if failing == "gpt" else LONGEST
+    body["max_tokens"] = None if failing == "gpt" else OUTPUT_TOKENS_MAX
     caller.post(path, body | {"fastest_response": is_stream})
-    assert caller.settled() >= TOKENS
+    assert caller.wait_for_settlement() >= TOKENS
 
 
 @pytest.mark.parametrize(
@@ -329,23 +353,25 @@ def test_a_model_that_fails_frees_no_other(caller: Caller, failing: str, is_stre
     ],
     ids=str,
 )
-def test_further_routes_count_what_they_have_used(caller: Caller, path: str, body: Json) -> None:
+def test_embedding_image_and_other_routes_are_charged_their_usage(
+    caller: Caller, path: str, body: Json
+) -> None:
     assert caller.post(path, body) == 200
-    assert caller.settled() == TOKENS
+    assert caller.wait_for_settlement() == TOKENS
 
 
 @pytest.mark.parametrize("path", ["/v1/realtime", "/v1/responses"])
-def test_a_websocket_is_rejected(caller: Caller, path: str) -> None:
+def test_token_budget_rejects_websocket_sessions(caller: Caller, path: str) -> None:
     with caller.connect(f"{path}?model=gpt") as socket, pytest.raises(ConnectionClosed):
         socket.send(json.dumps({"type": "response.create", "model": "gpt", "input": "hi"}))
         assert "or realtime sessions" in str(socket.recv(60))
         socket.recv(60)
 
 
-def test_a_response_in_the_background_stays_counted(caller: Caller) -> None:
+def test_background_response_is_charged_the_reserved_tokens(caller: Caller) -> None:
     path, body = request("responses gpt")
     assert caller.post(path, body | {"background": True}) == 200
-    assert caller.settled() in RESERVED
+    assert caller.wait_for_settlement() in RESERVED
 
 
 @pytest.mark.parametrize(
@@ -362,7 +388,7 @@ def test_a_response_in_the_background_stays_counted(caller: Caller) -> None:
         ("/v1/batches", {"input_file_id": "f", "endpoint": CHAT, "completion_window": "24h"}),
     ],
 )
-def test_what_has_no_bound_is_a_bad_request(
+def test_request_with_unbounded_token_usage_is_rejected(
     caller: Caller, provider: Provider, path: str, body: Json
 ) -> None:
     assert caller.post(path, body) == 400
@@ -382,6 +408,8 @@ def test_what_has_no_bound_is_a_bad_request(
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_other_routes_pass(caller: Caller, path: str, body: Json) -> None:
+def test_routes_without_token_usage_are_allowed_and_not_charged(
+    caller: Caller, path: str, body: Json
+) -> None:
     assert caller.post(path, body) == 200
-    assert caller.counted() == (0, 0)
+    assert caller.read_usage() == (0, 0)

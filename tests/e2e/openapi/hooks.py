@@ -1,4 +1,4 @@
-"""What schemathesis checks beside its own checks: rules that are in no JSON Schema."""
+"""Additional schemathesis checks, for rules that JSON Schema cannot express."""
 
 from __future__ import annotations
 
@@ -9,42 +9,41 @@ from urllib.parse import unquote
 
 import schemathesis
 
-# What is refused though its schema allows it: an id of another binding, a cursor that no page gave, a key
-# that was used.
+# Error codes that a request may receive even though it matches its schema.
 BEYOND_SCHEMAS = {
     "foreign_id",
     "bad_cursor",
     "idempotency_key_reused",
-    # A check without a limit of its own: whether one is stored for its type is not said in a schema.
+    # This depends on whether a policy is stored for the check's type.
     "no_policy",
-    # Nor how a check's cost and its limits, or several limits, belong together.
+    # These depend on the relation between a check's cost and its limits.
     "cost_exceeds_limit",
     "unknown_limit",
     "too_many_limits",
     "reservation_required",
-    # Which reservations there are, what became of them, and how often a policy was changed, is not said in one.
+    # These depend on the stored reservations, entries and policies.
     "unknown_reservation",
     "unknown_entry",
     "reservation_settled",
     "reservation_expired",
     "revision_changed",
     "confirmation_required",
-    # Which names are taken is not said in one.
+    # These depend on the existing tokens and objects.
     "token_exists",
     "tokens_full",
     "protected_object",
-    # Nor which plans there are, and who has them.
+    # These depend on the existing plans and their customers.
     "unknown_plan",
     "plan_in_use",
-    # Nor what time it is.
+    # This depends on the current time.
     "clock_differs",
-    # Which holds are in force.
+    # This depends on the active legal holds.
     "legal_hold_exists",
     # These nodes have no CA and no tokens.
     "cannot_join",
 }
 
-# Parts of messages about members that do not belong together, or whose values JSON Schema does not know.
+# Substrings of error messages about field combinations or values that JSON Schema cannot validate.
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
     "only a join token",
@@ -56,10 +55,10 @@ BEYOND_SCHEMAS_TEXTS = (
     "is after endTime",
     "the range starts after its end",
     "config is required",
-    # In a query string, it is JSON inside a string.
+    # In a query string, `details` is JSON inside a string.
     "details: expected an object",
     "of the class AuditLogger",
-    # schemathesis also sends it empty, whatever its pattern is.
+    # schemathesis also sends this header empty, regardless of its pattern.
     "If-Match: expected",
     "limits have the name",
     "need names",
@@ -99,18 +98,18 @@ BEYOND_SCHEMAS_TEXTS = (
     "no descriptor of Envoy",
 )
 
-# How the messages begin that say which bindings exist, or which fields of a token go together.
+# Prefixes of error messages about unknown bindings, or about conflicting fields of a token.
 TOKEN_TEXTS = ("the scope ", "there is no binding", "the bindings ", "a prefix", "a token with")
 
 
 def _problem(response: Any) -> dict[str, Any]:
-    """The members of a problem; none if the body is something else."""
+    """Returns the fields of an error response, or {} if the body is not a JSON object."""
     body = response.json() if "json" in response.headers.get("content-type", [""])[0] else {}
     return body if isinstance(body, dict) else {}
 
 
 def _values(value: Any) -> Iterator[Any]:
-    """A value, and all that is in it."""
+    """Yields a value, and all values nested in it."""
     yield value
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     for one in inner:
@@ -118,14 +117,14 @@ def _values(value: Any) -> Iterator[Any]:
 
 
 def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
-    """Whether a refusal is for a reason that JSON Schema cannot give."""
+    """Returns true if the request was rejected by a rule that JSON Schema cannot express."""
     code, detail = problem.get("code"), str(problem.get("detail", ""))
     if code == "not_found" and case.path.startswith(("/admin/policies", "/terms")):
-        # Of which types there is a policy is not said in a schema.
+        # A schema cannot express which types have a policy.
         may_lack = case.method == "GET" or case.path.endswith(("/terms", "{plan}"))
         return may_lack and "no policy is stored" in detail
     if code == "not_found" and case.path.startswith(("/admin/objects", "/admin/limiters")):
-        # Which objects there are is not said in a schema.
+        # A schema cannot express which objects exist.
         return "has no object of this" in detail
     if code == "invalid_field" and case.path == "/admin/tokens" and detail.startswith(TOKEN_TEXTS):
         return True
@@ -139,7 +138,7 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return any(isinstance(value, float) and value.is_integer() for value in sent)
     is_unknown_field = detail.startswith("unknown field")
     if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
-        # /check ignores other members of a check or a limit. Other routes refuse them, and all have one schema.
+        # /check ignores unknown fields in a check or limit. Other routes share its schema, but reject them.
         return True
     if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
         # Unknown fields are allowed only together with a config.
@@ -152,37 +151,37 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         texts = [*sent, *keys, unquote(case.formatted_path)]
         return any(isinstance(text, str) and re.search("[\x80-\x9f]", text) for text in texts)
     if "bytes" in detail:
-        # JSON Schema counts characters.
+        # JSON Schema limits the number of characters, but the server limits bytes.
         return any(isinstance(value, str) and not value.isascii() for value in sent)
     return False
 
 
 @schemathesis.check
-def what_is_described_is_accepted(ctx: Any, response: Any, case: Any) -> None:
-    """What the document allows is done, or refused for a reason that no schema can give."""
+def valid_request_is_accepted(ctx: Any, response: Any, case: Any) -> None:
+    """A request that matches its schema must succeed, unless it breaks a rule outside the schema."""
     if case.meta is None or not case.meta.generation.mode.is_positive:
         return
     if response.status_code < 400 or response.status_code in (405, 429):
         return
     problem = _problem(response)
     if not _is_beyond_schemas(problem, case):
-        raise AssertionError(f"{response.status_code} to what is described: {problem}")
+        raise AssertionError(f"{response.status_code} for a valid request: {problem}")
 
 
 @schemathesis.check
-def a_bad_item_is_told_in_its_place(ctx: Any, response: Any, case: Any) -> None:
-    """A batch that is not as described is refused, or one of its items is."""
+def invalid_batch_or_item_is_rejected(ctx: Any, response: Any, case: Any) -> None:
+    """If a batch violates its schema, either the batch or one of its items must be rejected."""
     if not case.path.endswith(("/batch", "/import")) or response.status_code != 200:
         return
     if case.meta is None or not case.meta.generation.mode.is_negative or case.method != "POST":
         return
     if not response.request.headers.get("Content-Type", "").startswith("application/json"):
-        # That is what was not as described, and any content type is taken.
+        # The content type was the invalid part, but the server accepts any content type.
         return
     if any(value in ([], {}, None) for value in (case.query or {}).values()):
-        # Such a parameter is not as described, but it is not sent either.
+        # An empty parameter violates the schema, but is never sent.
         return
-    answer = response.json()
-    # An array, or an entry on each line, is logged as a whole: docs/guide/sources.md.
-    if "results" in answer and not any(result["status"] >= 400 for result in answer["results"]):
-        raise AssertionError("a batch that is not as described was carried out")
+    body = response.json()
+    # A JSON array or NDJSON body has no per-item results: see docs/guide/sources.md.
+    if "results" in body and not any(result["status"] >= 400 for result in body["results"]):
+        raise AssertionError("an invalid batch was accepted")

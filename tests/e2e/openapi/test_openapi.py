@@ -1,9 +1,10 @@
-"""`/openapi.json` is OpenAPI 3.1, and what it says is what three real nodes do."""
+"""Checks that `/openapi.json` is valid OpenAPI 3.1, and that a real cluster conforms to it."""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import xml.etree.ElementTree as tree
@@ -15,47 +16,46 @@ import httpx
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from support.cluster import Cluster, running_cluster
+from tallykeep_testing.cluster import Cluster, running_cluster
 
 HERE = Path(__file__).parent
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """Three nodes."""
     with running_cluster(3) as cluster:
         yield cluster
 
 
 def get(url: str, **headers: str) -> httpx.Response:
-    """A GET that no proxy sees."""
+    """Sends a GET request, ignoring the environment's proxies."""
     return httpx.get(url, headers=headers, trust_env=False)
 
 
 @pytest.fixture(scope="module")
 def document(cluster: Cluster) -> Any:
-    """The document of one node."""
+    """The OpenAPI document that the first node serves."""
     return get(f"{cluster.endpoints[0]}/openapi.json").json()
 
 
-def test_the_document_is_openapi_3_1(document: Any) -> None:
+def test_api_document_is_valid_openapi_3_1(document: Any) -> None:
     assert document["openapi"] == "3.1.0"
     OpenAPIV31SpecValidator(document).validate()
 
 
-def test_every_node_serves_the_same_document(cluster: Cluster, document: Any) -> None:
+def test_every_node_serves_the_same_openapi_document(cluster: Cluster, document: Any) -> None:
     tags = set()
     for endpoint in cluster.endpoints:
-        answer = get(f"{endpoint}/openapi.json")
-        assert answer.json() == document
-        tags.add(answer.headers["etag"])
+        response = get(f"{endpoint}/openapi.json")
+        assert response.json() == document
+        tags.add(response.headers["etag"])
     assert len(tags) == 1
     again = get(f"{cluster.endpoints[0]}/openapi.json", **{"If-None-Match": tags.pop()})
     assert (again.status_code, again.content) == (304, b"")
 
 
 def without_mappings(document: Any) -> Any:
-    """A copy without the mapping rules of `/log`, which change which bodies are valid."""
+    """Returns a copy without the mapping rules of `/log`, which change which bodies are valid."""
     document = json.loads(json.dumps(document))
     for path, item in document["paths"].items():
         if path.endswith(("/log", "/log/batch")):
@@ -67,18 +67,20 @@ def without_mappings(document: Any) -> Any:
     return document
 
 
-def test_the_nodes_do_what_the_document_says(
+def test_responses_conform_to_the_openapi_document(
     cluster: Cluster, document: Any, tmp_path: Path
 ) -> None:
     report = tmp_path / "report.xml"
     schemathesis = Path(sys.executable).with_name("schemathesis")
-    # From a file: where it loads a document from it does not test.
-    described_in = tmp_path / "openapi.json"
-    described_in.write_text(json.dumps(without_mappings(document)))
-    run = [schemathesis, "--config-file", HERE / "schemathesis.toml", "run", described_in]
+    # Use a file, because schemathesis skips the route from which it loads the document.
+    document_file = tmp_path / "openapi.json"
+    document_file.write_text(json.dumps(without_mappings(document)))
+    run = [schemathesis, "--config-file", HERE / "schemathesis.toml", "run", document_file]
     options = ["--url", cluster.endpoints[0], "--report", "junit", "--report-junit-path", report]
-    environment = os.environ | {"PYTHONPATH": str(HERE), "NO_PROXY": "127.0.0.1"}
-    ended = subprocess.run(
+    # schemathesis imports its hooks from the working directory.
+    shutil.copy(HERE / "hooks.py", tmp_path)
+    environment = os.environ | {"NO_PROXY": "127.0.0.1"}
+    result = subprocess.run(
         [*run, *options, "--report-dir", tmp_path, "--no-color"],
         cwd=tmp_path,
         env=environment,
@@ -87,9 +89,9 @@ def test_the_nodes_do_what_the_document_says(
         text=True,
         timeout=900,
     )
-    print(ended.stdout)
-    assert ended.returncode == 0, ended.stdout[-20_000:]
-    # Every operation had its turn, and none was left out.
+    print(result.stdout)
+    assert result.returncode == 0, result.stdout[-20_000:]
+    # Every documented operation must have been tested.
     paths = document["paths"]
     described = {f"{method.upper()} {path}" for path in paths for method in paths[path]}
     cases = list(tree.parse(report).getroot().iter("testcase"))
@@ -97,21 +99,21 @@ def test_the_nodes_do_what_the_document_says(
     assert described <= tried, described - tried
 
 
-def test_what_a_client_sends_is_bounded_as_the_document_says(
+def test_check_enforces_documented_maximum_identifier_and_window(
     cluster: Cluster, document: Any
 ) -> None:
     check = document["components"]["schemas"]["Check"]["properties"]
     limit = document["components"]["schemas"]["Limit"]["properties"]
-    most = limit["windowMs"]["maximum"]
-    bytes_most = check["identifier"]["maxLength"]
+    window_max_ms = limit["windowMs"]["maximum"]
+    identifier_max_bytes = check["identifier"]["maxLength"]
     for identifier, window_ms, status in [
-        ("x" * bytes_most, most, 200),
-        ("x" * (bytes_most + 1), most, 400),
-        ("x", most + 1, 400),
+        ("x" * identifier_max_bytes, window_max_ms, 200),
+        ("x" * (identifier_max_bytes + 1), window_max_ms, 400),
+        ("x", window_max_ms + 1, 400),
     ]:
         body = {"identifier": identifier, "config": {"requests": 10, "windowMs": window_ms}}
         url = f"{cluster.endpoints[1]}/check"
-        # Of any content type, and of none.
+        # The bounds apply regardless of the content type.
         for headers in ({}, {"Content-Type": "text/plain"}):
-            answer = httpx.post(url, content=json.dumps(body), headers=headers, trust_env=False)
-            assert answer.status_code == status
+            response = httpx.post(url, content=json.dumps(body), headers=headers, trust_env=False)
+            assert response.status_code == status

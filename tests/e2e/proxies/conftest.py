@@ -1,8 +1,7 @@
-"""What all proxies stand in front of, and who asks them."""
+"""Fixtures: the upstream application, the clusters, the proxies and their clients."""
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,22 +15,23 @@ from examples import (
     EXAMPLES,
     GUIDE,
     SOURCES,
-    Answer,
     Proxy,
+    Response,
     Setup,
-    ask,
     list_hosts,
     running,
+    send_request,
 )
-from support.cluster import Cluster, running_cluster
-from support.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.cluster import Cluster, running_cluster
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.markdown import code_blocks, code_spans
 
 
 class Application(BaseHTTPRequestHandler):
-    """Answers every request with its body."""
+    """An upstream application that echoes each request's body."""
 
     def do_GET(self) -> None:
-        """Refuses one path by itself."""
+        """Responds with 403 for /forbidden, and with 200 otherwise."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.send_response(403 if self.path == "/forbidden" else 200)
         self.end_headers()
@@ -40,12 +40,12 @@ class Application(BaseHTTPRequestHandler):
     do_POST = do_OPTIONS = do_GET  # noqa: N815
 
     def log_message(self, *_: object) -> None:
-        """Is quiet."""
+        """Suppresses the access log."""
 
 
 @pytest.fixture(scope="session")
 def application() -> Iterator[str]:
-    """The address of an application."""
+    """Starts the upstream application, and yields its address."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Application) as server:
         server.socket.listen(128)
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -54,14 +54,14 @@ def application() -> Iterator[str]:
 
 
 @pytest.fixture
-def client() -> Callable[..., Answer]:
-    """Asks from an address that no other test has, and so has a limit of its own."""
-    return partial(ask, source=next(SOURCES))
+def client() -> Callable[..., Response]:
+    """Sends requests from a unique source address, so that each test has its own limit."""
+    return partial(send_request, source=next(SOURCES))
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    """Three nodes without TLS and tokens, which no proxy asks for decisions."""
+    """Three nodes without TLS and tokens, separate from the cluster that the proxies use."""
     with running_cluster(3) as cluster:
         yield cluster
 
@@ -71,16 +71,18 @@ def installed() -> Iterator[InstalledCluster]:
     """Three nodes with Envoy's limits. A test that stops a node starts it again."""
     with installed_cluster(3) as cluster:
         imported = cluster.run("policy", "import", CLUSTER / "envoy/limits.yaml")
-        assert f"```text\n{imported}\n```" in (GUIDE / "envoy.md").read_text()
+        assert f"{imported}\n" in code_blocks((GUIDE / "envoy.md").read_text(), "text")
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def setup(installed: InstalledCluster, application: str) -> Setup:
-    """The result of the steps in the manual."""
+    """Creates a token as the manual describes, and returns the values for the proxies' files."""
     pages = "".join((GUIDE / example.page).read_text() for example in EXAMPLES.values())
-    (command,) = set(re.findall(r"`tallykeep (tokens create .*?)`", pages))
-    return Setup(installed.ca, installed.run(*command.split()), list_hosts(installed), application)
+    (command,) = set(code_spans(pages, "tallykeep tokens create "))
+    return Setup(
+        installed.ca, installed.run(*command.split()[1:]), list_hosts(installed), application
+    )
 
 
 @pytest.fixture(scope="session")
@@ -96,7 +98,7 @@ def proxies(setup: Setup) -> Iterator[dict[str, Proxy]]:
 
 @pytest.fixture(params=EXAMPLES)
 def proxy(request: pytest.FixtureRequest, proxies: dict[str, Proxy]) -> Proxy:
-    """Each proxy in turn."""
+    """Runs the test once with each proxy."""
     return proxies.get(request.param) or pytest.skip("nginx is not installed (Debian: nginx)")
 
 

@@ -1,4 +1,4 @@
-"""The proxies that cluster/ has files for. Each is started as its documentation says."""
+"""Starts proxies with the example configurations in cluster/, as the manual describes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from support.installed import InstalledCluster
-from support.ports import free_ports
-from support.wait import wait_for
+from tallykeep_testing import ROOT
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import free_ports
+from tallykeep_testing.wait import wait_for
 
-CLUSTER = Path(__file__).parents[2] / "cluster"
-GUIDE = CLUSTER.parent / "docs/guide"
+CLUSTER = ROOT / "cluster"
+GUIDE = ROOT / "docs/guide"
 # Each of these client addresses is used once, so it has a limit of its own.
 SOURCES = (f"127.0.1.{last}" for last in count(1))
 
 ENVOY_OPTIONS = ("--disable-hot-restart", "--concurrency", "1", "--file-flush-interval-msec", "50")
 NGINX = (os.environ.get("NGINX", ""), "-p", ".", "-c", "nginx.conf")
-# What a distribution has around a file for conf.d, with all paths in a test's folder.
+# Stands in for a distribution's nginx.conf, with all paths inside the test's directory.
 NGINX_CONF = """
 daemon off; master_process off; pid nginx.pid; error_log stderr notice;
 events {}
@@ -45,21 +46,21 @@ http {
 
 @dataclass(frozen=True)
 class Example:
-    """A proxy, and what its files make it do."""
+    """The commands that start a proxy, and the expected behaviour of its example configuration."""
 
     commands: Sequence[Sequence[str]]
     port: int
     # The body of a 429.
-    refusal: bytes
-    # Whether requests go through while no node answers. The files say how to change that: the first
-    # text becomes the second.
-    is_open: bool
+    denial_body: bytes
+    # Whether requests are allowed while no node responds. Replacing the first text of `change`
+    # with the second inverts this behaviour.
+    fails_open: bool
     change: tuple[str, str]
     # The `type` of its checks.
     type: str
     page: str = "proxies.md"
     limit: int = 5
-    # Whether the application's answers get X-RateLimit-* too.
+    # Whether the application's responses get X-RateLimit-* too.
     shows_remaining: bool = True
 
 
@@ -67,24 +68,24 @@ EXAMPLES = {
     "nginx": Example(
         commands=[NGINX],
         port=8080,
-        refusal=rb'{"error":"Too Many Requests"}',
-        is_open=True,
+        denial_body=rb'{"error":"Too Many Requests"}',
+        fails_open=True,
         change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
         type="nginx",
     ),
     "caddy": Example(
         commands=[("caddy", "run", "--config", "cluster/caddy/Caddyfile")],
         port=8080,
-        refusal=rb'{"allowed":false,.+}',
-        is_open=True,
+        denial_body=rb'{"allowed":false,.+}',
+        fails_open=True,
         change=("status 2xx 5xx", "status 2xx"),
         type="caddy",
     ),
     "traefik": Example(
         commands=[NGINX, ("traefik", "--configFile=cluster/traefik/traefik.yaml")],
         port=8088,
-        refusal=rb'{"allowed":false,.+}',
-        is_open=True,
+        denial_body=rb'{"allowed":false,.+}',
+        fails_open=True,
         change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
         type="proxy",
         shows_remaining=False,
@@ -92,8 +93,8 @@ EXAMPLES = {
     "envoy": Example(
         commands=[("envoy", "-c", "cluster/envoy/envoy.yaml", *ENVOY_OPTIONS)],
         port=8088,
-        refusal=b"",
-        is_open=False,
+        denial_body=b"",
+        fails_open=False,
         change=("failure_mode_deny: true", "failure_mode_deny: false"),
         type="web/masked_remote_address",
         page="envoy.md",
@@ -103,31 +104,31 @@ EXAMPLES = {
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What came back."""
+class Response:
+    """An HTTP response from a proxy."""
 
     status: int
     headers: Message
     body: bytes
 
 
-def ask(
+def send_request(
     address: str,
     path: str = "/",
     method: str = "GET",
     headers: Mapping[str, str] | None = None,
     body: bytes | None = None,
     source: str = "127.0.0.1",
-) -> Answer:
+) -> Response:
     """Sends a request from ``source``, which can be any address of this machine."""
     connection = HTTPConnection(address, timeout=20, source_address=(source, 0))
     connection.connect()
-    # Closed without TIME_WAIT, in which its port would be taken for the next proxy.
+    # Close without TIME_WAIT, so that the source port is released immediately.
     connection.sock.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
     try:
         connection.request(method, path, body, headers or {})
         response = connection.getresponse()
-        return Answer(response.status, response.headers, response.read())
+        return Response(response.status, response.headers, response.read())
     finally:
         connection.close()
 
@@ -139,7 +140,7 @@ def list_hosts(cluster: InstalledCluster) -> list[str]:
 
 @dataclass(frozen=True)
 class Setup:
-    """What the manual tells a user to put into the files."""
+    """The values that a user must fill into the example configurations."""
 
     ca: Path
     token: str
@@ -161,7 +162,7 @@ class Proxy:
 
     example: Example
     address: str
-    # The address that stands for port 8079.
+    # The address of the adapter, which listens on port 8079 in the examples.
     adapter: str
     log: Path
 
@@ -193,13 +194,13 @@ def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterat
         environment = {"PATH": path, "HOME": folder, "CADDY_ADMIN": f"unix/{folder}/admin"}
         processes: list[subprocess.Popen[bytes]] = []
 
-        def answers() -> bool:
+        def is_ready() -> bool:
             if any(process.poll() is not None for process in processes):
                 pytest.fail(log.read_text()[-4000:])
             if example is not EXAMPLES["envoy"]:
-                ask(adapter)
+                send_request(adapter)
             # Traefik responds with a 404 until it has read its routes.
-            return ask(addresses[example.port], "/healthz").status != 404
+            return send_request(addresses[example.port], "/healthz").status != 404
 
         try:
             for command in example.commands:
@@ -208,7 +209,7 @@ def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterat
                         command, cwd=folder, env=environment, stdout=output, stderr=output
                     )
                 processes.append(process)
-            wait_for(f"{command[0]} responds", answers)
+            wait_for(f"{command[0]} responds", is_ready)
             yield Proxy(example, addresses[example.port], adapter, log)
         finally:
             for process in processes:

@@ -1,4 +1,4 @@
-"""Who counts as one client for nginx, Caddy and Traefik, whatever the client does."""
+"""Tests how nginx, Caddy and Traefik identify a client, even if it forges headers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from itertools import product
 
 import pytest
 
-from examples import EXAMPLES, Answer, Setup, ask, running
-from support.installed import InstalledCluster
+from examples import EXAMPLES, Response, Setup, running, send_request
+from tallykeep_testing.installed import InstalledCluster
 
 # Loopback has one IPv6 address. So clients with others come through a proxy at this address, and
 # the files are changed as docs/guide/proxies.md says for that.
@@ -41,7 +41,7 @@ def address(name: str, setup: Setup) -> Iterator[str]:
         yield proxy.address
 
 
-def test_an_ipv6_network_is_one_client(
+def test_proxy_counts_an_ipv6_network_as_one_client(
     name: str, address: str, installed: InstalledCluster
 ) -> None:
     def counted(identifier: str) -> int:
@@ -50,9 +50,11 @@ def test_an_ipv6_network_is_one_client(
         return json.loads(shown)["limits"][0]["count"]
 
     def status(client: str) -> int:
-        return ask(address, headers={"X-Forwarded-For": f"9.9.9.9, {client}"}, source=OUTER).status
+        return send_request(
+            address, headers={"X-Forwarded-For": f"9.9.9.9, {client}"}, source=OUTER
+        ).status
 
-    # Zeros in all places, so that `::` is in all of them.
+    # Try zero groups in every position, to cover every placement of `::`.
     for rest in product(["0", "db8"], repeat=3):
         network = ":".join(["2a00", *rest])
         hosts = [":".join(groups) for groups in product(["0", "f"], repeat=4)]
@@ -65,7 +67,9 @@ def test_an_ipv6_network_is_one_client(
     assert (counted("1.2.3.4"), counted("1.2.3.5")) == (3, 1)
 
 
-def test_nothing_in_a_request_evades_the_limit(address: str, client: Callable[..., Answer]) -> None:
+def test_crafted_paths_and_headers_cannot_bypass_the_proxy_limit(
+    address: str, client: Callable[..., Response]
+) -> None:
     assert [client(address).status for _ in range(6)] == [200] * 5 + [429]
     paths = ["/?a", "/?cost=0", "/?%zz", '/?"{', "//", "/a/../b", "/%2e", "/_tallykeep", "/check"]
     paths += ["/?binding=other"]

@@ -1,4 +1,4 @@
-"""What a gRPC client may ask three nodes, over TLS and with a token."""
+"""Tests the gRPC rate limit services of Envoy and Kuadrant, over TLS and with a token."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OK, OVER = RLS.RateLimitResponse.OK, RLS.RateLimitResponse.OVER_LIMIT
 
 
 def descriptor(*entries: tuple[str, str], **more: Any) -> Any:
-    """A descriptor with these keys and values."""
+    """Returns a descriptor with these keys and values."""
     pairs = [{"key": key, "value": value} for key, value in entries]
     return RLS.RateLimitDescriptor(entries=pairs, **more)
 
@@ -36,71 +36,80 @@ def channel(setup: Setup) -> Iterator[grpc.Channel]:
 
 
 @pytest.mark.usefixtures("unused_login")
-def test_each_descriptor_has_its_status_and_all_are_counted_or_none(channel: grpc.Channel) -> None:
-    ask = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
+def test_envoy_descriptors_get_separate_statuses_and_are_counted_atomically(
+    channel: grpc.Channel,
+) -> None:
+    should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
     address, login = (
         descriptor(("masked_remote_address", "10.0.0.1")),
         descriptor(("path", "/login")),
     )
     unlimited = descriptor(("path", "/other"))
     request = RLS.RateLimitRequest(domain="web", descriptors=[address, unlimited, login])
-    for left in range(19, -1, -1):
-        answer = ask(request)
-        assert answer.overall_code == OK
-        assert [one.code for one in answer.statuses] == [OK, OK, OK]
-        assert [one.limit_remaining for one in answer.statuses] == [80 + left, 0, left]
-    first, second, third = answer.statuses
+    for remaining in range(19, -1, -1):
+        response = should_rate_limit(request)
+        assert response.overall_code == OK
+        assert [one.code for one in response.statuses] == [OK, OK, OK]
+        assert [one.limit_remaining for one in response.statuses] == [80 + remaining, 0, remaining]
+    first, second, third = response.statuses
     assert (first.current_limit.requests_per_unit, first.current_limit.unit) == (100, 2)
     assert 0 < first.duration_until_reset.seconds <= 60
     assert not second.HasField("current_limit")
-    refused = ask(request)
-    assert refused.overall_code == OVER
-    assert [one.code for one in refused.statuses] == [OK, OK, OVER]
-    assert refused.statuses[0].limit_remaining == 80
+    denied = should_rate_limit(request)
+    assert denied.overall_code == OVER
+    assert [one.code for one in denied.statuses] == [OK, OK, OVER]
+    assert denied.statuses[0].limit_remaining == 80
     assert third.limit_remaining == 0
 
 
-def test_costs_are_counted_looked_at_and_given_back(channel: grpc.Channel) -> None:
-    ask = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
+def test_envoy_hits_addend_supports_charges_peeks_and_refunds(channel: grpc.Channel) -> None:
+    should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
 
-    def left(cost: int | None, back: bool = False, hits: int = 0) -> tuple[int, int]:
+    def remaining(cost: int | None, is_refund: bool = False, hits: int = 0) -> tuple[int, int]:
         addend = {} if cost is None else {"hits_addend": {"value": cost}}
-        one = descriptor(("masked_remote_address", "10.0.0.2"), is_negative_hits=back, **addend)
-        answer = ask(RLS.RateLimitRequest(domain="web", descriptors=[one], hits_addend=hits))
-        return answer.overall_code, answer.statuses[0].limit_remaining
+        one = descriptor(
+            ("masked_remote_address", "10.0.0.2"), is_negative_hits=is_refund, **addend
+        )
+        response = should_rate_limit(
+            RLS.RateLimitRequest(domain="web", descriptors=[one], hits_addend=hits)
+        )
+        return response.overall_code, response.statuses[0].limit_remaining
 
-    assert left(None) == (OK, 99)
-    assert left(None, hits=9) == (OK, 90)
-    assert left(60) == (OK, 30)
-    assert left(0) == (OK, 30)
-    # A stated cost is counted even if it does not fit: it may be that of a response.
-    assert left(31) == (OVER, 0)
-    assert left(0) == (OVER, 0)
-    assert left(51, back=True) == (OK, 50)
+    assert remaining(None) == (OK, 99)
+    assert remaining(None, hits=9) == (OK, 90)
+    assert remaining(60) == (OK, 30)
+    assert remaining(0) == (OK, 30)
+    # An explicit cost is counted even over the limit, because its response may already be served.
+    assert remaining(31) == (OVER, 0)
+    assert remaining(0) == (OVER, 0)
+    assert remaining(51, is_refund=True) == (OK, 50)
     limit = {"requests_per_unit": 2, "unit": 3}
     own = descriptor(("masked_remote_address", "10.0.0.2"), limit=limit)
-    codes = [ask(RLS.RateLimitRequest(domain="x", descriptors=[own])).overall_code for _ in "abc"]
+    codes = [
+        should_rate_limit(RLS.RateLimitRequest(domain="x", descriptors=[own])).overall_code
+        for _ in "abc"
+    ]
     assert codes == [OK, OK, OVER]
 
 
-def test_kuadrant_reserves_and_commits_once(channel: grpc.Channel) -> None:
+def test_kuadrant_reservation_is_committed_only_once(channel: grpc.Channel) -> None:
     service = KUADRANT_SERVICE.RateLimitServiceStub(channel)
     one = {"domain": "web", "descriptors": [descriptor(("masked_remote_address", "10.0.0.3"))]}
 
-    def left() -> int:
+    def remaining() -> int:
         return int(service.CheckRateLimit(RLS.RateLimitRequest(**one)).statuses[0].limit_remaining)
 
     held = service.Reserve(KUADRANT.ReserveRequest(**one, amount=70, ttl={"seconds": 30}))
-    assert (held.code, left()) == (OK, 30)
+    assert (held.code, remaining()) == (OK, 30)
     over = service.Reserve(KUADRANT.ReserveRequest(**one, amount=31))
-    assert (over.code, over.reservation_id, left()) == (OVER, "", 30)
+    assert (over.code, over.reservation_id, remaining()) == (OVER, "", 30)
     commit = KUADRANT.CommitRequest(**one, reservation_id=held.reservation_id, actual_amount=40)
     for _ in range(3):
         assert service.Commit(commit).reservation_released
-        assert left() == 60
+        assert remaining() == 60
     unknown = KUADRANT.CommitRequest(**one, reservation_id="", actual_amount=10)
     assert not service.Commit(unknown).reservation_released
-    assert left() == 50
+    assert remaining() == 50
     reported = service.Report(RLS.RateLimitRequest(**one, hits_addend=70))
-    assert (reported.overall_code, left()) == (OK, 0)
+    assert (reported.overall_code, remaining()) == (OK, 0)
     assert service.CheckRateLimit(RLS.RateLimitRequest(**one)).overall_code == OVER

@@ -1,4 +1,4 @@
-"""Each proxy with a wrong configuration, with one bad node, and without nodes."""
+"""Tests each proxy with a wrong configuration, with one bad node, and without nodes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 
 import pytest
 
-from examples import EXAMPLES, GUIDE, NGINX, SOURCES, Answer, Proxy, Setup, ask, running
-from support.installed import InstalledCluster
-from support.ports import free_ports
-from support.wait import wait_for
+from examples import EXAMPLES, GUIDE, NGINX, SOURCES, Proxy, Response, Setup, running, send_request
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.ports import free_ports
+from tallykeep_testing.wait import wait_for
 
-Client = Callable[..., Answer]
+Client = Callable[..., Response]
 
 WITHOUT_TLS = [
     ("https://tallykeep", "http://tallykeep"),
@@ -77,13 +77,15 @@ def assert_exact(proxy: Proxy) -> None:
     """Exceeds a limit. An uncounted request would admit too many, and a double count too few."""
     source, limit = next(SOURCES), proxy.example.limit
     with ThreadPoolExecutor(16) as pool:
-        responses = pool.map(lambda _: ask(proxy.address, source=source), range(limit + 11))
+        responses = pool.map(
+            lambda _: send_request(proxy.address, source=source), range(limit + 11)
+        )
         statuses = Counter(response.status for response in responses)
     assert statuses == {200: limit, 429: 11}, proxy.log.read_text()[-1000:]
 
 
 @pytest.mark.parametrize("mistake", CAUSES)
-def test_a_configuration_error_is_reported(
+def test_proxy_logs_the_cause_of_a_configuration_error(
     proxy: Proxy, mistake: str, setup: Setup, installed: InstalledCluster, tmp_path: Path
 ) -> None:
     example = proxy.example
@@ -100,7 +102,7 @@ def test_a_configuration_error_is_reported(
     with running(example, setup, *(WITHOUT_TLS if mistake == "plain" else [])) as wrong:
         # As the page says, nginx treats an untrusted certificate as an outage.
         status = 200 if uses_nginx and mistake == "ca" else 500
-        assert {ask(wrong.address).status for _ in range(6)} == {status}
+        assert {send_request(wrong.address).status for _ in range(6)} == {status}
         wait_for(f"the log contains {cause}", lambda: cause in wrong.log.read_text())
 
 
@@ -128,7 +130,7 @@ def test_a_check_that_is_resent_after_a_5xx_counts_once(
     assert '"status":500' in log.read_text()[start:]
 
 
-def test_connections_to_the_nodes_are_reused(
+def test_proxy_reuses_connections_to_nodes(
     proxy: Proxy, setup: Setup, relays: tuple[str, str, Path], client: Client
 ) -> None:
     good, _, log = relays
@@ -161,10 +163,10 @@ def test_limits_are_exact_while_one_node_fails(
             installed.run("status", "--wait-ready", "60s")
 
 
-def test_the_fallback_applies_until_the_nodes_return(
+def test_proxy_applies_its_failure_mode_until_nodes_restart(
     proxies: dict[str, Proxy], installed: InstalledCluster, setup: Setup, client: Client
 ) -> None:
-    def lets_through(proxy: Proxy) -> bool:
+    def is_forwarded(proxy: Proxy) -> bool:
         response = client(proxy.address)
         if response.status == 200:
             assert response.body == b"application:"
@@ -180,9 +182,9 @@ def test_the_fallback_applies_until_the_nodes_return(
         installed.signal(node, SIGKILL)
     try:
         for proxy in proxies.values():
-            assert lets_through(proxy) is proxy.example.is_open
+            assert is_forwarded(proxy) is proxy.example.fails_open
             with running(proxy.example, setup, proxy.example.change) as changed:
-                assert lets_through(changed) is not proxy.example.is_open
+                assert is_forwarded(changed) is not proxy.example.fails_open
     finally:
         installed.start(*installed.ids)
     for proxy in proxies.values():

@@ -1,4 +1,4 @@
-"""Envoy's protocol as gateways use it, and files of limits as their operators import them."""
+"""Tests Envoy's protocol as gateways use it, and the import of Envoy's limit files."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
+from tallykeep_testing.read_retry_after_s import wait_for
 
-from examples import EXAMPLES, Answer, Proxy, Setup, ask, running
-from support.cluster import BINARY, Cluster, running_cluster
-from support.http import send
-from support.installed import InstalledCluster
-from support.wait import wait_for
+from examples import EXAMPLES, Proxy, Response, Setup, running, send_request
+from tallykeep_testing import BINARY
+from tallykeep_testing.cluster import Cluster, running_cluster
+from tallykeep_testing.http import send
+from tallykeep_testing.installed import InstalledCluster
 from test_envoy import ENVOY, KUADRANT, KUADRANT_SERVICE, OK, OVER, RLS, descriptor
 
-Client = Callable[..., Answer]
-TWO = "rate_limit: {unit: hour, requests_per_unit: 2}"
+Client = Callable[..., Response]
+TWO_PER_HOUR = "rate_limit: {unit: hour, requests_per_unit: 2}"
 
 
 @dataclass(frozen=True)
 class Domain:
-    """A domain of one test. It is changed on one node, and asked on another."""
+    """A rate limit domain for one test. It is configured on one node, and checked on another."""
 
     name: str
     cluster: Cluster
@@ -38,11 +39,11 @@ class Domain:
         """Runs `tallykeep`. In arguments and output, `D/` stands for the domain."""
         words = [one.replace("D/", f"{self.name}/") for one in arguments]
         command = [BINARY, *words, "--endpoint", self.cluster.endpoints[0]]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == code, done.stderr
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == code, result.stderr
         # After a linearizable read, the other node has the change.
         assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
-        return (done.stdout + done.stderr).replace(f"{self.name}/", "D/")
+        return (result.stdout + result.stderr).replace(f"{self.name}/", "D/")
 
     def policy(self, *arguments: str, code: int = 0) -> str:
         """Runs `tallykeep policy`."""
@@ -57,15 +58,15 @@ class Domain:
         self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
         return self.policy("import", str(self.file), *flags, code=code).splitlines()
 
-    def ask(self, *descriptors: Any, hits: int = 0, key: str = "") -> Any:
-        """The answer of ShouldRateLimit."""
+    def check(self, *descriptors: Any, hits: int = 0, key: str = "") -> Any:
+        """Calls ShouldRateLimit, and returns its response."""
         request = RLS.RateLimitRequest(domain=self.name, descriptors=descriptors, hits_addend=hits)
         metadata = [("idempotency-key", f'"{key}";ttl=60')] if key else []
         return ENVOY.RateLimitServiceStub(self.channel).ShouldRateLimit(request, metadata=metadata)
 
-    def admitted(self, *descriptors: Any) -> int:
-        """How many of six such requests are admitted."""
-        return sum(self.ask(*descriptors).overall_code == OK for _ in range(6))
+    def count_allowed(self, *descriptors: Any) -> int:
+        """Sends the same request six times, and returns how many were allowed."""
+        return sum(self.check(*descriptors).overall_code == OK for _ in range(6))
 
 
 @pytest.fixture
@@ -74,8 +75,8 @@ def domain(cluster: Cluster, tmp_path: Path) -> Iterator[Domain]:
         yield Domain(tmp_path.name, cluster, channel, tmp_path / "limits.yaml")
 
 
-def costing(cost: int, *entries: tuple[str, str]) -> Any:
-    """A descriptor that states its cost."""
+def with_cost(cost: int, *entries: tuple[str, str]) -> Any:
+    """Returns a descriptor with an explicit cost."""
     return descriptor(*entries, hits_addend={"value": cost})
 
 
@@ -83,28 +84,28 @@ def costing(cost: int, *entries: tuple[str, str]) -> Any:
 @pytest.mark.parametrize(
     "limit", ["1000/1h", "1000/1h,sliding-window", "1000/300days,token-bucket"]
 )
-def test_costs_after_the_response_exhaust_all_budgets(
+def test_costs_reported_after_the_response_are_charged_to_every_budget(
     domain: Domain, limit: str, tokens: int, served: int
 ) -> None:
     domain.policy("put", "D/user", limit)
     domain.policy("put", "D/team", "10000/1h")
     user, team = ("user", "a"), ("team", "b")
     for _ in range(served):
-        assert domain.ask(costing(0, user), costing(0, team)).overall_code == OK
-        domain.ask(costing(tokens, user), costing(tokens, team))
-    after = domain.ask(costing(0, user), costing(0, team))
+        assert domain.check(with_cost(0, user), with_cost(0, team)).overall_code == OK
+        domain.check(with_cost(tokens, user), with_cost(tokens, team))
+    after = domain.check(with_cost(0, user), with_cost(0, team))
     assert after.overall_code == OVER
     assert after.statuses[1].limit_remaining == max(0, 10000 - served * tokens)
 
 
-def test_a_call_with_a_key_counts_once(domain: Domain) -> None:
+def test_grpc_call_with_an_idempotency_key_counts_once(domain: Domain) -> None:
     domain.policy("put", "D/user", "10/1h")
     user = descriptor(("user", "a"))
     refund = descriptor(("user", "a"), hits_addend={"value": 6}, is_negative_hits=True)
 
     def send_twice(key: str, one: Any, hits: int = 0) -> tuple[int, int]:
-        (code,) = {domain.ask(one, hits=hits, key=key).overall_code for _ in range(2)}
-        return code, domain.ask(costing(0, ("user", "a"))).statuses[0].limit_remaining
+        (code,) = {domain.check(one, hits=hits, key=key).overall_code for _ in range(2)}
+        return code, domain.check(with_cost(0, ("user", "a"))).statuses[0].limit_remaining
 
     assert send_twice("allowed", user) == (OK, 9)
     assert send_twice("charge", user, hits=10) == (OVER, 0)
@@ -114,27 +115,30 @@ def test_a_call_with_a_key_counts_once(domain: Domain) -> None:
     assert send_twice("denied", user) == (OK, 4)
     for key, hits, one in [("allowed", 2, user), ("refund", 2, refund)]:
         with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
-            domain.ask(one, hits=hits, key=key)
+            domain.check(one, hits=hits, key=key)
 
 
-def test_a_peek_is_denied_if_its_cost_could_not_be_counted(tmp_path: Path) -> None:
+def test_peek_for_a_new_identifier_is_denied_when_the_object_quota_is_full(tmp_path: Path) -> None:
     quota = '[[quotas]]\nbinding = "RATE_LIMITER"\nobjects_max = 1\n'
     with running_cluster(3, quota) as full, grpc.insecure_channel(full.hosts[1]) as channel:
         domain = Domain("d", full, channel, tmp_path / "limits.yaml")
         domain.policy("put", "D/user", "1000/1h")
         first, second = ("user", "a"), ("user", "b")
-        # Both find the last room free.
-        assert [domain.ask(costing(0, one)).overall_code for one in (first, second)] == [OK, OK]
+        # The quota has room for one more limiter, so both peeks are allowed.
+        assert [domain.check(with_cost(0, one)).overall_code for one in (first, second)] == [OK, OK]
         for one in (first, second):
-            domain.ask(costing(10, one))
-        assert [domain.ask(costing(0, one)).overall_code for one in (first, second)] == [OK, OVER]
+            domain.check(with_cost(10, one))
+        assert [domain.check(with_cost(0, one)).overall_code for one in (first, second)] == [
+            OK,
+            OVER,
+        ]
         with urlopen(f"{full.endpoints[1]}/metrics") as metrics:
             assert b"\ntallykeep_envoy_uncounted_total 1\n" in metrics.read()
 
 
-def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
+def test_unusual_descriptors_cannot_disable_other_limits(domain: Domain) -> None:
     domain.load(
-        f"{{key: ip, {TWO}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}"
+        f"{{key: ip, {TWO_PER_HOUR}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}"
     )
     domain.policy("put", "D/slots", "5,concurrency")
     others = [
@@ -149,83 +153,83 @@ def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
         [descriptor(("slots", "x"))],
     ]
     for number, more in enumerate(others):
-        assert domain.admitted(descriptor(("ip", str(number))), *more) == 2, number
-    # What is too much to count is refused.
-    assert domain.admitted(*[descriptor(("any", str(number))) for number in range(1001)]) == 0
-    assert domain.admitted(*[descriptor(("unknown", "x" * 60_000))] * 20) == 0
-    assert domain.admitted() == 6
+        assert domain.count_allowed(descriptor(("ip", str(number))), *more) == 2, number
+    # A request that is too large to count is denied.
+    assert domain.count_allowed(*[descriptor(("any", str(number))) for number in range(1001)]) == 0
+    assert domain.count_allowed(*[descriptor(("unknown", "x" * 60_000))] * 20) == 0
+    assert domain.count_allowed() == 6
 
 
-def test_a_denial_says_when_the_whole_request_is_allowed(domain: Domain) -> None:
-    def wait(*descriptors: Any) -> int:
-        """As Envoy finds it."""
-        answer = domain.ask(*descriptors)
-        assert answer.overall_code == OVER
-        limited = [one for one in answer.statuses if one.HasField("current_limit")]
+def test_denial_reports_the_wait_until_all_descriptors_are_allowed(domain: Domain) -> None:
+    def read_retry_after_s(*descriptors: Any) -> int:
+        """Derives Retry-After as Envoy does, from the limit with the fewest remaining requests."""
+        response = domain.check(*descriptors)
+        assert response.overall_code == OVER
+        limited = [one for one in response.statuses if one.HasField("current_limit")]
         return int(min(limited, key=lambda one: one.limit_remaining).duration_until_reset.seconds)
 
     domain.policy("put", "D/short", "1/10m")
     domain.policy("put", "D/bucket", "24/24h,token-bucket")
     short, bucket = descriptor(("short", "a")), descriptor(("bucket", "a"))
-    assert domain.ask(short, costing(24, ("bucket", "a"))).overall_code == OK
-    assert 3000 < wait(bucket) <= 3600
-    assert 3000 < wait(short, bucket) <= 3600
-    # These two are counted, and two more have to fit.
-    assert 3 * 3600 < wait(costing(2, ("bucket", "a"))) <= 4 * 3600
+    assert domain.check(short, with_cost(24, ("bucket", "a"))).overall_code == OK
+    assert 3000 < read_retry_after_s(bucket) <= 3600
+    assert 3000 < read_retry_after_s(short, bucket) <= 3600
+    # The cost of 2 is counted despite the denial, so a retry must wait for four tokens.
+    assert 3 * 3600 < read_retry_after_s(with_cost(2, ("bucket", "a"))) <= 4 * 3600
     domain.terms("block", "D/short", "b", "--expires-in", "2h")
-    assert 6000 < wait(descriptor(("short", "b"))) <= 7210
+    assert 6000 < read_retry_after_s(descriptor(("short", "b"))) <= 7210
     domain.policy("put", "D/second", "1/1500ms")
     second = descriptor(("second", "a"))
-    while (answer := domain.ask(second)).overall_code == OK:
+    while (response := domain.check(second)).overall_code == OK:
         pass
-    time.sleep(answer.statuses[0].duration_until_reset.seconds)
-    assert domain.ask(second).overall_code == OK
+    time.sleep(response.statuses[0].duration_until_reset.seconds)
+    assert domain.check(second).overall_code == OK
 
 
-def test_kuadrants_merged_descriptor_has_all_its_limits(domain: Domain) -> None:
+def test_kuadrant_merged_descriptor_enforces_all_its_limits(domain: Domain) -> None:
     domain.policy("put", "D/limit.all__1a=1", "3/1h")
     domain.policy("put", "D/limit.user__2b=1/user", "2/1h")
 
     def both(user: str) -> Any:
         return descriptor(("limit.all__1a", "1"), ("limit.user__2b", "1"), ("user", user))
 
-    assert domain.admitted(both("a")) == 2
+    assert domain.count_allowed(both("a")) == 2
     service = KUADRANT_SERVICE.RateLimitServiceStub(domain.channel)
     request = {"domain": domain.name, "descriptors": [both("b")]}
     assert service.Reserve(KUADRANT.ReserveRequest(**request, amount=2)).code == OVER
     assert service.CheckRateLimit(RLS.RateLimitRequest(**request)).overall_code == OK
-    assert domain.admitted(both("b")) == 1
+    assert domain.count_allowed(both("b")) == 1
 
 
-def test_patterns_and_values_without_a_limit_decide_as_in_the_file(domain: Domain) -> None:
-    pay = f"{{key: path, value: '/api/*/pay', {TWO}}}"
+def test_imported_wildcards_and_unlimited_values_match_in_file_order(domain: Domain) -> None:
+    pay = f"{{key: path, value: '/api/*/pay', {TWO_PER_HOUR}}}"
     free = "{key: path, value: '/api/*'}"
-    rest = f"""{{key: path, value: '/files/*', share_threshold: true, {TWO}}},
+    rest = f"""{{key: path, value: '/files/*', share_threshold: true, {TWO_PER_HOUR}}},
       {{key: ip, value: a, descriptors: [{{key: path, rate_limit: {{unlimited: true}}}}]}},
-      {{key: ip, descriptors: [{{key: path, {TWO}}}]}}"""
+      {{key: ip, descriptors: [{{key: path, {TWO_PER_HOUR}}}]}}"""
     domain.load(f"{pay}, {free}, {rest}")
     paths = ["/api/1/pay", "/api/2/pay", "/api/1", "/files/a", "/files/b"]
-    assert [domain.admitted(descriptor(("path", path))) for path in paths] == [2, 2, 6, 2, 0]
-    assert [domain.admitted(descriptor(("ip", ip), ("path", "/"))) for ip in "ab"] == [6, 2]
+    assert [domain.count_allowed(descriptor(("path", path))) for path in paths] == [2, 2, 6, 2, 0]
+    assert [domain.count_allowed(descriptor(("ip", ip), ("path", "/"))) for ip in "ab"] == [6, 2]
     assert domain.load(f"{free}, {pay}, {rest}") == [
         "~ D/path=%2Fapi%2F*  unlimited  (tried in another order)",
         "~ D/path=%2Fapi%2F*%2Fpay  2/1h  (tried in another order)",
     ]
-    assert domain.admitted(descriptor(("path", "/api/1/pay"))) == 6
+    assert domain.count_allowed(descriptor(("path", "/api/1/pay"))) == 6
     assert "unlimited" in domain.policy("list")
     assert "unlimited" in domain.terms("show", "D/path=%2Fapi%2F*", "/api/1")
 
 
-def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain: Domain) -> None:
-    def admitted() -> list[int]:
+def test_policy_import_replaces_the_domain_atomically(domain: Domain) -> None:
+    def count_allowed() -> list[int]:
         entries = [("ip", "free"), ("ip", "blocked"), ("user", "a"), ("team", "a")]
-        return [domain.admitted(descriptor(entry)) for entry in entries]
+        return [domain.count_allowed(descriptor(entry)) for entry in entries]
 
-    domain.load(f"""{{key: ip, {TWO}}}, {{key: ip, value: free}}, {{key: user, {TWO}}},
-      {{key: ip, value: blocked, rate_limit: {{unit: hour}}}}, {{key: team, {TWO}}}""")
+    domain.load(f"""{{key: ip, {TWO_PER_HOUR}}}, {{key: ip, value: free}}, {{key: user, {TWO_PER_HOUR}}},
+      {{key: ip, value: blocked, rate_limit: {{unit: hour}}}}, {{key: team, {TWO_PER_HOUR}}}""")
     domain.terms("override", "D/ip", "paying", "1h=9")
-    assert admitted() == [6, 0, 2, 2]
-    new = f"""{{key: ip, {TWO}}}, {{key: user, rate_limit: {{unit: hour, requests_per_unit: 3}}}},
+    assert count_allowed() == [6, 0, 2, 2]
+    new = f"""{{key: ip, {TWO_PER_HOUR}}}, {{key: user, rate_limit: {{unit: hour, requests_per_unit: 3}}}},
       {{key: team, rate_limit: {{unit: week, requests_per_unit: 3, name: t}}}}"""
     difference = [
         "= D/ip  2/1h  (terms kept: 1)",
@@ -235,58 +239,60 @@ def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain:
         "- D/ip=free  unlimited",
     ]
     assert domain.load(new, "--dry-run") == [*difference, "dry run: nothing was changed"]
-    lossy = f"{new}, {{key: model, quota_mode: true, {TWO}}}"
+    lossy = f"{new}, {{key: model, quota_mode: true, {TWO_PER_HOUR}}}"
     assert "D/model: quota_mode" in domain.load(lossy, code=1)[-2]
     many = ", ".join(f"{{key: ip, value: v{number}}}" for number in range(1001))
     assert "policies_full" in domain.load(many, "--dry-run", code=4)[-1]
-    assert admitted() == [6, 0, 0, 0]
+    assert count_allowed() == [6, 0, 0, 0]
     assert domain.load(new) == difference
-    assert admitted() == [2, 2, 1, 3]
+    assert count_allowed() == [2, 2, 1, 3]
     assert domain.load(new) == difference[:1]
     domain.load(lossy, "--allow-unsupported")
-    assert domain.admitted(descriptor(("model", "a"))) == 2
+    assert domain.count_allowed(descriptor(("model", "a"))) == 2
 
 
-def test_a_limit_in_shadow_mode_denies_nothing_and_lifts_no_other(domain: Domain) -> None:
-    domain.load(f"{{key: ip, shadow_mode: true, {TWO}}}, {{key: user, {TWO}}}")
+def test_shadow_limit_never_denies_and_other_limits_still_apply(domain: Domain) -> None:
+    domain.load(f"{{key: ip, shadow_mode: true, {TWO_PER_HOUR}}}, {{key: user, {TWO_PER_HOUR}}}")
     trial = descriptor(("ip", "a"))
-    assert domain.admitted(trial) == 6
-    assert domain.admitted(trial, descriptor(("user", "a"))) == 2
+    assert domain.count_allowed(trial) == 6
+    assert domain.count_allowed(trial, descriptor(("user", "a"))) == 2
     domain.terms("block", "D/ip", "a")
-    assert domain.admitted(trial) == 0
+    assert domain.count_allowed(trial) == 0
 
 
-def test_an_import_keeps_plans(domain: Domain) -> None:
-    domain.load(f"{{key: user, {TWO}}}")
+def test_policy_import_preserves_plans(domain: Domain) -> None:
+    domain.load(f"{{key: user, {TWO_PER_HOUR}}}")
     domain.run("plans", "put", "D/user", "pro", "1h=4")
     domain.terms("plan", "D/user", "a", "pro")
     domain.load("{key: user, rate_limit: {unit: hour, requests_per_unit: 1}}")
-    assert [domain.admitted(descriptor(("user", user))) for user in "ab"] == [4, 1]
+    assert [domain.count_allowed(descriptor(("user", user))) for user in "ab"] == [4, 1]
 
 
-def test_no_request_slips_through_between_two_imports(domain: Domain) -> None:
+def test_limits_stay_enforced_during_policy_imports(domain: Domain) -> None:
     files = [f"{{key: ip, value: '{value}', rate_limit: {{unit: hour}}}}" for value in ("a", "*")]
     domain.load(files[1])
     with ThreadPoolExecutor(1) as pool:
         imports = pool.submit(lambda: [domain.load(file) for file in files * 10])
         while not imports.done():
-            assert domain.admitted(descriptor(("ip", "a"))) == 0
+            assert domain.count_allowed(descriptor(("ip", "a"))) == 0
         imports.result()
 
 
-def test_terms_apply_or_are_rejected(domain: Domain) -> None:
-    domain.load(f"""{{key: path, {TWO}, descriptors: [{{key: user, {TWO}}}]}},
+def test_customer_terms_apply_to_descriptors_and_unmatchable_terms_are_rejected(
+    domain: Domain,
+) -> None:
+    domain.load(f"""{{key: path, {TWO_PER_HOUR}, descriptors: [{{key: user, {TWO_PER_HOUR}}}]}},
       {{key: path, value: /open}}""")
     domain.terms("override", "D/path", "/health", "1h=soft")
-    assert domain.admitted(descriptor(("path", "/health"))) == 6
+    assert domain.count_allowed(descriptor(("path", "/health"))) == 6
     domain.terms("override", "D/path/user", "%2Fhealth/a", "1h=soft")
-    assert domain.admitted(descriptor(("path", "/health"), ("user", "a"))) == 6
+    assert domain.count_allowed(descriptor(("path", "/health"), ("user", "a"))) == 6
     assert "2 values" in domain.terms("override", "D/path/user", "/health/a", "1h=1", code=4)
     assert "D/path=%2Fopen" in domain.terms("override", "D/path", "/open", "1h=1", code=4)
     domain.terms("block", "D/path=%2Fopen", "all")
-    assert domain.admitted(descriptor(("path", "/open"))) == 0
+    assert domain.count_allowed(descriptor(("path", "/open"))) == 0
     assert "%2F" in domain.policy("put", "D/path=/login", "1/1h", code=4)
-    # This may be an application's own type.
+    # This type is accepted, because an application may use it without Envoy.
     domain.policy("put", "D/v1/login", "1/1h")
     assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
@@ -305,7 +311,7 @@ BUDGET = """- match: { prefix: "/" }
                                   apply_on_stream_done: true"""  # noqa: E501
 
 
-def test_a_budget_runs_out_behind_envoy_whatever_the_header_is(
+def test_envoy_enforces_token_budgets_for_unusual_header_values(
     installed: InstalledCluster, setup: Setup
 ) -> None:
     installed.run("policy", "put", "ai/user", "1000/1h")
@@ -313,18 +319,21 @@ def test_a_budget_runs_out_behind_envoy_whatever_the_header_is(
     with running(EXAMPLES["envoy"], setup, change) as proxy:
         for user in ("a", "a\xff", "a\tb", "a" * 30_000):
             headers = {"user": user, "tokens": "600"}
-            assert ask(proxy.address, headers=headers).status == 200
-            assert ask(proxy.address, headers=headers).status == 200
+            assert send_request(proxy.address, headers=headers).status == 200
+            assert send_request(proxy.address, headers=headers).status == 200
             # The cost is sent after the response. These requests add none.
             free = {"user": user, "tokens": "0"}
             wait_for(
-                "the budget is spent", lambda h=free: ask(proxy.address, headers=h).status == 429
+                "the budget is spent",
+                lambda h=free: send_request(proxy.address, headers=h).status == 429,
             )
-            assert 3000 < int(ask(proxy.address, headers=free).headers["Retry-After"]) <= 3600
+            assert (
+                3000 < int(send_request(proxy.address, headers=free).headers["Retry-After"]) <= 3600
+            )
 
 
 @pytest.mark.usefixtures("unused_login")
-def test_the_example_counts_all_spellings_of_its_path(
+def test_envoy_example_counts_all_spellings_of_the_login_path(
     proxies: dict[str, Proxy], client: Client
 ) -> None:
     paths = ["/login?a", "//login", "/a/../login", "/%6Cogin", "/login;a", "/login/", "/LOGIN"]
@@ -332,14 +341,16 @@ def test_the_example_counts_all_spellings_of_its_path(
     assert statuses == [200] * 20 + [429]
 
 
-def test_the_example_counts_an_ipv6_prefix(setup: Setup) -> None:
-    # A test has only one such address, so it poses as a proxy in front of Envoy.
+def test_envoy_example_counts_an_ipv6_prefix_as_one_client(setup: Setup) -> None:
+    # Loopback has only one IPv6 address, so the test poses as a proxy in front of Envoy.
     trusting = "use_remote_address: true\n                xff_num_trusted_hops: 1"
     change = ("use_remote_address: true", trusting)
     addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]
     with running(EXAMPLES["envoy"], setup, change) as proxy:
-        answers = [ask(proxy.address, headers={"X-Forwarded-For": one}) for one in addresses]
-    assert [one.headers["X-RateLimit-Remaining"] for one in answers] == [
+        responses = [
+            send_request(proxy.address, headers={"X-Forwarded-For": one}) for one in addresses
+        ]
+    assert [one.headers["X-RateLimit-Remaining"] for one in responses] == [
         "99",
         "98",
         "99",

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# The files of scripts/release.sh: tests/e2e/release/run.sh [FOLDER]
+# Tests the files that scripts/release.sh builds: tests/e2e/release/run.sh [FOLDER]
 #
 # Builds them, unless a folder with them is named. The archives' and the packages' programs for both architectures then
 # form one cluster, each under qemu, on an early processor and with only glibc 2.28. Nothing is installed on this machine.
@@ -16,13 +16,13 @@ folder=$(mktemp -d)
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
 
-# Eight free ports, below those of outgoing connections.
+# Find eight consecutive free ports below the ephemeral range.
 is_free() { for port in $(seq "$1" $(($1 + 7))); do ! listens "127.0.0.1:$port" || return 1; done; }
 for ((first = 10000 + RANDOM % 9000; ; first += 8)); do ! is_free $first || break; done
 url() { echo "http://127.0.0.1:$((first + $1 - 1))"; }
 {
   # Emulated nodes are slow.
-  printf 'cluster = "release"\n[raft]\nheartbeat_ms = 250\nelection_min_ms = 2000\nelection_max_ms = 4000\n'
+  printf 'cluster = "release"\nsnapshot_log_bytes = 1048576\n[raft]\nheartbeat_ms = 250\nelection_min_ms = 2000\nelection_max_ms = 4000\n'
   for id in 1 2 3 4; do
     printf '[[nodes]]\nid = %d\nhttp = "127.0.0.1:%d"\npeer = "127.0.0.1:%d"\n' $id $((first + id - 1)) $((first + id + 3))
   done
@@ -37,7 +37,7 @@ for arch in x86_64 aarch64; do
   tar -C "$folder/$arch" --strip-components=1 -xf tallykeep-*-$arch-linux.tar.gz
   dpkg-deb -x tallykeep_*_$debian.deb "$folder/$debian"
   fields=$(dpkg-deb --field tallykeep_*_$debian.deb Package Architecture Depends | cut -d' ' -f2- | xargs)
-  [[ $fields == "tallykeep $debian "*"libc6 (>= 2.28)"* ]] || fail "the package for $arch says: $fields"
+  [[ $fields == "tallykeep $debian "*"libc6 (>= 2.28)"* ]] || fail "the package for $arch has unexpected fields: $fields"
   test -s "$folder/$arch/man/tallykeep.1" -a -s "$folder/$debian/usr/share/man/man1/tallykeep.1.gz"
   test -n "$(find "$folder/$debian" -name tallykeep.service)"
 
@@ -50,19 +50,19 @@ for arch in x86_64 aarch64; do
   done
 done
 
-ask() { curl -sS --fail --retry 120 --retry-delay 1 --retry-all-errors "$@" 2>/dev/null || fail "no answer: $*" "$(tail -n 20 "$folder"/log*)"; }
+request() { curl -sS --fail --retry 120 --retry-delay 1 --retry-all-errors "$@" 2>/dev/null || fail "no response: $*" "$(tail -n 20 "$folder"/log*)"; }
 for id in 1 2 3 4; do
-  ask "$(url $id)/readyz" >/dev/null
-  answer=$(ask -H "Idempotency-Key: $id" "$(url $id)/check" -d '{"identifier":"u","config":{"requests":9,"windowMs":3600000}}')
-  [[ $answer == "{\"allowed\":true,\"remaining\":$((9 - id)),"* ]] || fail "node $id answers $answer"
-  entry=$(ask "$(url $id)/log" -d '{"type":"t","action":"a"}' | cut -d'"' -f6)
-  # A majority of the four must compute the same tree, so both architectures.
-  ask "$(url $id)/proof?id=$entry" >"$folder/receipt"
-  ask "$(url $id)/ledger/tlog/policy" >"$folder/policy"
+  request "$(url $id)/readyz" >/dev/null
+  response=$(request -H "Idempotency-Key: $id" "$(url $id)/check" -d '{"identifier":"u","config":{"requests":9,"windowMs":3600000}}')
+  [[ $response == "{\"allowed\":true,\"remaining\":$((9 - id)),"* ]] || fail "node $id responded with $response"
+  entry=$(request "$(url $id)/log" -d '{"type":"t","action":"a"}' | cut -d'"' -f6)
+  # A proof needs three of the four nodes, so both architectures must compute the same tree.
+  request "$(url $id)/proof?id=$entry" >"$folder/receipt"
+  request "$(url $id)/ledger/tlog/policy" >"$folder/policy"
   "${emulate[@]}" "$program" verify --trust-policy "$folder/policy" "$folder/receipt" >/dev/null
 done
 
-hashes() { for id in 1 2 3 4; do ask "$(url $id)/admin/hash" && echo; done | grep -o '"hash":"[0-9a-f]*"' | sort | uniq -c; }
+hashes() { for id in 1 2 3 4; do request "$(url $id)/admin/hash" && echo; done | grep -o '"hash":"[0-9a-f]*"' | sort | uniq -c; }
 deadline=$((SECONDS + 60))
 until [[ $(hashes) =~ ^\ *4\  ]]; do
   [ $SECONDS -lt $deadline ] || fail "the nodes have different states:" "$(hashes)"

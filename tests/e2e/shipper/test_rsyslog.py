@@ -1,4 +1,4 @@
-"""The recipe of docs/guide/feed.md: the files in cluster/rsyslog, with real nodes and a real rsyslog."""
+"""Runs the recipe of docs/guide/feed.md and cluster/rsyslog with real nodes and rsyslog."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from support.cluster import BINARY, ROOT
-from support.installed import InstalledCluster, installed_cluster
-from support.wait import wait_for
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
+from tallykeep_testing.markdown import code_spans
+from tallykeep_testing.wait import wait_for
 
 RECIPE = ROOT / "cluster/rsyslog"
 PAGE = ROOT / "docs/guide/feed.md"
@@ -39,7 +40,9 @@ def cluster() -> Iterator[InstalledCluster]:
         yield cluster
 
 
-def test_the_feed_names_a_configuration_error(cluster: InstalledCluster, tmp_path: Path) -> None:
+def test_feed_command_logs_the_cause_of_a_configuration_error(
+    cluster: InstalledCluster, tmp_path: Path
+) -> None:
     without_ca = cluster.url.partition("?")[0]
     for cause, url in {
         "certificate": without_ca,
@@ -56,26 +59,30 @@ def test_the_feed_names_a_configuration_error(cluster: InstalledCluster, tmp_pat
                 feed.kill()
 
 
-def test_the_siem_gets_every_entry_once(cluster: InstalledCluster, tmp_path: Path) -> None:
-    def local(file: Path) -> str:
+def test_rsyslog_delivers_every_entry_to_the_siem_once(
+    cluster: InstalledCluster, tmp_path: Path
+) -> None:
+    def read_with_test_paths(file: Path) -> str:
         return re.sub(r"/var/(log/tallykeep|lib/tallykeep-feed)", str(tmp_path), file.read_text())
 
     with socket.socket() as siem:
-        # It has its port, but refuses connections until it listens.
+        # The socket is bound, but refuses connections until it listens.
         siem.bind(("127.0.0.1", 0))
         siem.settimeout(60)
         target = f'"127.0.0.1" port="{siem.getsockname()[1]}"'
-        config = local(RECIPE / "tallykeep.conf").replace('"siem.example.com" port="514"', target)
+        config = read_with_test_paths(RECIPE / "tallykeep.conf").replace(
+            '"siem.example.com" port="514"', target
+        )
         (tmp_path / "rsyslog.conf").write_text(f'global(workDirectory="{tmp_path}")\n{config}')
         rsyslog = [os.environ["RSYSLOGD"], "-n", "-iNONE", "-f", str(tmp_path / "rsyslog.conf")]
         (script,) = re.findall(
-            r"ExecStart=/bin/sh -c '(.*)'", local(RECIPE / "tallykeep-feed.service")
+            r"ExecStart=/bin/sh -c '(.*)'", read_with_test_paths(RECIPE / "tallykeep-feed.service")
         )
-        (create_token,) = re.findall(r"`tallykeep (tokens create .*?)`", PAGE.read_text())
+        (create_token,) = code_spans(PAGE.read_text(), "tallykeep tokens create ")
         (tmp_path / "tallykeep").symlink_to(Path(BINARY).resolve())
         environment = {
             "PATH": f"{tmp_path}:{os.environ['PATH']}",
-            "TALLYKEEP_URL": cluster.run(*create_token.split()),
+            "TALLYKEEP_URL": cluster.run(*create_token.split()[1:]),
         }
         sent = []
 
@@ -86,22 +93,22 @@ def test_the_siem_gets_every_entry_once(cluster: InstalledCluster, tmp_path: Pat
             )
             sent.append((name, json.loads(logged)["id"], text))
 
-        def until_in_file() -> None:
+        def wait_until_written() -> None:
             file = tmp_path / "feed.ndjson"
             wait_for("the file has the last entry", lambda: sent[-1][1] in file.read_text())
 
         with running(*rsyslog):
             with running("sh", "-c", script, **environment):
                 log("a", 'two\nlines, "é"')
-                until_in_file()
+                wait_until_written()
                 cluster.signal(1, signal.SIGKILL)
                 log("b", "x" * 100_000)
-                until_in_file()
+                wait_until_written()
             log("a", "while the command is stopped")
             with running("sh", "-c", script, **environment):
                 log("b", "last")
-                until_in_file()
-            last_command = local(PAGE).splitlines()[-2]
+                wait_until_written()
+            last_command = read_with_test_paths(PAGE).splitlines()[-2]
             assert sent[-1][1] in subprocess.check_output(last_command.split(), text=True)
             siem.listen()
             connection, _ = siem.accept()

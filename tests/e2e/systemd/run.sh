@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# The Debian package under a real systemd, in a virtual machine: tests/e2e/systemd/run.sh [PACKAGE]
+# Tests the Debian package under a real systemd, in a virtual machine: tests/e2e/systemd/run.sh [PACKAGE]
 #
 # Boots a minimal Debian, in which tests/e2e/systemd/checks.sh installs the package and uses it as the manual says.
 # Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
@@ -12,7 +12,7 @@ package=${1:+$(realpath "$1")}
 source "$(dirname "$0")/../../../scripts/lib.sh"
 
 timeout_s=3600
-# What the package and the checks need. Not procps, which a minimal Debian lacks.
+# The dependencies of the package and the checks. procps is omitted, because a minimal Debian lacks it.
 packages=adduser,curl,iproute2,jq,libstdc++6,systemd
 
 if [ "$(id -u)" != 0 ] || ! have apt-get || [ "$(dpkg --print-architecture)" != amd64 ]; then
@@ -24,7 +24,7 @@ qemu=$tools/qemu
 debian=$tools/debian-${packages//,/-}
 run=$target/systemd
 
-# The same release as this machine's, for which the package is built.
+# Creates a root file system with the host's Debian release, for which the package is built.
 make_debian() {
   local release mirror mmdebstrap kernel
   # shellcheck source=/dev/null
@@ -58,15 +58,15 @@ make_disk() {
   ldd "$run/package/usr/bin/tallykeep" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
     xargs --no-run-if-empty cp -L -t "$root/usr/local/lib"
   ldconfig -r "$root"
-  # Large enough for the nodes' reserve. Only what is written takes room.
+  # The disk must exceed the nodes' reserve. The file is sparse.
   mke2fs -q -t ext4 -d "$root" "$run/disk" 16G >/dev/null
   rm -rf "$root" "$run/package"
 }
 
 [ -d "$qemu" ] && [ -d "$debian" ] || apt-get update -qq || say "apt-get update failed; trying with the lists at hand"
 wanted=(qemu-system-x86 qemu-system-common qemu-system-data seabios)
-mapfile -t lacking < <(apt-get --simulate install --no-install-recommends "${wanted[@]}" | awk '$1 == "Inst" { print $2 }')
-debian_unpack qemu "${wanted[@]}" "${lacking[@]}" || fail "cannot download qemu"
+mapfile -t missing < <(apt-get --simulate install --no-install-recommends "${wanted[@]}" | awk '$1 == "Inst" { print $2 }')
+debian_unpack qemu "${wanted[@]}" "${missing[@]}" || fail "cannot download qemu"
 [ -d "$debian" ] || make_debian
 prometheus=$(debian_program prometheus usr/bin/prometheus)
 if [ -z "$package" ]; then
@@ -82,7 +82,7 @@ make_disk
 options="root=/dev/nvme0n1 rw console=ttyS0 panic=-1 mitigations=off init=/lib/systemd/systemd systemd.firstboot=off"
 options+=" systemd.run=/test/checks.sh systemd.run_success_action=poweroff-force systemd.run_failure_action=poweroff-force"
 # Westmere is the oldest processor that the program runs on. With -icount, a second of the machine's time is 10^9
-# instructions, however slow or busy this one is: its nodes miss no deadline because of us.
+# instructions, so a slow or busy host cannot make the nodes miss a deadline.
 LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_MODULE_DIR=$qemu/usr/lib/x86_64-linux-gnu/qemu \
   timeout --foreground "$timeout_s" "$qemu/usr/bin/qemu-system-x86_64" -L "$qemu/usr/share/qemu" -L "$qemu/usr/share/seabios" \
   -nodefaults -display none -no-reboot -accel tcg -icount shift=0 -cpu Westmere -m 3G \
@@ -90,4 +90,4 @@ LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_M
   -drive "file=$run/disk,format=raw,if=none,id=root,cache=unsafe" -device nvme,drive=root,serial=root \
   -serial "file:$run/console" -serial stdio -serial "file:$run/journal" </dev/null | tee "$run/checks"
 
-grep -q '^all checks hold' "$run/checks" || fail "a check failed; see $run/journal and $run/console"
+grep -q '^all checks passed' "$run/checks" || fail "a check failed; see $run/journal and $run/console"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# A rolling upgrade under load: [TALLYKEEP_OLD_BIN=PROGRAM] tests/e2e/upgrade/run.sh
+# Tests a rolling upgrade under load: [TALLYKEEP_OLD_BIN=PROGRAM] tests/e2e/upgrade/run.sh
 #
 # Builds the working tree with next.patch, which adds one command, and upgrades a cluster to that build. The cluster starts
 # with TALLYKEEP_OLD_BIN (an absolute path), or else with the unpatched working tree.
@@ -17,11 +17,11 @@ mkdir -p "$target/upgrade" "$tools"
 ln -sfn "$tools" "$target/upgrade/tools"
 CARGO_TARGET_DIR=$target/upgrade "$sources/scripts/cargo.sh" build --locked --bin tallykeep
 
-# With the same profile. Beside two faster nodes that saturate the machine, an upgraded node would never catch up.
+# Build the old program with the same profile. Beside two faster nodes that saturate the machine, an upgraded node would never catch up.
 if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
   scripts/cargo.sh build --locked --bin tallykeep
   export TALLYKEEP_OLD_BIN=$target/upgrade/tallykeep-unpatched
   cp "$target/debug/tallykeep" "$TALLYKEEP_OLD_BIN"
 fi
 
-TALLYKEEP_NEXT_BIN=$target/upgrade/debug/tallykeep scripts/test.sh a_rolling_upgrade -- --ignored
+TALLYKEEP_NEXT_BIN=$target/upgrade/debug/tallykeep scripts/test.sh rolling_upgrade_and_rollback -- --ignored

@@ -60,18 +60,18 @@ def list_scans(total):
 
 
 class Measurement:
-    """Measures one build. Less is better for every figure."""
+    """Measures one build. Lower is better for every figure."""
 
     def __init__(self, cluster, entries, options, record):
         self.cluster, self.entries, self.record = cluster, entries, record
         self.total = options.entries
         self.logs = [f"/do/AUDIT_LOGGER/name/log-{log}" for log in range(options.logs)] or [""]
-        # Each log gets at least four turns.
+        # Each log gets at least four batches.
         self.batch_entries = max(1, min(BATCH_ENTRIES, self.total // len(self.logs) // 4))
         self.next_number = self.logged = 0
 
-    def log(self, count, is_wanted=lambda _: True):
-        """Logs `count` more entries, or fewer once `is_wanted` is false. Returns their number."""
+    def log(self, count, should_continue=lambda _: True):
+        """Logs `count` more entries, or fewer once `should_continue` is false. Returns their number."""
         numbers = range(self.next_number, self.next_number + count)
         self.next_number = numbers.stop
         paths = itertools.cycle([f"{log}/log/batch" for log in self.logs])
@@ -81,7 +81,7 @@ class Measurement:
         def run(shipper):
             logged = 0
             with self.cluster.connect(shipper % 3 + 1) as client:
-                for path, batch in itertools.takewhile(is_wanted, batches):
+                for path, batch in itertools.takewhile(should_continue, batches):
                     # Idempotency keys would add stored responses to the measured size.
                     log_batch(client, path, self.entries.format(batch))
                     logged += len(batch)
@@ -100,9 +100,9 @@ class Measurement:
         return 3 if self.cluster.leader() == 2 else 2
 
     def measure_logging(self):
-        read_cpu_s, began = self.cluster.start_cpu_meter(), time.monotonic()
+        read_cpu_s, started_s = self.cluster.start_cpu_meter(), time.monotonic()
         self.log(self.total)
-        self.record("time to log an entry, µs", (time.monotonic() - began) / self.total * 1e6)
+        self.record("time to log an entry, µs", (time.monotonic() - started_s) / self.total * 1e6)
         self.cluster.settle()
         self.record("CPU to log an entry, µs", read_cpu_s() / self.total * 1e6)
         sizes = [self.cluster.disk_bytes(node) for node in self.cluster.http]
@@ -167,10 +167,10 @@ class Measurement:
         node = self.pick_follower()
         self.cluster.kill(node)
         self.cluster.wipe(node)
-        began = time.monotonic()
+        started_s = time.monotonic()
         self.cluster.launch(node)
         self.cluster.wait_until_caught_up(node)
-        self.record("an empty node catches up, s", time.monotonic() - began)
+        self.record("an empty node catches up, s", time.monotonic() - started_s)
         self.cluster.settle()
 
     def measure_whole_backup(self):
@@ -204,10 +204,12 @@ class Measurement:
     def measure_checks_beside_bulk(self):
         alone_ms = time_checks_ms(self.cluster.http, time.monotonic() + 3)
         self.record("a check alone, ms", alone_ms)
-        began = time.monotonic()
-        with self.time_checks("a check beside bulk, ms", began + LOAD_S):
-            logged = self.log(10**7, lambda _: time.monotonic() < began + LOAD_S)
-        self.record("bulk beside checks, µs per entry", (time.monotonic() - began) / logged * 1e6)
+        started_s = time.monotonic()
+        with self.time_checks("a check beside bulk, ms", started_s + LOAD_S):
+            logged = self.log(10**7, lambda _: time.monotonic() < started_s + LOAD_S)
+        self.record(
+            "bulk beside checks, µs per entry", (time.monotonic() - started_s) / logged * 1e6
+        )
 
     def measure_scheduled_backups(self):
         """Moves the clock to the next interval whenever a backup is wanted."""
@@ -221,7 +223,7 @@ class Measurement:
             if turn > 0:
                 self.log(self.logged // 100)
             known = set(list_backups(directory))
-            interval = cluster.read_clock_s() // BACKUP_INTERVAL_S + 10
+            interval = cluster.clock.read_s() // BACKUP_INTERVAL_S + 10
             cluster.move_clock(interval * BACKUP_INTERVAL_S + 2)
             if turn == 0:
                 settings = {"URL": directory.as_uri(), "INTERVAL": f"{BACKUP_INTERVAL_S}s"}
@@ -282,17 +284,17 @@ def measure_build(build, entries, options, record):
 
 def measure_postgres(entries, options, record):
     with tempfile.TemporaryDirectory(prefix="tallykeep-volume-") as directory:
-        how = {"cwd": directory, "text": True}
+        process_options = {"cwd": directory, "text": True}
         # PostgreSQL does not run as root.
         if os.getuid() == 0:
-            how["user"] = "nobody"
+            process_options["user"] = "nobody"
             shutil.chown(directory, "nobody")
         programs = options.postgres.resolve()
         psql = [programs / "psql", "-h", directory, "-XqAt", "-d", "postgres"]
         control = [programs / "pg_ctl", "-D", "db", "-l", "log"]
 
         def run(*command):
-            return subprocess.check_output(command, **how)
+            return subprocess.check_output(command, **process_options)
 
         run(programs / "initdb", "-D", "db", "-E", "UTF8", "-A", "trust", "--no-sync")
         # Loading is not measured, so it skips the write-ahead log and builds the indexes last.
@@ -307,7 +309,7 @@ def measure_postgres(entries, options, record):
             for column in ("type", "action", "user_id", "ip"):
                 load += f"create index on log ({column}, at);"
             command = [*psql, "-1", *(f"--command={it.strip()}" for it in load.split(";") if it)]
-            with subprocess.Popen(command, stdin=subprocess.PIPE, **how) as copy:
+            with subprocess.Popen(command, stdin=subprocess.PIPE, **process_options) as copy:
                 for numbers in split(range(options.entries)):
                     rows = "".join(
                         f'{kind}\t{action}\t{user}\t{ip}\t{details},"requestId":"{request}"}}\n'

@@ -1,4 +1,4 @@
-"""Logs entries for three days of a moved clock, under faults, and then checks every copy of them.
+"""Logs entries for three simulated days, under faults, and then checks every copy of them.
 
 Run it with `scripts/suite.sh volume [--entries N]`.
 """
@@ -18,8 +18,9 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import sst
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.processes import run_program
 from workload import (
-    ROOT,
     SHIPPERS,
     TIMEOUT_S,
     Entries,
@@ -29,7 +30,6 @@ from workload import (
     list_backups,
     log_batch,
     report,
-    run_program,
     split,
 )
 
@@ -62,7 +62,7 @@ class Scenario:
 
     def move_clock(self, day, hour):
         self.cluster.move_clock((self.first_day + day) * DAY_S + hour * 3600)
-        self.cluster.command("clock", "confirm", format_time(self.cluster.read_clock_s()))
+        self.cluster.command("clock", "confirm", format_time(self.cluster.clock.read_s()))
 
     def ship(self, node, batches):
         step = max(1, self.total // ERASED_ENTRIES)
@@ -103,9 +103,9 @@ class Scenario:
         self.cluster.wait_until_caught_up(*self.cluster.http)
         report(f"{numbers.stop:,} entries are acknowledged, despite {inject_fault.__name__}")
 
-    def wait_until(self, what, condition):
-        self.cluster.wait_until(lambda: condition() or time.sleep(0.1), TIMEOUT_S, what)
-        report(what)
+    def wait_until(self, description, condition):
+        self.cluster.wait_until(lambda: condition() or time.sleep(0.1), TIMEOUT_S, description)
+        report(description)
 
     def kill_leader(self):
         leader = self.cluster.leader()
@@ -145,9 +145,9 @@ class Scenario:
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
                 # The line is {"id":"…","timestamp":…, and then the text that was sent.
-                id_member, _, text = line.split(b",", 2)
+                id_field, _, text = line.split(b",", 2)
                 number = decode_request_id(text[-19:-3])
-                assert self.acknowledged[number] == hash(id_member[7:-1] + text), line
+                assert self.acknowledged[number] == hash(id_field[7:-1] + text), line
                 assert not seen[number], f"exported twice: {line}"
                 seen[number] = 1
         assert all(seen) and not rest, f"{seen.count(0)} entries are missing"
@@ -339,7 +339,7 @@ def main():
     parser.add_argument("--entries", type=int, default=10**7)
     total = parser.parse_args().entries
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with create_cluster(os.environ["TALLYKEEP_BIN"]) as cluster:
+    with create_cluster(BINARY) as cluster:
         Scenario(cluster, total).run()
 
 

@@ -7,18 +7,15 @@ import json
 import os
 import random
 import re
-import struct
-import sys
 import tempfile
 import time
 import zlib
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "tools/compare"))
-
-from nodes import Nodes, free_addresses  # noqa: E402
-from processes import CpuMeter, run_program  # noqa: E402
+from tallykeep_testing import ROOT
+from tallykeep_testing.fakeclock import FakeClock
+from tallykeep_testing.nodes import Nodes, free_addresses
+from tallykeep_testing.processes import CpuMeter
 
 BATCH_ENTRIES = 500
 SHIPPERS = 4
@@ -29,11 +26,11 @@ USERS = 100_000
 _MULTIPLIER = 0x9E3779B97F4A7C15
 _INVERSE = pow(_MULTIPLIER, -1, 1 << 64)
 _MASK = (1 << 64) - 1
-_BEGAN = time.monotonic()
+_STARTED_S = time.monotonic()
 
 
 def report(text):
-    print(f"[{time.monotonic() - _BEGAN:5.0f} s] {text}", flush=True)
+    print(f"[{time.monotonic() - _STARTED_S:5.0f} s] {text}", flush=True)
 
 
 def encode_request_id(number):
@@ -109,9 +106,9 @@ class Client(http.client.HTTPConnection):
 
     def call(self, path, body=None, headers=None):
         """Like `open`, but returns the response's bytes."""
-        began = time.perf_counter()
+        started_s = time.perf_counter()
         content = self.open(path, body, headers).read()
-        self.waited_s += time.perf_counter() - began
+        self.waited_s += time.perf_counter() - started_s
         return content
 
     def read_pages(self, path, body):
@@ -175,22 +172,12 @@ class Cluster(Nodes):
 
     def install_clock(self):
         """Gives the nodes a movable wall clock from their next start on."""
-        library, shift = self.directory / "wallclock.so", self.directory / "clock"
-        source = ROOT / "tools/compare/wallclock.c"
-        run_program(["cc", "-O2", "-shared", "-fPIC", "-o", library, source])
-        shift.write_bytes(bytes(8))
-        self.shift_s = 0
-        self.overrides |= {"LD_PRELOAD": str(library), "BENCH_CLOCK": str(shift)}
-
-    def read_clock_s(self):
-        return time.time() + self.shift_s
+        self.clock = FakeClock(self.directory)
+        self.overrides |= self.clock.environment()
 
     def move_clock(self, time_s):
         """Sets the wall clocks and the cluster's clock to a Unix time."""
-        self.shift_s = time_s - time.time()
-        # The nodes have mapped the file, so it must not be truncated.
-        with open(self.directory / "clock", "r+b") as file:
-            file.write(struct.pack("q", int(self.shift_s * 1e9)))
+        self.clock.set(time_s)
         self.command("clock", "set")
 
 

@@ -1,4 +1,4 @@
-"""The guide's Worker, the shop, and their visitors, who note what they were served."""
+"""Runs the guide's Worker and the shop, and simulates visitors that record each request's outcome."""
 
 import contextlib
 import itertools
@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from hosts import PATIENCE_S, wait_until
 from manual import find_command
-from world import HERE, ROOT, start_server
+from tallykeep_testing import ROOT, SEED
+from tallykeep_testing.hosts import TIMEOUT_S, wait_until
+from world import HERE, start_server
 
 CUSTOMERS = ("acme", "tiny")
 PAUSE_S = 0.2
@@ -36,7 +37,7 @@ class Visit:
 
     path: str
     time: datetime
-    answered: datetime | None = None
+    response_time: datetime | None = None
     is_acknowledged: bool = True
     is_counted: bool = True
     is_allowed: bool = True
@@ -73,7 +74,7 @@ class Worker:
 
     def serve(self, visit):
         try:
-            fetch(f"http://{self.host.address}:{self.port}{visit.path}", timeout=PATIENCE_S).close()
+            fetch(f"http://{self.host.address}:{self.port}{visit.path}", timeout=TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
             assert error.code == 429, (self.host.folder / "worker.log").read_text()
 
@@ -83,11 +84,11 @@ class Worker:
 
 
 class Shop:
-    """shop.py."""
+    """Runs shop.py on a host, and sends requests to it."""
 
     def __init__(self, host, url):
         self.host, self.origin = host, f"http://{host.address}:8000"
-        variables = f"TALLYKEEP_URL='{url}' PYTHONPATH={ROOT}/clients/python/src"
+        variables = f"TALLYKEEP_URL='{url}'"
         start_server(
             host, f"env {variables} {sys.executable} {HERE}/shop.py 8000", 8000, "shop.log"
         )
@@ -95,7 +96,7 @@ class Shop:
     def _call(self, action, *arguments):
         try:
             body = json.dumps(arguments).encode()
-            with fetch(f"{self.origin}/{action}", body, PATIENCE_S) as response:
+            with fetch(f"{self.origin}/{action}", body, TIMEOUT_S) as response:
                 return json.load(response)
         except OSError as error:
             raise AssertionError((self.host.folder / "shop.log").read_text()) from error
@@ -116,36 +117,37 @@ class Visitors:
     def __init__(self, world, worker, shop):
         self.clock, self.users = world.clock, ["alice", "bob", "carol", "dave"]
         self.visits = {worker: [], shop: []}
-        self._turns = {worker: threading.Lock(), shop: threading.Lock()}
-        self._shop, self._is_over = shop, False
+        self._locks = {worker: threading.Lock(), shop: threading.Lock()}
+        self._shop, self._is_stopped = shop, False
+        world.report(f"TEST_SEED={SEED}")
         threads = world.enter_context(ThreadPoolExecutor())
-        world.callback(self.leave)
+        world.callback(self.stop)
         self._loops = [threads.submit(self._keep_visiting, one) for one in self.visits]
 
     def _keep_visiting(self, application):
-        choices = random.Random(0)
+        choices = random.Random(SEED)
         for number in itertools.count():
-            with self._turns[application]:
-                if self._is_over:
+            with self._locks[application]:
+                if self._is_stopped:
                     return
                 visit = Visit(f"/{type(application).__name__}/{number}", self.clock.now())
                 if application is self._shop:
                     visit.user, visit.customer = map(choices.choice, (self.users, CUSTOMERS))
                     visit.cost = choices.randint(10, 50)
                 application.serve(visit)
-                visit.answered = self.clock.now()
+                visit.response_time = self.clock.now()
                 self.visits[application].append(visit)
             time.sleep(PAUSE_S)
 
     @contextlib.contextmanager
     def pause(self):
         with contextlib.ExitStack() as stack:
-            for turn in self._turns.values():
-                stack.enter_context(turn)
+            for lock in self._locks.values():
+                stack.enter_context(lock)
             yield
 
     def wait_for_visits(self, count=10):
-        """Waits until each application has served so many more requests. Raises the error of one that has failed."""
+        """Waits until each application has served `count` more requests. Reraises any error of a visitor."""
         wanted = [(visits, len(visits) + count) for visits in self.visits.values()]
 
         def are_served():
@@ -156,6 +158,6 @@ class Visitors:
 
         wait_until("the applications serve their visitors", are_served)
 
-    def leave(self):
+    def stop(self):
         with self.pause():
-            self._is_over = True
+            self._is_stopped = True

@@ -4,12 +4,12 @@ import json
 import sys
 
 from applications import read_token
-from hosts import wait_until
+from tallykeep_testing.hosts import wait_until
 from world import ARCHIVE, NAMES, is_listening, start_server
 
 
 class Witness:
-    """aics-witness."""
+    """Runs aics-witness on a host."""
 
     PROGRAM = f"{sys.executable} -m aics_witness"
 
@@ -67,13 +67,13 @@ class Auditor:
 
     def verify(self, month):
         """Returns whether the month is proven, and the report."""
-        done = self.host.attempt(
+        result = self.host.attempt(
             f"tallykeep verify --trust-policy policy --since {month.first_day} "
             f"--until {month.last_day} "
             f"{ARCHIVE} {' '.join(self.bundles)}"
         )
-        assert done.returncode in (0, 1), done.stderr
-        return done.returncode == 0, done.stdout + done.stderr
+        assert result.returncode in (0, 1), result.stderr
+        return result.returncode == 0, result.stdout + result.stderr
 
     def wait_for_proof(self, month):
         """Verifies a month that has just ended, whose last files the leader may still be writing."""

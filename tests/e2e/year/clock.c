@@ -1,6 +1,6 @@
-// The shifted wall clock of wallclock.c, for TLS clients too: they check certificates by time().
+// Extends wallclock.c to shift time(), which TLS clients use to validate certificates.
 
-#include "../../tools/compare/wallclock.c"
+#include "../../support/wallclock.c"
 
 time_t time(time_t *result) {
   struct timespec now;

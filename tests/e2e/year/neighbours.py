@@ -4,13 +4,13 @@ import json
 import re
 from datetime import timedelta
 
-from hosts import wait_until
 from operations import CONFIG
+from tallykeep_testing.hosts import wait_until
 from world import ARCHIVE, BACKUPS, list_backups, read_incarnation
 
 # The default of `backups.keep`.
 BACKUPS_KEPT = 8
-# Only the drill erases this user, so the books of the year also notice if production loses these entries.
+# Only the drill erases this user, so the final reconciliation also fails if production loses these entries.
 DRILL_USER = "dave"
 
 
@@ -40,16 +40,16 @@ def is_sealed(machine, day):
 def run_drill(year):
     """Follows the manual's drill. Then erases a user in the drill, and lets it run until the next morning."""
     world, operator = year.world, year.operator
-    world.say("a drill begins")
+    world.report("a drill begins")
     segments = read_files(ARCHIVE, "*/*/????-??-??.*/*.gz")
     machine = world.add_spare_machine()
     with operator.bring_recovery_file(machine):
         folder = {"--restore backups": f"--restore {BACKUPS}"}
-        printed = operator.follow("backup.md#drill", "init --restore", folder, machine)
-    assert "endorse" not in printed + machine.run("tallykeep status")
+        output = operator.follow("backup.md#drill", "init --restore", folder, machine)
+    assert "endorse" not in output + machine.run("tallykeep status")
 
-    printed = operator.follow("backup.md#drill", "policy list", machine=machine)
-    assert operator.run("tallykeep policy list") in printed and "acme" in printed, printed
+    output = operator.follow("backup.md#drill", "policy list", machine=machine)
+    assert operator.run("tallykeep policy list") in output and "acme" in output, output
     newest = max(export_entries(machine), key=lambda entry: entry["timestamp"])
     assert newest in export_entries(operator.machine)
 
@@ -75,7 +75,7 @@ def run_drill(year):
     assert [path.name for path in ARCHIVE.glob("*/*")] == [year.incarnation]
     assert set(map(read_incarnation, BACKUPS.glob("*.tar*"))) == {year.incarnation}
     assert export_entries(operator.machine, f"--user {DRILL_USER}")
-    world.say("the drill is over")
+    world.report("the drill is over")
 
 
 class Staging:
@@ -89,7 +89,7 @@ class Staging:
             systemctl restart tallykeep
             tallykeep status --wait-ready 60s""")
         self._wait_for_rotation()
-        year.world.say("staging shares the backup location")
+        year.world.report("staging shares the backup location")
 
     def _list_backups(self):
         return [one for one in list_backups() if read_incarnation(one) != self.year.incarnation]

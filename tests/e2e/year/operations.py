@@ -6,19 +6,19 @@ import re
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from hosts import wait_until
 from manual import find_command
+from tallykeep_testing.hosts import wait_until
 from world import ARCHIVE, BACKUPS, HOME, NAMES, read_backup_time
 
 CONFIG = "/etc/tallykeep/node.toml"
-# The only setting for the test's sake. With six hours, the nodes need minutes to notice a new backup.
+# With the default interval of six hours, the nodes need minutes to notice a new backup.
 BACKUP_INTERVAL = timedelta(minutes=2)
 
 
 class Operator:
     def __init__(self, world, witness):
         self.world, self.witness = world, witness
-        # Kept off the machines.
+        # The content of the recovery file, which is not stored on any machine.
         self.recovery_file = None
 
     @property
@@ -33,15 +33,15 @@ class Operator:
         """Returns the JSON lines that a command prints."""
         return [json.loads(line) for line in self.run(command).splitlines()]
 
-    def follow(self, place, words, replacements=None, machine=None):
+    def follow(self, section, words, replacements=None, machine=None):
         """Runs a command of a runbook, and returns its output."""
-        command = find_command(f"operations/{place}", words, replacements)
+        command = find_command(f"operations/{section}", words, replacements)
         return (machine or self.machine).run(command)
 
     def _read_status(self):
-        done = self.machine.attempt("tallykeep status --json")
-        assert done.stdout, done.stderr
-        return json.loads(done.stdout)
+        result = self.machine.attempt("tallykeep status --json")
+        assert result.stdout, result.stderr
+        return json.loads(result.stdout)
 
     def _wait_for_status(self, what, select):
         try:
@@ -63,7 +63,7 @@ class Operator:
             f"the status reports {kind}",
             lambda status: [one for one in status["findings"] if one["kind"] == kind],
         )
-        self.world.say(f"status: {finding['message']}")
+        self.world.report(f"status: {finding['message']}")
         return finding
 
     def _find_machine(self, finding):
@@ -72,10 +72,8 @@ class Operator:
         machines = self.world.machines.values()
         return next(one for one in machines if f"//{one.address}:" in row["endpoint"])
 
-    def join(self, names, printed):
-        for name, command in zip(
-            names, re.findall(r"tallykeep join \S+ \S+", printed), strict=True
-        ):
+    def join(self, names, output):
+        for name, command in zip(names, re.findall(r"tallykeep join \S+ \S+", output), strict=True):
             self.world.add_machine(name).run(command)
 
     @contextlib.contextmanager
@@ -99,10 +97,10 @@ class Operator:
             machine.run(f"""
                 sed -i '/^.backups.$/a interval = "{BACKUP_INTERVAL.seconds}s"' {CONFIG}
                 echo '{self.witness.setting}' >>{CONFIG}""")
-            place = "configure.md#change-a-setting"
-            self.follow(place, "config check", {"FILE": CONFIG}, machine)
+            section = "configure.md#change-a-setting"
+            self.follow(section, "config check", {"FILE": CONFIG}, machine)
             machine.run("systemctl restart tallykeep")
-            self.follow(place, "--wait-ready", machine=machine)
+            self.follow(section, "--wait-ready", machine=machine)
         with self.bring_recovery_file():
             self.follow("package.md#the-recovery-file", "config recovery-file")
         self.run(f"tallykeep settings set --archive file://{ARCHIVE}")
@@ -128,8 +126,8 @@ class Operator:
     def replace_dead_machine(self):
         """Returns the id of the node that was removed."""
         (node,) = self.wait_for_finding("down")["nodes"]
-        printed = self.follow("install.md", "join-token", {"--replace 1": f"--replace {node}"})
-        self.join(set(NAMES) - set(self.world.machines), printed)
+        output = self.follow("install.md", "join-token", {"--replace 1": f"--replace {node}"})
+        self.join(set(NAMES) - set(self.world.machines), output)
         return node
 
     def enlarge_full_disk(self):
@@ -138,7 +136,7 @@ class Operator:
     def clear_quarantine(self):
         machine = self._find_machine(self.wait_for_finding("data_quarantined"))
         salvaged = machine.attempt(find_command("operations/recovery.md", "tallykeep salvage /"))
-        self.world.say(f"salvage: {salvaged.stdout}{salvaged.stderr}".strip())
+        self.world.report(f"salvage: {salvaged.stdout}{salvaged.stderr}".strip())
         assert salvaged.returncode in (0, 1)
         for command in re.findall(r"(?m)^ +(tallykeep .*)$", salvaged.stdout):
             machine.run(command)

@@ -1,4 +1,4 @@
-"""The runbooks that the year does not need, as they are written, on a cluster that `init` has made."""
+"""Runs the runbooks that test_year.py does not cover, on a cluster that `init` has installed."""
 
 import json
 import re
@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from hosts import wait_until
 from manual import find_command
+from tallykeep_testing.hosts import wait_until
 from world import NAMES, World
 from year import MONTHS, Year
 
@@ -22,26 +22,26 @@ def year():
         yield Year(world, token_lifetime=timedelta(days=365))
 
 
-def test_a_node_is_rebuilt_and_then_is_the_only_one_left(year):
+def test_runbooks_rebuild_a_node_and_recover_from_majority_loss(year):
     operator = year.operator
-    with year.live_through(JANUARY):
+    with year.simulate_month(JANUARY):
         operator.follow("recovery.md#rebuild-a-node", "data.old")
         operator.wait_for_clean_status()
         year.world.lose(*NAMES[1:])
         operator.wait_for_finding("quorum")
-        place = "recovery.md#a-majority-is-lost-for-good"
-        operator.follow(place, "data.copy")
-        operator.follow(place, "--unsafe-forget-others")
+        section = "recovery.md#a-majority-is-lost-for-good"
+        operator.follow(section, "data.copy")
+        operator.follow(section, "--unsafe-forget-others")
         for name in NAMES[1:]:
-            printed = operator.follow("members.md#add-or-replace-a-machine-with-join", "join-token")
-            operator.join([name], printed)
+            output = operator.follow("members.md#add-or-replace-a-machine-with-join", "join-token")
+            operator.join([name], output)
         operator.endorse_keys()
         operator.introduce_ledger_to_witness()
-    # `live_through` has verified the month with the auditor's first trust policy.
+    # `simulate_month` has verified the month with the auditor's first trust policy.
     assert "the cluster was restored at" in year.auditor.verify(JANUARY)[1]
 
 
-def test_the_commands_for_inspection_and_backups(year):
+def test_runbook_commands_for_inspection_and_backups_succeed(year):
     operator = year.operator
     year.visitors.wait_for_visits()
     address = {"10.0.0.1": operator.machine.address}
@@ -73,9 +73,9 @@ def test_the_commands_for_inspection_and_backups(year):
     assert "2" in {line.split()[1] for line in requests.splitlines()}
 
 
-def test_a_wrong_retention_is_undone(year):
+def test_runbook_restores_entries_deleted_by_a_wrong_retention(year):
     operator = year.operator
-    year.visitors.leave()
+    year.visitors.stop()
     time_ms = int((JANUARY.at(1) - timedelta(days=10)).timestamp() * 1000)
     entry = {"id": "old", "timestamp": time_ms, "type": "old", "action": "logged"}
     operator.run(f"echo '{json.dumps(entry)}' >old; tallykeep import old; tallykeep backup old.tar")
@@ -87,9 +87,9 @@ def test_a_wrong_retention_is_undone(year):
     operator.run("tallykeep settings set --retention 3d --yes")
     wait_until("the entry is deleted", lambda: not list_ids())
     operator.run("tallykeep settings set --retention 30d")
-    place = "retention.md#undo-a-wrong-retention"
-    printed = operator.follow(place, "salvage", {"BACKUP": "old.tar"})
-    for command in re.findall(r"(?m)^ +(tallykeep .*)$", printed):
+    section = "retention.md#undo-a-wrong-retention"
+    output = operator.follow(section, "salvage", {"BACKUP": "old.tar"})
+    for command in re.findall(r"(?m)^ +(tallykeep .*)$", output):
         operator.run(command)
     assert list_ids() == ["old"]
 
@@ -98,18 +98,18 @@ def has_reloaded(machine):
     return "new certificates are in use" in machine.read_log()
 
 
-def test_the_ca_is_replaced(year):
+def test_runbook_replaces_the_certificate_authority(year):
     operator, machines = year.operator, list(year.world.machines.values())
-    year.visitors.leave()
-    place = "tls.md#replace-the-ca"
-    operator.follow(place, "certs init")
+    year.visitors.stop()
+    section = "tls.md#replace-the-ca"
+    operator.follow(section, "certs init")
     for machine in machines[1:]:
         shutil.copytree(operator.machine.folder / "new", machine.folder / "new")
     for file in ("both.crt", "ca.key", "ca.crt"):
         for machine in machines:
             machine.run("truncate -s 0 /var/lib/tallykeep/tallykeep.log")
-            operator.follow(place, f"cp new/{file}", machine=machine)
+            operator.follow(section, f"cp new/{file}", machine=machine)
             wait_until("the node has loaded the file", partial(has_reloaded, machine))
-    # New connections, in which the nodes and the command trust only the new CA.
+    # A restart forces new connections, in which the nodes and the command trust only the new CA.
     operator.run("systemctl restart tallykeep")
     operator.wait_for_clean_status()

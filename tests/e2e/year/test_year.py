@@ -1,12 +1,12 @@
 """A year in production: scripts/suite.sh year
 
 Visitors call the guide's Worker and a shop in Python all year. Each month ends with a clean status, expired entries and
-an audit: see `Year.live_through`.
+an audit: see `Year.simulate_month`.
 """
 
 from datetime import timedelta
 
-import books
+import reconciliation
 from neighbours import Staging, bring_back_removed_machine, run_drill
 from world import NAMES, World
 from year import MONTHS, Year
@@ -16,36 +16,36 @@ JULY, AUGUST, SEPTEMBER, OCTOBER, NOVEMBER, DECEMBER = MONTHS[6:]
 FIRST, SECOND, THIRD = NAMES
 
 
-def test_a_year():
+def test_audit_log_and_billing_stay_correct_through_a_year_of_faults():
     with World(JANUARY.at(1)) as world:
         year = Year(world, token_lifetime=APRIL.at(25) - JANUARY.at(1))
         operator, auditor, witness = year.operator, year.auditor, year.witness
 
-        with year.live_through(JANUARY):
+        with year.simulate_month(JANUARY):
             first_certificate = world.read_certificate(THIRD)
 
-        with year.live_through(FEBRUARY):
+        with year.simulate_month(FEBRUARY):
             world.fill_disk(FIRST)
             year.visitors.wait_for_visits()
             operator.enlarge_full_disk()
 
-        with year.live_through(MARCH):
+        with year.simulate_month(MARCH):
             year.place_hold(MARCH)
 
-        with year.live_through(APRIL):
+        with year.simulate_month(APRIL):
             year.replace_tokens()
 
-        with year.live_through(MAY):
+        with year.simulate_month(MAY):
             world.corrupt_disk(SECOND)
             operator.clear_quarantine()
 
-        with year.live_through(JUNE):
+        with year.simulate_month(JUNE):
             # This node has run since January.
             assert world.read_certificate(THIRD) != first_certificate
             world.lose(FIRST)
             operator.replace_dead_machine()
 
-        with year.live_through(JULY):
+        with year.simulate_month(JULY):
             witness.stop()
             operator.wait_for_finding("witness_unavailable")
             year.skip_to(JULY.at(20))
@@ -53,7 +53,7 @@ def test_a_year():
             auditor.wait_for_proof(JUNE)
             witness.start()
 
-        with year.live_through(AUGUST):
+        with year.simulate_month(AUGUST):
             world.lose(SECOND)
             operator.replace_dead_machine()
             # The hold has kept March, while April has expired.
@@ -61,13 +61,13 @@ def test_a_year():
             year.end_hold()
             year.erase("bob")
 
-        with year.live_through(SEPTEMBER):
+        with year.simulate_month(SEPTEMBER):
             machine = world.switch_off(THIRD)
             bring_back_removed_machine(year, machine, operator.replace_dead_machine())
             run_drill(year)
             auditor.wait_for_proof(AUGUST)
 
-        with year.live_through(OCTOBER):
+        with year.simulate_month(OCTOBER):
             staging = Staging(year)
             year.lose_all_machines(outage=timedelta(hours=6))
             staging.assert_production_backups_survive()
@@ -77,13 +77,13 @@ def test_a_year():
             operator.wait_for_finding("deletion_paused")
             operator.confirm_clock()
 
-        with year.live_through(NOVEMBER):
+        with year.simulate_month(NOVEMBER):
             year.erase("carol")
 
-        with year.live_through(DECEMBER):
+        with year.simulate_month(DECEMBER):
             pass
 
-        books.assert_each_entry_is_kept_once(year)
-        books.assert_auditor_proves_the_year(year)
-        books.assert_statements_equal_what_was_served(year)
+        reconciliation.assert_each_entry_is_kept_once(year)
+        reconciliation.assert_auditor_proves_the_year(year)
+        reconciliation.assert_statements_equal_what_was_served(year)
         operator.wait_for_clean_status()

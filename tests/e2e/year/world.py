@@ -1,4 +1,4 @@
-"""What a cluster runs on: machines, DNS, a shared folder and one wall clock. And what can go wrong with them."""
+"""Simulates machines, DNS, a shared directory and a wall clock, and injects faults into them."""
 
 import contextlib
 import os
@@ -9,11 +9,11 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from fakeclock import FakeClock, build_shim
-from hosts import Host, create_switch, sh, wait_until
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.fakeclock import FakeClock
+from tallykeep_testing.hosts import Host, create_switch, sh, wait_until
 
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
 # This process has its own mounts, and each host inherits them.
 SHARED = Path("/srv")
 ARCHIVE, BACKUPS = SHARED / "archive", SHARED / "backups"
@@ -52,10 +52,10 @@ class Clock(FakeClock):
     """The wall clock of all hosts. This process keeps the real one."""
 
     def __init__(self):
-        self.library, self.file, self.shift_ns = build_shim(HERE / "clock.c", SHARED)
+        super().__init__(SHARED, HERE / "clock.c")
 
     def now(self):
-        return datetime.fromtimestamp((time.time_ns() + self.shift_ns[0]) / 1e9, UTC)
+        return datetime.fromtimestamp(self.read_s(), UTC)
 
 
 class World(contextlib.ExitStack):
@@ -65,17 +65,17 @@ class World(contextlib.ExitStack):
         # The nodes' user must be able to run the program and to read the clock.
         os.umask(0o022)
         sh(f"mount -t tmpfs -o size={DISK_SIZE},mode=755 shared {SHARED}")
-        shutil.copy(os.environ["TALLYKEEP_BIN"], SHARED / "tallykeep")
+        shutil.copy(BINARY, SHARED / "tallykeep")
         create_switch()
         self.callback(sh, f"ip link delete switch; umount --lazy {SHARED}")
-        self.clock, self.began_s = Clock(), time.monotonic()
+        self.clock, self.started_s = Clock(), time.monotonic()
         self.clock.set(start.timestamp())
         self.hosts, self.clients = [], []
         # The machine to which each DNS name points.
         self.machines = {}
 
-    def say(self, text):
-        elapsed_s = time.monotonic() - self.began_s
+    def report(self, text):
+        elapsed_s = time.monotonic() - self.started_s
         print(f"{elapsed_s:4.0f} s  {self.clock.now():%b %d %H:%M}  {text}", flush=True)
 
     def add_host(self):
@@ -95,7 +95,7 @@ class World(contextlib.ExitStack):
         return self.clients[-1]
 
     def add_spare_machine(self):
-        """Returns a new machine with what the package sets up. It can write to the archive and the backups."""
+        """Returns a new machine prepared as by the Debian package. It can write to the archive and the backups."""
         machine = self.add_host()
         machine.run(f"""
             sh {ROOT}/cluster/debian/postinst configure
@@ -118,20 +118,20 @@ class World(contextlib.ExitStack):
         return ssl.get_server_certificate((self.machines[name].address, 7001), timeout=30)
 
     def lose(self, *names):
-        self.say(f"lost for good: {', '.join(names)}")
+        self.report(f"permanently lost: {', '.join(names)}")
         for name in names:
             self.machines.pop(name).destroy()
 
     def switch_off(self, name):
-        """Returns the machine, which keeps its disk."""
-        self.say(f"switched off: {name}")
+        """Stops a machine's node without deleting its data, and returns the machine."""
+        self.report(f"switched off: {name}")
         machine = self.machines.pop(name)
         machine.run("systemctl stop tallykeep")
         return machine
 
     def fill_disk(self, name):
-        """Leaves a sixteenth of the node's reserve. Shrinking the disk does that without using memory."""
-        self.say(f"the disk of {name} is full")
+        """Shrinks the disk until its free space is a sixteenth of the node's reserve. Filling it would use memory."""
+        self.report(f"the disk of {name} is full")
         machine = self.machines[name]
         used_bytes = shutil.disk_usage(f"{machine.root}{HOME}").used
         machine.run(f"mount -o remount,size={used_bytes + 2**26} {HOME}")
@@ -141,7 +141,7 @@ class World(contextlib.ExitStack):
 
     def corrupt_disk(self, name):
         """Overwrites a part of each table of the state during a reboot. A running node would take up to an hour to notice."""
-        self.say(f"the disk of {name} is corrupt")
+        self.report(f"the disk of {name} is corrupt")
         machine = self.machines[name]
         machine.run("systemctl stop tallykeep")
         tables = list(Path(f"{machine.root}{HOME}/data/state").rglob("*.sst"))

@@ -6,14 +6,14 @@ from datetime import UTC, date, datetime, timedelta
 
 from applications import Shop, Visitors, Worker, read_token
 from auditor import Auditor, Witness
-from hosts import wait_until
 from operations import Operator
+from tallykeep_testing.hosts import wait_until
 from world import NAMES, list_backups, read_backup_time, read_incarnation
 
-NUMBER = date.today().year + 1
+YEAR = date.today().year + 1
 RETENTION = timedelta(days=30)
 ALLOWANCE = 100
-# What each customer buys in each month. tiny runs out.
+# The credits that each customer buys per month. The customer "tiny" exhausts them.
 CREDITS = {"acme": 20_000, "tiny": 60}
 SCOPES = {"worker": ["check", "log"], "shop": ["check", "log", "billing"]}
 
@@ -38,7 +38,7 @@ class Month(namedtuple("Month", "start end")):
         return self.start <= time < self.end
 
 
-STARTS = [datetime(NUMBER + index // 12, index % 12 + 1, 1, tzinfo=UTC) for index in range(13)]
+STARTS = [datetime(YEAR + index // 12, index % 12 + 1, 1, tzinfo=UTC) for index in range(13)]
 MONTHS = [Month(*bounds) for bounds in zip(STARTS, STARTS[1:], strict=False)]
 
 
@@ -78,7 +78,7 @@ class Year:
             self.operator.confirm_clock()
 
     @contextlib.contextmanager
-    def live_through(self, month):
+    def simulate_month(self, month):
         """Customers buy credits on the 1st. The block runs on the 15th. After the month, the auditor checks it."""
         for customer, amount in CREDITS.items():
             self.shop.sell(customer, f"payment-{month.first_day}", amount)
@@ -89,7 +89,7 @@ class Year:
         self.visitors.wait_for_visits()
         self.operator.wait_for_clean_status()
         if month == MONTHS[-1]:
-            self.visitors.leave()
+            self.visitors.stop()
         self.skip_to(month.end + timedelta(hours=9))
         self.operator.wait_for_clean_status()
         self._wait_for_expiry()
@@ -97,7 +97,7 @@ class Year:
         self.auditor.keep_ledger()
         if not (self.loss and month.includes(self.loss.time)):
             self.auditor.wait_for_proof(month)
-        self.world.say(f"{month.start:%B} is over")
+        self.world.report(f"{month.start:%B} is over")
 
     def _wait_for_expiry(self):
         def list_overdue():
@@ -141,12 +141,12 @@ class Year:
     def erase(self, user):
         with self.visitors.pause():
             self.visitors.users.remove(user)
-        self.world.say(f"{user} is erased")
+        self.world.report(f"{user} is erased")
         self.operator.erase(user)
         self.erased.add(user)
 
     def lose_all_machines(self, outage):
-        """Loses them with entries that no backup has, some of which are in the auditor's copy of the ledger."""
+        """Destroys all machines. Some entries are in the auditor's copy of the ledger, but in no backup."""
         self.operator.wait_for_clean_status()
         self.visitors.wait_for_visits()
         today = self.world.clock.now().date()

@@ -1,1 +1,1 @@
-"""What the tests need: real nodes, nodes that fail in chosen ways, both clients as one."""
+"""Helpers that only the client's tests use. Shared helpers are in `tallykeep_testing`."""

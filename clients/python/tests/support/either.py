@@ -1,4 +1,4 @@
-"""The client for asyncio in the form of the one that blocks, so that every test is of both."""
+"""Gives `AsyncClient` the interface of `Client`, so that each test can run against both."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ class BlockingReservation:
     def __enter__(self) -> BlockingReservation:
         return self
 
-    def __exit__(self, *raised: Any) -> None:
-        self._client._wait(self._reservation.__aexit__(*raised))
+    def __exit__(self, *exception_info: Any) -> None:
+        self._client._wait(self._reservation.__aexit__(*exception_info))
 
 
 class Blocking:
-    """Runs the calls of an object for asyncio on a loop of its own, in a thread."""
+    """Runs the coroutine methods of an object on an event loop in a background thread."""
 
     def __init__(self, asynchronous: Any) -> None:
         self._loop = asyncio.new_event_loop()
@@ -50,7 +50,7 @@ class Blocking:
         return lambda *args, **kwargs: self._wait(call(*args, **kwargs))
 
     def end(self, last: Coroutine[Any, Any, None]) -> None:
-        """Runs a last call, and ends the thread."""
+        """Runs a final coroutine, and stops the thread."""
         self._wait(last)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -58,34 +58,29 @@ class Blocking:
 
 
 class BlockingClient(Blocking):
-    """An :class:`AsyncClient` with the calls of a :class:`Client`."""
+    """An :class:`AsyncClient` with the blocking methods of a :class:`Client`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(AsyncClient(*args, **kwargs))
 
     def set_token(self, token: str) -> None:
-        """As of the client that blocks."""
         self._asynchronous.set_token(token)
 
     def reserve(self, *args: Any, **kwargs: Any) -> Any:
-        """As of the client that blocks."""
         return self._reserved(self._asynchronous.reserve(*args, **kwargs))
 
     def reserve_all(self, *args: Any, **kwargs: Any) -> Any:
-        """As of the client that blocks."""
         return self._reserved(self._asynchronous.reserve_all(*args, **kwargs))
 
     def _reserved(self, call: Coroutine[Any, Any, Any]) -> Any:
-        decision, made = self._wait(call)
-        return decision, None if made is None else BlockingReservation(self, made)
+        decision, reservation = self._wait(call)
+        return decision, None if reservation is None else BlockingReservation(self, reservation)
 
     def reservation(self, id: str) -> BlockingReservation:
-        """As of the client that blocks."""
         return BlockingReservation(self, self._asynchronous.reservation(id))
 
     @contextmanager
     def export(self, *args: Any, **kwargs: Any) -> Iterator[Iterator[bytes]]:
-        """As of the client that blocks."""
         context = self._asynchronous.export(*args, **kwargs)
 
         async def enter() -> Any:
@@ -94,11 +89,11 @@ class BlockingClient(Blocking):
         async def leave() -> None:
             await context.__aexit__(None, None, None)
 
-        async def following(parts: Any) -> bytes | None:
+        async def read_next(parts: Any) -> bytes | None:
             return await anext(parts, None)
 
         def blocking(parts: Any) -> Iterator[bytes]:
-            while (part := self._wait(following(parts))) is not None:
+            while (part := self._wait(read_next(parts))) is not None:
                 yield part
 
         parts = self._wait(enter())
@@ -108,10 +103,10 @@ class BlockingClient(Blocking):
             self._wait(leave())
 
     def close(self) -> None:
-        """Closes the client, and ends the thread."""
+        """Closes the client, and stops the thread."""
         self.end(self._asynchronous.close())
 
 
 def open_client(kind: str, *args: Any, **kwargs: Any) -> Any:
-    """A client of the kind ``"sync"`` or ``"async"``."""
+    """Creates a client. ``kind`` is ``"sync"`` or ``"async"``."""
     return (Client if kind == "sync" else BlockingClient)(*args, **kwargs)

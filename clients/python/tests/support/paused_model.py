@@ -22,7 +22,7 @@ def is_paused() -> bool:
     return os.path.exists(os.environ["PAUSE_FILE"])
 
 
-def note_token() -> None:
+def record_token() -> None:
     with open(f"{os.environ['PAUSE_FILE']}.tokens", "ab") as file:
         file.write(b".")
 
@@ -39,7 +39,7 @@ async def generate_with_pause(prompt: str, tokens_max: int) -> AsyncIterator[str
     if prompt == "endless":
         for _ in range(tokens_max):
             await asyncio.sleep(0)
-            note_token()
+            record_token()
             yield "x" * 100_000
         return
     async for token in generate(prompt, tokens_max):

@@ -15,7 +15,7 @@ from tallykeep import AuditLog, Client
 TYPE = os.environ["SHOP_TYPE"]
 client = Client(timeout_s=60)
 audit = AuditLog(client)
-# Nothing listens there. The name makes the client use its resolver.
+# No server listens on this port. The host name makes the client use its resolver.
 unreachable = AuditLog(Client(["http://localhost:1"]))
 
 

@@ -1,4 +1,4 @@
-"""Compares what the visitors were served with what the cluster, its archive and the auditor have at the end."""
+"""Reconciles the visitors' records with the cluster, the archive and the auditor's reports."""
 
 import gzip
 import json
@@ -40,14 +40,17 @@ def assert_each_entry_is_kept_once(year):
                 outcome, allowed = "erased", {0}
             elif not visit.is_acknowledged or visit.path in undelivered:
                 outcome, allowed = "not acknowledged", {0, 1}
-            elif visit.answered + delay >= year.loss.backup_time and visit.time <= year.loss.time:
+            elif (
+                visit.response_time + delay >= year.loss.backup_time
+                and visit.time <= year.loss.time
+            ):
                 outcome, allowed = "after the last backup", {0, 1}
             else:
                 outcome, allowed = "kept", {1}
             assert counts[visit.path] in allowed, f"{counts[visit.path]} entries of {visit}"
             outcomes[outcome] += 1
-    year.world.say(f"entries: {dict(outcomes)}")
-    # The exceptions must not swallow the rule.
+    year.world.report(f"entries: {dict(outcomes)}")
+    # Most entries must be acknowledged, or the assertions above would prove little.
     assert outcomes["erased"] > 0 and outcomes["kept"] > 10 * outcomes["not acknowledged"]
 
 
@@ -58,7 +61,7 @@ def assert_auditor_proves_the_year(year):
         assert "the cluster was restored at" in report, report
         assert is_proven != month.includes(loss.time), f"{month.start:%B}:\n{report}"
         if not is_proven:
-            year.world.say(f"the auditor's report of {month.start:%B}:\n{report}")
+            year.world.report(f"the auditor's report of {month.start:%B}:\n{report}")
             _assert_reports_loss(year, report)
 
 
@@ -91,10 +94,10 @@ def assert_statements_equal_what_was_served(year):
                 continue
             own = [visit for visit in visits if month.includes(visit.time)]
             served = sum(visit.cost for visit in own if visit.is_counted and visit.is_allowed)
-            # A check without a response stays as the cluster decided it (docs/guide/clients.md).
+            # A check without a response may still have been billed (docs/guide/clients.md).
             undecided = sum(visit.cost for visit in own if not visit.is_counted)
             assert 0 < served <= statement["total"] <= served + undecided, statement
             assert credits["used"] + statement["overage"] == max(0, statement["total"] - ALLOWANCE)
         totals = [statement["total"] for statement in statements]
         undecided = sum(not visit.is_counted for visit in visits)
-        year.world.say(f"{customer} is billed {totals}; {undecided} checks got no decision")
+        year.world.report(f"{customer} is billed {totals}; {undecided} checks got no decision")

@@ -1,18 +1,17 @@
-"""The code blocks of the client's README, which tests follow literally."""
+"""Finds and runs the code blocks of the Python client's README."""
 
-import re
 import shlex
-from pathlib import Path
 
+from . import ROOT
 from .installed import InstalledCluster
+from .markdown import parse_code
 
-README = (Path(__file__).parents[2] / "README.md").read_text()
+README = (ROOT / "clients/python/README.md").read_text()
 
 
 def find_block(text: str) -> str:
     """Returns the only code block that contains ``text``."""
-    blocks: list[str] = re.findall(r"```\w+\n([^`]*)```", README)
-    (block,) = [one for one in blocks if text in one]
+    (block,) = [code.text for code in parse_code(README) if code.language and text in code.text]
     return block
 
 

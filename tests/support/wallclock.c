@@ -1,12 +1,12 @@
-// A wall clock that is not the true one, for a process that this is loaded into by LD_PRELOAD.
+// An LD_PRELOAD library that shifts the wall clock of a process.
 //
-// What clock_gettime(CLOCK_REALTIME) gives is shifted by the nanoseconds that the file BENCH_CLOCK
-// holds, a 64-bit integer. All processes map that one file, so a step is seen by all at once, and
-// costs them nothing. Monotonic clocks stay what they are. So does gettimeofday, by which RocksDB
-// makes the deadlines that it gives to the kernel, which knows nothing of this.
+// The file named by BENCH_CLOCK contains a 64-bit number of nanoseconds, which is added to
+// clock_gettime(CLOCK_REALTIME). All processes map that file, so they see a change simultaneously.
+// Monotonic clocks are not shifted. Neither is gettimeofday, because RocksDB uses it to compute
+// deadlines that the kernel compares with the real time.
 //
-// Not libfaketime: it calls dlerror before main, whose memory an allocator that is linked into the
-// program, as tallykeep's is, cannot free yet.
+// libfaketime does not work here: it calls dlerror before main, when tallykeep's statically linked
+// allocator cannot free that memory yet.
 
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -26,7 +26,7 @@ __attribute__((constructor)) static void map_shift(void) {
   const char *path = getenv("BENCH_CLOCK");
   int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
   void *map = file < 0 ? MAP_FAILED : mmap(NULL, sizeof none, PROT_READ, MAP_SHARED, file, 0);
-  // A process that went by the true clock instead would spoil what is measured.
+  // Silently using the real clock would invalidate the test.
   if (map == MAP_FAILED) abort();
   close(file);
   shift_ns = map;

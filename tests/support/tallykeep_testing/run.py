@@ -1,14 +1,12 @@
-"""What all runs of tools/compare.sh and tools/chaos.sh have in common."""
+"""Progress messages, signal handling and result files for tools/compare and tools/chaos."""
 
 import datetime
 import json
 import signal
 import sys
-from pathlib import Path
 
-from processes import Failure
+from . import Failure
 
-ROOT = Path(__file__).resolve().parents[2]
 STARTED = datetime.datetime.now(datetime.UTC)
 
 
@@ -19,7 +17,7 @@ def say(text):
 
 
 def execute(main):
-    """Exits with the result of `main`. SIGTERM and Ctrl-C unwind it, so that it ends its servers."""
+    """Exits with the result of `main`. SIGTERM and Ctrl-C unwind it, so that it stops its servers."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda caught, _: sys.exit(128 + caught))
     try:

@@ -1,4 +1,4 @@
-"""Hosts that are namespaces. Each has its own network, processes, /etc, /usr and /var, and no systemd.
+"""Simulates hosts with namespaces. Each has its own network, processes, /etc, /usr and /var, and no systemd.
 
 The calling process must be root, and have a network of its own.
 """
@@ -6,10 +6,12 @@ The calling process must be root, and have a network of its own.
 import shutil
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
-PATIENCE_S = 180
+from . import SNAPSHOT_LOG_BYTES
+from .wait import wait_for
+
+TIMEOUT_S = 180
 BOOT = """
     for part in etc usr var; do
       mkdir $part $part.work
@@ -23,12 +25,9 @@ def sh(script):
     subprocess.run(["bash", "-euc", script], check=True)
 
 
-def wait_until(what, is_so):
-    deadline = time.monotonic() + PATIENCE_S
-    while not (result := is_so()):
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(0.2)
-    return result
+def wait_until(description, condition):
+    """Calls `wait_for` with a long timeout. Any exception, such as a failed command, is fatal."""
+    return wait_for(description, condition, TIMEOUT_S, interval_s=0.2, retry_on=())
 
 
 def create_switch():
@@ -42,7 +41,11 @@ class Host:
 
     def __init__(self, number, environment):
         self.address, self.folder = f"10.0.0.{number}", Path(tempfile.mkdtemp())
-        self.environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", **environment}
+        self.environment = {
+            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+            "TALLYKEEP__SNAPSHOT_LOG_BYTES": str(SNAPSHOT_LOG_BYTES),
+            **environment,
+        }
         unshare = "unshare --net --mount --pid --kill-child --mount-proc bash -euc".split()
         self.process = subprocess.Popen([*unshare, BOOT], cwd=self.folder, stdout=subprocess.PIPE)
         assert self.process.stdout.readline(), "the host did not start"
@@ -68,14 +71,14 @@ class Host:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
         )
 
     def run(self, script):
         """Runs a script that must succeed, and returns its output."""
-        done = self.attempt(script)
-        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}{self.read_log()}"
-        return done.stdout
+        result = self.attempt(script)
+        assert result.returncode == 0, f"{script}\n{result.stdout}{result.stderr}{self.read_log()}"
+        return result.stdout
 
     def read_log(self):
         """Returns the last lines that the host's node has logged, if it has one."""

@@ -12,11 +12,11 @@ from functools import cached_property
 from pathlib import Path
 from signal import Signals
 
-from .cluster import ROOT
+from . import ROOT
 
 
 class InstalledCluster:
-    """Machines with ids from 1."""
+    """A cluster of simulated machines whose ids start at 1."""
 
     def __init__(self, folder: Path, count: int, settings: dict[str, str]) -> None:
         self.folder = folder
@@ -61,8 +61,10 @@ class InstalledCluster:
         self.ids.remove(id)
 
     def call(self, *arguments: object) -> str:
-        """Runs a command of the fixture, which must succeed."""
-        command = [str(one) for one in (ROOT / "tests/support/installed.sh", self.folder, *arguments)]
+        """Runs a command of installed.sh, which must succeed."""
+        command = [
+            str(one) for one in (ROOT / "tests/support/installed.sh", self.folder, *arguments)
+        ]
         return subprocess.check_output(command, text=True, env=os.environ | self._settings).strip()
 
 

@@ -1,9 +1,8 @@
-"""Real tallykeep nodes, each a process with a folder of its own."""
+"""Starts test clusters without TLS or tokens. Each node is a separate process."""
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -12,19 +11,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from . import BINARY, ROOT, SNAPSHOT_LOG_BYTES
 from .http import get
 from .ports import free_ports
 from .wait import wait_for
 
-ROOT = Path(__file__).parents[4]
-BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/debug/tallykeep"))
-
 
 class Cluster:
-    """Nodes with the ids from 1 on."""
+    """A cluster whose node ids start at 1. `settings` is TOML for each node's configuration."""
 
-    def __init__(self, folder: Path, count: int, settings: str = "") -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, count: int, settings: str = "") -> None:
+        self._directory = directory
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         ports = free_ports(count * 2)
         self._http = {id: f"127.0.0.1:{ports[id * 2 - 2]}" for id in range(1, count + 1)}
@@ -36,6 +33,7 @@ class Cluster:
         wrangler = json.dumps(str(ROOT / "cluster/wrangler.toml"))
         for id in self._http:
             head = f'cluster = "python"\nid = {id}\ndata = "data{id}"\nwrangler = {wrangler}\n'
+            head += f"snapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"
             self._file(id, "toml").write_text(head + settings + nodes)
 
     @property
@@ -50,11 +48,11 @@ class Cluster:
 
     @property
     def endpoints(self) -> list[str]:
-        """Their URLs."""
+        """The URLs of all nodes, in the order of their ids."""
         return [f"http://{host}" for host in self.hosts]
 
     def start(self, id: int) -> None:
-        """Starts a node; it is not ready yet."""
+        """Starts a node, without waiting until it is ready."""
         with self._file(id, "log").open("ab") as log:
             self._processes[id] = subprocess.Popen(
                 [BINARY, "serve", "--config", str(self._file(id, "toml"))],
@@ -62,6 +60,13 @@ class Cluster:
                 stdout=subprocess.DEVNULL,
                 stderr=log,
             )
+
+    def start_all(self) -> None:
+        """Starts all nodes, and waits until they are ready."""
+        for id in self.ids:
+            self.start(id)
+        for id in self.ids:
+            self.wait_ready(id)
 
     def wait_ready(self, id: int) -> None:
         """Waits until a node is ready."""
@@ -72,50 +77,47 @@ class Cluster:
 
     def _is_ready(self, id: int) -> bool:
         code = self._processes[id].poll()
-        assert code is None, f"node {id} ended with {code}"
+        assert code is None, f"node {id} exited with code {code}"
         return get(f"http://{self._http[id]}/readyz").status == 200
 
     def leader(self) -> int:
-        """The id of the leader, as a node that runs sees it."""
+        """Waits until a running node is the leader, and returns its id."""
         return wait_for("a leader is known", self._leader)
 
     def _leader(self) -> int | None:
         for id in self._processes:
-            answer = get(f"http://{self._http[id]}/admin/cluster")
-            nodes = json.loads(answer.content)["nodes"]
-            leader = [one["id"] for one in nodes if one["role"] == "leader"]
+            response = get(f"http://{self._http[id]}/admin/cluster")
+            nodes = json.loads(response.content)["nodes"]
+            leader = [node["id"] for node in nodes if node["role"] == "leader"]
             if leader and leader[0] in self._processes:
                 return int(leader[0])
         return None
 
     def signal(self, id: int, number: signal.Signals) -> None:
-        """Sends a signal to a node. SIGKILL and SIGTERM wait for its end."""
+        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit."""
         process = self._processes[id]
         process.send_signal(number)
         if number in (signal.SIGKILL, signal.SIGTERM):
             process.wait(60)
             del self._processes[id]
 
-    def end(self) -> None:
-        """Kills all nodes that run."""
+    def kill_all(self) -> None:
+        """Kills all running nodes."""
         for id in list(self._processes):
             self.signal(id, signal.SIGKILL)
 
     def _file(self, id: int, extension: str) -> Path:
-        return self._folder / f"node{id}.{extension}"
+        return self._directory / f"node{id}.{extension}"
 
 
 @contextmanager
 def running_cluster(count: int, settings: str = "") -> Iterator[Cluster]:
-    """Nodes that are ready, with further settings. They are killed at the end."""
-    folder = Path(tempfile.mkdtemp(prefix="tallykeep-python-"))
-    cluster = Cluster(folder, count, settings)
+    """Yields a ready cluster. On exit, kills its nodes and deletes their data."""
+    directory = Path(tempfile.mkdtemp(prefix="tallykeep-python-"))
+    cluster = Cluster(directory, count, settings)
     try:
-        for id in cluster.ids:
-            cluster.start(id)
-        for id in cluster.ids:
-            cluster.wait_ready(id)
+        cluster.start_all()
         yield cluster
     finally:
-        cluster.end()
-        shutil.rmtree(folder)
+        cluster.kill_all()
+        shutil.rmtree(directory)

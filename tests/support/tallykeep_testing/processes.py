@@ -1,36 +1,16 @@
-"""Server processes: starting, finding and ending them, and the CPU time they take."""
+"""Starts and stops server processes, and measures their CPU time."""
 
 import contextlib
 import os
-import random
 import resource
-import socket
 import subprocess
-import time
 from pathlib import Path
 
+from . import Failure
+from .wait import wait_for
+
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-POLL_S = 0.02
 STOP_TIMEOUT_S = 60
-# Below the ports of outgoing connections, which could take that of a node while it restarts.
-_PORTS = iter(random.sample(range(10_000, 30_000), 1_000))
-
-
-class Failure(Exception):
-    """A system could not be started, loaded or stopped; the message says why."""
-
-
-def free_port():
-    """Returns a free port on 127.0.0.1 that no earlier call has returned."""
-    for port in _PORTS:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise Failure("no port is free")
-
-
-def free_address():
-    return f"127.0.0.1:{free_port()}"
 
 
 def run_program(command, timeout_s=None, environment=None, directory=None):
@@ -38,7 +18,7 @@ def run_program(command, timeout_s=None, environment=None, directory=None):
 
     Raises `Failure` if the program cannot start, times out or fails."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [str(part) for part in command],
             cwd=directory,
             env=os.environ | (environment or {}),
@@ -49,22 +29,10 @@ def run_program(command, timeout_s=None, environment=None, directory=None):
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Failure(f"{command[0]}: {error}") from error
-    if done.returncode != 0:
-        output = (done.stderr.strip() or done.stdout.strip())[-500:]
-        raise Failure(f"{command[0]} {command[1]} exited with code {done.returncode}: {output}")
-    return done.stdout
-
-
-def wait_until(condition, timeout_s, what):
-    """Returns the first true result of `condition()`, or times out. An OSError means not yet."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        with contextlib.suppress(OSError):
-            if result := condition():
-                return result
-        if time.monotonic() > deadline:
-            raise Failure(f"{what}: not within {timeout_s} s")
-        time.sleep(POLL_S)
+    if result.returncode != 0:
+        output = (result.stderr.strip() or result.stdout.strip())[-500:]
+        raise Failure(f"{command[0]} {command[1]} exited with code {result.returncode}: {output}")
+    return result.stdout
 
 
 class CpuMeter:
@@ -124,7 +92,7 @@ class Servers:
                     preexec_fn=before_exec,
                 )
             except OSError as error:
-                raise Failure(f"{command[0]} does not start: {error}") from error
+                raise Failure(f"{command[0]} failed to start: {error}") from error
 
     def _select(self, nodes):
         return [process for node, process in self.processes.items() if not nodes or node in nodes]
@@ -141,9 +109,11 @@ class Servers:
             if (code := self.processes[node].poll()) is not None:
                 raise Failure(f"node {node} exited with code {code}{self.log_tail(node)}")
 
-    def wait_until(self, condition, timeout_s, what):
+    def wait_until(self, condition, timeout_s, description):
         """Waits until `condition()` is true. Fails at the deadline, or as soon as a node exits."""
-        wait_until(lambda: self.check_alive() or condition(), timeout_s, what)
+        wait_for(
+            description, lambda: self.check_alive() or condition(), timeout_s, retry_on=(OSError,)
+        )
 
     def kill(self, *nodes):
         """Sends SIGKILL to all the nodes, and only then waits for them."""

@@ -1,16 +1,16 @@
-"""The machine and the programs of a run, as far as its figures depend on them."""
+"""Describes the hardware and software on which measurements are taken."""
 
 import os
 import platform
 import re
 from pathlib import Path
 
-from processes import Failure, run_program
-from run import ROOT
+from . import ROOT, Failure
+from .processes import run_program
 
 
 def describe(data, options):
-    """Pairs of what and which. `data` is the directory on the disk that is measured."""
+    """Returns the machine's properties by name. `data` is a directory on the measured disk."""
     disk = " on ".join(first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", data]).split())
     if disk.startswith(("tmpfs", "ramfs")):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
@@ -27,7 +27,7 @@ def describe(data, options):
 
 
 def first_line(command):
-    """The first line that a program prints; empty if it is not there."""
+    """Returns the first line of a program's output, or "" if the program is missing or fails."""
     try:
         return run_program(command, timeout_s=20).partition("\n")[0].strip()
     except Failure:
