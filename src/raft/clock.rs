@@ -186,6 +186,12 @@ impl Node {
         self.inner.lock_timekeeper().0.steady_ms()
     }
 
+    /// Returns the cluster's clock and its steady time in ms, both read at the same moment.
+    pub fn read_clock(&self) -> (tallykeep_machine::Clock, u64) {
+        let (keeper, progress) = self.inner.lock_timekeeper();
+        (progress.clock, keeper.steady_ms())
+    }
+
     /// Returns this node's view of the cluster's clock and of the wall clocks.
     pub fn clock_report(&self) -> api::Clock {
         self.inner.clock_report()

@@ -288,7 +288,7 @@ impl Archiver {
     async fn next_tasks(&self) -> io::Result<Vec<ArchiveTask>> {
         let ClusterView { snapshot, .. } = ClusterView::read(self.node()).await?;
         let state = self.node().state();
-        let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
+        let (clock, steady_ms) = self.node().read_clock();
         let cutoffs = Cutoffs::load(state, clock.to_confirmed_ms(steady_ms))?;
         let after = self.position.as_deref();
         let now_ms = clock.to_unix_ms(steady_ms);
