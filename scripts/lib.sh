@@ -1,13 +1,13 @@
 # shellcheck shell=bash
 #
-# What the scripts share. Sourcing it changes to the repository's root. Nothing here installs outside `target`.
+# Functions that the scripts share. Sourcing this file changes to the repository's root. Tools are installed into `target`.
 
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/tools
-# rustup's folder, for a shell that is older than its installation.
+# A shell that was started before rustup was installed does not have cargo on its PATH.
 PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
 
 say() { printf '%s\n' "$@" >&2; }
@@ -26,9 +26,12 @@ not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
 # Exports TALLYKEEP_BIN as an absolute path. Unless it is set, builds the program with the cargo profile $1.
 need_program() {
   if [ -z "${TALLYKEEP_BIN:-}" ]; then
-    scripts/cargo.sh build --locked --profile "$1" --bin tallykeep
-    TALLYKEEP_BIN=$target/debug/tallykeep
-    [ "$1" != release ] || TALLYKEEP_BIN=$target/release/tallykeep
+    local targets=(--bin tallykeep)
+    # Building any example makes cargo enable the features that the tests need, so the tests reuse every library of this
+    # build. A release must not have those features.
+    [ "$1" = release ] || targets+=(--example start)
+    scripts/cargo.sh build --locked --profile "$1" "${targets[@]}"
+    TALLYKEEP_BIN=$target/${1/#dev/debug}/tallykeep
   fi
   [ -x "$TALLYKEEP_BIN" ] || fail "TALLYKEEP_BIN is $TALLYKEEP_BIN, which is not an executable file"
   TALLYKEEP_BIN=$(realpath "$TALLYKEEP_BIN")
@@ -95,7 +98,7 @@ cargo_install() {
 
 # Installs GCC and glibc 2.28 for the architecture $1 (x86_64 or aarch64) into $tools/gcc-$1, once. Sets $sysroot, $cross
 # (the prefix of its programs' paths), and $emulate: a command that runs a program with that glibc, on an early processor.
-# shellcheck disable=SC2034 # For the callers.
+# shellcheck disable=SC2034 # The callers use these variables.
 need_cross_tools() {
   local platform=linux-${1/x86_64/64} cpu=cortex-a53 qemu
   conda_install "gcc-$1" "gxx_impl_$platform=14" "sysroot_$platform=2.28" || fail "micromamba, mamba or conda is needed"
@@ -103,6 +106,6 @@ need_cross_tools() {
   sysroot=$tools/gcc-$1/$1-conda-linux-gnu/sysroot
   cross=$tools/gcc-$1/bin/$1-conda-linux-gnu-
   [ "$1" != x86_64 ] || cpu=qemu64
-  # By its loader, because qemu's own option for a sysroot falls back to this machine's libraries.
+  # The program runs through its loader, because qemu's own option for a sysroot falls back to this machine's libraries.
   emulate=("$qemu" -cpu "$cpu" "$sysroot/lib64/ld-2.28.so" --inhibit-cache --library-path "$sysroot/lib64")
 }

@@ -1,32 +1,66 @@
 #!/usr/bin/env bash
 #
-# The Rust tests: scripts/test.sh [ARGUMENT...]
+# Runs the Rust tests, with cargo-nextest if it is installed, and otherwise with `cargo test`.
 #
-# Runs cargo-nextest if it is installed, else `cargo test`, and passes the arguments on: a part of a test's name,
-# `-p PACKAGE`, `--test NAME`, `--release`. The last line counts the tests.
+#   scripts/test.sh                      the short run, which reuses the build of scripts/cluster.sh
+#   scripts/test.sh ARGUMENT...          the tests that the arguments select among all tests, with the same build
+#   scripts/test.sh --all [ARGUMENT...]  all tests, or the selected ones, with the optimised profile `full`
+#
+# The runner receives the arguments: a part of a test's name, `--lib`, `--test NAME` or `--release`. Selecting no test is
+# an error. The last line counts the tests.
 
 source "$(dirname "$0")/lib.sh"
+
+# The short run compiles only these test programs, and skips these modules in them.
+short_programs=(--lib --bins --test cluster --test offline --test verify)
+long_modules=(operations resilience audit::alterations audit::witnesses join::model)
+left_out="Left out: the simulation, the model checks of joining, malformed input, the Rust client's integration tests, and
+the cluster tests of operations, resilience, tampering and witnesses. To run all tests: scripts/test.sh --all"
+
+arguments=()
+if [ $# = 0 ]; then
+  arguments=("${short_programs[@]}" --)
+  for module in "${long_modules[@]}"; do arguments+=(--skip "$module::"); done
+fi
+
+runner=(test)
+profile_option=--profile
+if cargo nextest --version >/dev/null 2>&1; then
+  runner=(nextest run)
+  profile_option=--cargo-profile
+else
+  say "cargo-nextest is not installed, so the tests run one at a time: https://nexte.st"
+fi
+
+for argument; do
+  if [ "$argument" != --all ]; then
+    arguments+=("$argument")
+  elif [[ " $* " != *" --release "* ]]; then
+    runner+=("$profile_option" full)
+  fi
+done
 
 keep_temporary_files_in_memory
 output=$(mktemp)
 trap 'rm -f "$output"' EXIT
 [ ! -t 1 ] || export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-always}
 
-runner=(test)
-if cargo nextest --version >/dev/null 2>&1; then runner=(nextest run); fi
 code=0
-scripts/cargo.sh "${runner[@]}" --locked --no-fail-fast "$@" 2>&1 | tee "$output" || code=$?
+scripts/cargo.sh "${runner[@]}" --locked --no-fail-fast "${arguments[@]}" 2>&1 | tee "$output" || code=$?
+[ $# != 0 ] || echo "$left_out"
 
-# nextest prints one summary, and `cargo test` one for each binary.
+# nextest prints one summary, and `cargo test` prints one for each program.
 sed $'s/\x1b\\[[0-9;]*m//g' "$output" | awk '
   function count(word) { return match($0, "[0-9]+ " word) ? substr($0, RSTART, RLENGTH) + 0 : 0 }
   /^ *Summary \[/ { passed = failed = skipped = 0 }
   /^ *Summary \[|^test result: / {
-    ran = 1
     passed += count("passed")
     failed += count("failed") + count("exec failed") + count("timed out")
     skipped += count("skipped") + count("ignored") + count("filtered out")
   }
-  END { if (ran) printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped; else exit 1 }
-' || fail "the tests did not run"
+  END {
+    if (passed + failed == 0) exit 1
+    printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped
+  }
+' || fail "no test ran: the build failed, or the arguments select no test"
 exit "$code"

@@ -16,8 +16,6 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    env:
-      CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@v5
         with:

@@ -19,9 +19,9 @@ CARGO_TARGET_DIR=$target/upgrade "$sources/scripts/cargo.sh" build --locked --bi
 
 # Build the old program with the same profile. Beside two faster nodes that saturate the machine, an upgraded node would never catch up.
 if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
-  scripts/cargo.sh build --locked --bin tallykeep
+  TALLYKEEP_BIN='' need_program dev
   export TALLYKEEP_OLD_BIN=$target/upgrade/tallykeep-unpatched
   cp "$target/debug/tallykeep" "$TALLYKEEP_OLD_BIN"
 fi
 
-TALLYKEEP_NEXT_BIN=$target/upgrade/debug/tallykeep scripts/test.sh rolling_upgrade_and_rollback -- --ignored
+TALLYKEEP_NEXT_BIN=$target/upgrade/debug/tallykeep scripts/test.sh --test cluster rolling_upgrade_and_rollback -- --ignored
