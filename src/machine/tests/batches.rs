@@ -1,5 +1,6 @@
-//! Random batches of several nodes' sessions. Groups arrive twice, late and out of order. Clocks stand still, go back
-//! and jump. There are few limits, windows and names, so that everything collides.
+//! Generates random batches from the sessions of several nodes. Groups arrive twice, late and out of order, and the
+//! clock stalls, moves back and jumps. There are few limits, windows and names, so that operations often affect the
+//! same rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use tallykeep_primitives::terms::{
 use crate::format::SESSION_OUTCOMES_MAX;
 use crate::*;
 
-/// The draft of a batch. It becomes a batch when the earlier batches are known.
+/// A template for a batch. [`Sender`] fills in the values that depend on earlier batches.
 #[derive(Clone, Debug)]
 pub(super) struct BatchDraft {
     clock: Clock,
@@ -39,22 +40,23 @@ enum GroupDraft {
     Operations {
         /// 0 is the newest session, 1 the one before it. If that session does not exist, the next one is used.
         back: u64,
-        number: Number,
+        number: SequenceDraft,
         /// The number of newest groups that are unacknowledged, if the group reports it.
         unacked: Option<u64>,
         commands: Vec<CommandDraft>,
     },
-    /// A command that is not allowed where it is.
+    /// A client operation outside a session, or a tick inside one. Both must be rejected.
     Misplaced { outside: bool },
 }
 
 #[derive(Clone, Debug)]
-enum Number {
+enum SequenceDraft {
     Next,
     /// Skips this many groups, which may follow later.
     Ahead(u64),
-    /// This many before the next one. If there was such a group, the same commands are sent again.
-    Again(u64),
+    /// Reuses the sequence number that is this far below the next one. If that group was sent, its commands are
+    /// repeated.
+    Retry(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -66,7 +68,7 @@ enum CommandDraft {
 #[derive(Clone, Debug)]
 pub(super) enum OperationDraft {
     /// An operation that is sent unchanged.
-    Same(Operation),
+    Literal(Operation),
     /// An operation on an account. Its times are relative to the newest batch.
     Billed(Operation),
     Log {
@@ -81,7 +83,7 @@ pub(super) enum OperationDraft {
         new: NewToken,
         ttl_ms: Option<u64>,
     },
-    /// Settles one of the last reservations that the batches before may have made.
+    /// Settles a recent reservation, if earlier batches have created one.
     Settle {
         back: usize,
         object: Option<ObjectId>,
@@ -89,7 +91,7 @@ pub(super) enum OperationDraft {
     },
 }
 
-/// An entry to import. Few places are possible, so that entries repeat.
+/// An entry to import. There are few distinct times and ids, so that duplicates occur.
 #[derive(Clone, Debug)]
 pub(super) struct EntryDraft {
     shard: u8,
@@ -109,7 +111,7 @@ struct KeyDraft {
 }
 
 /// Checks of limiters below this number always have the same limit and window, and a cost of one.
-const FIXED: u8 = 2;
+const FIXED_LIMITERS: u8 = 2;
 pub(super) const TTL_MS: u64 = 60 * 60 * 1000;
 
 pub(super) fn drafts(longest_step_ms: u64) -> impl Strategy<Value = Vec<BatchDraft>> {
@@ -129,24 +131,24 @@ pub(super) fn drafts(longest_step_ms: u64) -> impl Strategy<Value = Vec<BatchDra
     })
 }
 
-/// More groups without a confirmation than a session remembers. Chance alone hardly ever gets there.
+/// Returns more unacknowledged groups than a session can store, which random generation would rarely produce.
 fn full_session() -> BatchDraft {
-    let unconfirmed = || GroupDraft::Operations {
+    let unacknowledged = || GroupDraft::Operations {
         back: 0,
-        number: Number::Next,
+        number: SequenceDraft::Next,
         unacked: None,
         commands: Vec::new(),
     };
-    let groups = (0..=SESSION_OUTCOMES_MAX).map(|_| unconfirmed());
+    let groups = (0..=SESSION_OUTCOMES_MAX).map(|_| unacknowledged());
     BatchDraft { clock: Clock::Forward(0), groups: groups.collect() }
 }
 
 fn group() -> impl Strategy<Value = GroupDraft> {
     let back = prop_oneof![8 => Just(0u64), 4 => Just(1), 1 => 2..4u64];
     let number = prop_oneof![
-        6 => Just(Number::Next),
-        1 => (1..3u64).prop_map(Number::Ahead),
-        3 => (1..6u64).prop_map(Number::Again),
+        6 => Just(SequenceDraft::Next),
+        1 => (1..3u64).prop_map(SequenceDraft::Ahead),
+        3 => (1..6u64).prop_map(SequenceDraft::Retry),
     ];
     let unacked = prop::option::weighted(0.04, 0..8u64);
     let commands = prop::collection::vec(command(), 0..5);
@@ -163,7 +165,7 @@ fn group() -> impl Strategy<Value = GroupDraft> {
     ];
     let billed =
         prop::collection::vec(billed().prop_map(CommandDraft::One), 1..8).prop_map(|commands| {
-            GroupDraft::Operations { back: 0, number: Number::Next, unacked: None, commands }
+            GroupDraft::Operations { back: 0, number: SequenceDraft::Next, unacked: None, commands }
         });
     prop_oneof![
         12 => billed,
@@ -177,7 +179,7 @@ fn settings() -> impl Strategy<Value = Settings> {
     let keys = prop::sample::select(vec![1, 20, 100, 5000]);
     // A capacity small enough that some keys are rejected.
     let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, responses_max: 8 });
-    // Small quotas in bytes and objects, so that they are reached, and whether a shard is exempt.
+    // The quotas are small, so that they are reached. One shard is sometimes exempt.
     let bytes = prop::sample::select(vec![69, 140, 260, 500, 5000]);
     let objects_max = prop::sample::select(vec![None, Some(1), Some(4), Some(7)]);
     let quota = (bytes, objects_max, any::<bool>()).prop_map(|(bytes, objects_max, is_exempt)| {
@@ -204,14 +206,15 @@ fn settings() -> impl Strategy<Value = Settings> {
 }
 
 fn command() -> impl Strategy<Value = CommandDraft> {
-    let several = (prop::option::weighted(0.9, key()), prop::collection::vec(often(), 0..4));
+    let several =
+        (prop::option::weighted(0.9, key()), prop::collection::vec(client_operation(), 0..4));
     let several = several.prop_map(|(key, operations)| CommandDraft::Several { key, operations });
-    let one = prop_oneof![13 => often(), 3 => import(), 3 => seldom()];
-    prop_oneof![18 => one.prop_map(CommandDraft::One), 4 => several]
+    let single = prop_oneof![13 => client_operation(), 3 => import(), 3 => operator_operation()];
+    prop_oneof![18 => single.prop_map(CommandDraft::One), 4 => several]
 }
 
-/// Frequent operations of clients.
-fn often() -> impl Strategy<Value = OperationDraft> {
+/// Generates the operations that clients send frequently.
+fn client_operation() -> impl Strategy<Value = OperationDraft> {
     let reset = (0..4u8, 0..2u8).prop_map(|(limiter, identifier)| {
         Operation::Reset(Reset {
             object: limiter_named(limiter),
@@ -233,11 +236,12 @@ fn often() -> impl Strategy<Value = OperationDraft> {
                 amount: Cost { requests, by_name },
             })
         });
-    let charge =
-        check().prop_map(|check| match (0..FIXED).any(|one| check.object == limiter_named(one)) {
+    let charge = check().prop_map(|check| {
+        match (0..FIXED_LIMITERS).any(|number| check.object == limiter_named(number)) {
             true => Operation::Check(check),
             false => Operation::Charge(Charge { check, at_ms: None, author: None }),
-        });
+        }
+    });
     let shard = prop_oneof![
         5 => (0..3u8, any::<bool>()).prop_map(|(shard, has_name)| {
             let mut object = namespace().object(&format!("shard-{shard}"));
@@ -254,9 +258,9 @@ fn often() -> impl Strategy<Value = OperationDraft> {
     let log = (shard, terms()).prop_map(|(shard, terms)| OperationDraft::Log { shard, terms });
     let counting =
         prop_oneof![12 => check().prop_map(Operation::Check), 1 => charge, 1 => reset, 1 => refund];
-    let reserving = check_all().prop_map(|all| OperationDraft::Same(Operation::CheckAll(all)));
+    let reserving = check_all().prop_map(|all| OperationDraft::Literal(Operation::CheckAll(all)));
     prop_oneof![
-        14 => counting.prop_map(OperationDraft::Same),
+        14 => counting.prop_map(OperationDraft::Literal),
         4 => log,
         2 => reserving,
         2 => settle(),
@@ -266,7 +270,7 @@ fn often() -> impl Strategy<Value = OperationDraft> {
 /// The type and the identifier of all operations on metered limits.
 pub(super) const BILLED: &str = "billed";
 
-/// Operations on one account. Anchors let its days end within the first seconds.
+/// Generates operations on one account. Billing anchors make its daily periods end within the first seconds.
 fn billed() -> impl Strategy<Value = OperationDraft> {
     let (space, object) = (namespace().id(), || namespace().object(BILLED));
     let texts = [
@@ -277,14 +281,14 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         "a=3/25ms",
         "b=2/day,metered",
     ];
-    // A token bucket keeps the row of terms that have ended.
+    // Sometimes add a token bucket, because the row of expired terms is then kept longer.
     let limits =
         (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
             let metered = Limit { metered: true, ..text.parse().unwrap() };
             let bucket = has_bucket.then(|| "rate=9/20ms,token-bucket".parse().unwrap());
             match bucket.filter(|_| metered.period.is_some()) {
                 Some(bucket) => Limits::new(vec![metered, bucket]).unwrap(),
-                // This skips the validation, which allows no metered window that is short enough.
+                // This bypasses the validation, which would reject such a short metered window.
                 None => metered.into(),
             }
         });
@@ -315,7 +319,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
             });
             change.billing_period =
                 anchor.map(|s| BillingPeriod { anchor_time: Some(s * 1000), time_zone: None });
-            change.overrides.values_mut().for_each(|one| one.expires_time = expires_ms);
+            change.overrides.values_mut().for_each(|limit| limit.expires_time = expires_ms);
             change.block = change.block.map(|_| Block { expires_time: expires_ms });
             change.confirm = confirm;
             Operation::SetTerms(Box::new(SetTerms { namespace: space, change, author: None }))
@@ -370,13 +374,13 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
     prop_oneof![20 => operation.prop_map(OperationDraft::Billed), 1 => settle()]
 }
 
-/// Up to two of the changes in `texts`.
+/// Selects up to two of the limit changes in `texts`.
 fn changes(texts: &'static [&'static str]) -> impl Strategy<Value = LimitChanges> {
     prop::sample::subsequence(texts, 0..3)
         .prop_map(|texts| texts.into_iter().map(|text| LimitChange::parse(text).unwrap()).collect())
 }
 
-/// Sets and removes the terms that have no time.
+/// Generates a change of terms that has no expiry or scheduled time.
 fn terms_change(
     type_: String,
     identifier: String,
@@ -398,8 +402,8 @@ fn terms_change(
     )
 }
 
-/// Operations of operators.
-fn seldom() -> impl Strategy<Value = OperationDraft> {
+/// Generates the administrative operations, which are less frequent.
+fn operator_operation() -> impl Strategy<Value = OperationDraft> {
     let ttl_ms = prop::option::of(prop::sample::select(vec![0u64, 20, 100]));
     let rate = prop::option::of(1..3u32);
     let token = (0..3u8, 0..3u8, ttl_ms, rate).prop_map(|(id, number, ttl_ms, rate)| {
@@ -424,12 +428,12 @@ fn seldom() -> impl Strategy<Value = OperationDraft> {
         let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
         Operation::Enroll(Enroll { node, key, log, replaces, incarnation })
     });
-    // More names than the state can store.
+    // Generate more witness names than the state can store.
     let notes = prop::collection::btree_map("[a-z]", "[ab]", 0..20);
     let witnessed = (0..2u128, 0..3u64, notes).prop_map(|(incarnation, size, notes)| {
         Operation::Witnessed(CosignedNotes { incarnation, size, notes })
     });
-    // Some holds cover all times, so that redactions meet them.
+    // Some legal holds cover all times, so that they block redactions.
     let times = prop_oneof![2 => (0..1_000u64, 0..1_000u64), 1 => Just((0, u64::MAX))];
     let times = prop::option::of(times);
     let hold = (0..2u8, times).prop_map(|(name_, times)| {
@@ -447,19 +451,19 @@ fn seldom() -> impl Strategy<Value = OperationDraft> {
     });
     prop_oneof![
         1 => prop_oneof![0..1_000u64, Just(u64::MAX)]
-            .prop_map(|until_ms| OperationDraft::Same(Operation::RecordHeads { until_ms })),
-        4 => redact.prop_map(OperationDraft::Same),
-        2 => hold.prop_map(OperationDraft::Same),
-        6 => set_policy().prop_map(|set| OperationDraft::Same(Operation::SetPolicy(set))),
-        1 => enroll.prop_map(OperationDraft::Same),
-        1 => witnessed.prop_map(OperationDraft::Same),
+            .prop_map(|until_ms| OperationDraft::Literal(Operation::RecordHeads { until_ms })),
+        4 => redact.prop_map(OperationDraft::Literal),
+        2 => hold.prop_map(OperationDraft::Literal),
+        6 => set_policy().prop_map(|set| OperationDraft::Literal(Operation::SetPolicy(set))),
+        1 => enroll.prop_map(OperationDraft::Literal),
+        1 => witnessed.prop_map(OperationDraft::Literal),
         2 => token,
-        7 => set_plan_or_terms().prop_map(OperationDraft::Same),
-        1 => revoke.prop_map(OperationDraft::Same),
+        7 => set_plan_or_terms().prop_map(OperationDraft::Literal),
+        1 => revoke.prop_map(OperationDraft::Literal),
     ]
 }
 
-/// There are two namespaces, of which one has limiters, and few types.
+/// Generates a policy change for one of two types in one of two namespaces. Only one namespace has limiters.
 fn set_policy() -> impl Strategy<Value = SetPolicy> {
     let limits = prop::option::weighted(0.85, limits());
     let parts = (prop::bool::weighted(0.2), 0..2u8, limits, any::<bool>());
@@ -469,7 +473,7 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     })
 }
 
-/// Only terms without a time, because the model has no others.
+/// Generates a change of a plan or of terms. The terms never expire, because the model does not support that.
 fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
     let changes = || changes(&["minute=0", "minute=5", "hour=soft", "hour=1,hard", "day=2,soft"]);
     let plan = (0..2u8, 0..2u8, prop::option::weighted(0.7, changes()));
@@ -487,7 +491,7 @@ fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
     prop_oneof![plan, terms]
 }
 
-/// Several checks together, most of them reserved. Their windows are fixed, or they count concurrent requests.
+/// Generates atomic checks, usually with a reservation, under fixed-window or concurrency limits.
 fn check_all() -> impl Strategy<Value = CheckAll> {
     let limits = prop_oneof![
         2 => limits().prop_map(|limits| Limits::from(limits[0].clone())),
@@ -497,8 +501,12 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
             ..Limit::new(1, 0)
         })),
     ];
-    let check =
-        (FIXED..4, 0..2u8, prop_oneof![4 => Just(1), 1 => Just(0), 2 => Just(2u64)], limits);
+    let check = (
+        FIXED_LIMITERS..4,
+        0..2u8,
+        prop_oneof![4 => Just(1), 1 => Just(0), 2 => Just(2u64)],
+        limits,
+    );
     let check = check.prop_map(|(limiter, identifier, cost, limits)| {
         let is_job = limits[0].algorithm == Algorithm::Concurrency;
         Check {
@@ -523,7 +531,7 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
                     CheckLimits::Policy(_) => true,
                 });
             }
-            // How checks of one identifier wait for each other is left to the oracle.
+            // The oracle tests requests that contain the same identifier twice.
             checks.dedup_by_key(|check| (check.object.id, check.identifier.clone()));
             if checks.is_empty() {
                 let (object, identifier) = (limiter_named(2), name(0));
@@ -542,12 +550,12 @@ fn settle() -> impl Strategy<Value = OperationDraft> {
         2 => Just(Settlement::Release),
         1 => (10..100u64).prop_map(|ttl_ms| Settlement::Extend { ttl_ms }),
     ];
-    let object = (FIXED..4).prop_map(|limiter| limiter_named(limiter).id);
+    let object = (FIXED_LIMITERS..4).prop_map(|limiter| limiter_named(limiter).id);
     (0..3usize, prop::option::weighted(0.1, object), settlement)
         .prop_map(|(back, object, settlement)| OperationDraft::Settle { back, object, settlement })
 }
 
-/// Limits with names. The oracle has other algorithms, and names whose windows change.
+/// Generates named fixed-window limits. The oracle covers the other algorithms, and named limits whose windows change.
 fn limits() -> impl Strategy<Value = Limits> {
     let names = prop::sample::subsequence(vec![("minute", 10), ("hour", 25), ("day", 50)], 1..4);
     let fields = prop::array::uniform3((0..4u64, prop::bool::weighted(0.15)));
@@ -559,15 +567,15 @@ fn limits() -> impl Strategy<Value = Limits> {
     })
 }
 
-/// The guide's `config`, whose window may change with each request.
-fn guide() -> impl Strategy<Value = Limits> {
+/// Generates an unnamed fixed-window limit, whose window length may change with each request.
+fn unnamed_limit() -> impl Strategy<Value = Limits> {
     let window_ms = prop::sample::select(vec![1, 10, 25, 50]);
     (0..4u64, window_ms).prop_map(|(requests, window_ms)| Limit::new(requests, window_ms).into())
 }
 
 fn check() -> impl Strategy<Value = Check> {
     let limits = prop_oneof![
-        1 => guide().prop_map(CheckLimits::Own),
+        1 => unnamed_limit().prop_map(CheckLimits::Own),
         1 => limits().prop_map(CheckLimits::Own),
         1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
     ];
@@ -579,7 +587,7 @@ fn check() -> impl Strategy<Value = Check> {
         |(limiter, identifier, requests, by_name, limits)| {
             let by_name = by_name.unwrap_or_default().into_iter();
             let by_name = by_name.map(|(name, cost)| (name.to_owned(), cost)).collect();
-            let (cost, limits) = match fixed(limiter) {
+            let (cost, limits) = match fixed_limit(limiter) {
                 Some(limit) => (Cost::new(1), CheckLimits::Own(limit.into())),
                 None => (Cost { requests, by_name }, limits),
             };
@@ -627,8 +635,8 @@ fn name(number: u8) -> String {
     format!("name-{number}")
 }
 
-/// The constant limit of a limiter below [`FIXED`].
-fn fixed(limiter: u8) -> Option<Limit> {
+/// The constant limit of a limiter below [`FIXED_LIMITERS`].
+fn fixed_limit(limiter: u8) -> Option<Limit> {
     [Limit::new(2, 50), Limit::new(1, 10)].get(usize::from(limiter)).cloned()
 }
 
@@ -643,18 +651,18 @@ pub(super) struct Sender {
     requests: BTreeMap<(u8, u8), Vec<Operation>>,
     batches: u8,
     logged: u64,
-    /// The ids of the reservations created so far, as passed to `learn`.
+    /// The ids of the reservations created so far, as passed to `record_reservations`.
     pub(super) reserved: Vec<[u8; 16]>,
 }
 
 impl Sender {
     /// Remembers the reservations that a batch has made, so that later ones can settle them.
-    pub(super) fn learn(&mut self, outcomes: &[GroupOutcome]) {
+    pub(super) fn record_reservations(&mut self, outcomes: &[GroupOutcome]) {
         for outcome in outcomes {
             let GroupOutcome::Done(outcomes) = outcome else { continue };
             let several = outcomes.iter().flat_map(|outcome| match outcome {
-                Outcome::Several(results) => results.iter().map(|one| &one.outcome).collect(),
-                one => vec![one],
+                Outcome::Several(results) => results.iter().map(|result| &result.outcome).collect(),
+                single => vec![single],
             });
             self.reserved.extend(several.filter_map(|outcome| match outcome {
                 Outcome::CheckedAll { reservation: Some(NewReservation { id, .. }), .. } => {
@@ -684,7 +692,7 @@ impl Sender {
                 Group::outside_session(vec![Command::One(reset)])
             }
             GroupDraft::Misplaced { outside: false } => {
-                self.group(sessions.max(1), &Number::Next, None, vec![Command::Tick])
+                self.group(sessions.max(1), &SequenceDraft::Next, None, vec![Command::Tick])
             }
             GroupDraft::Operations { back, number, unacked, commands } => {
                 let session = sessions.checked_sub(*back).unwrap_or(sessions + 1).max(1);
@@ -698,16 +706,16 @@ impl Sender {
     fn group(
         &mut self,
         session: u64,
-        number: &Number,
+        number: &SequenceDraft,
         unacked: Option<u64>,
         commands: Vec<Command>,
     ) -> Group {
         let sent = self.sent.range((session, 0)..(session + 1, 0));
         let next = sent.last().map_or(1, |((_, sequence), _)| sequence + 1);
         let sequence = match number {
-            Number::Next => next,
-            Number::Ahead(ahead) => next + ahead,
-            Number::Again(back) => next.saturating_sub(*back),
+            SequenceDraft::Next => next,
+            SequenceDraft::Ahead(ahead) => next + ahead,
+            SequenceDraft::Retry(back) => next.saturating_sub(*back),
         };
         let acked_below = unacked.map_or(0, |unacked| next.saturating_sub(unacked));
         let commands = self.sent.entry((session, sequence)).or_insert(Arc::new(commands)).clone();
@@ -724,7 +732,7 @@ impl Sender {
                     let request = (*key, *fingerprint);
                     operations = self.requests.entry(request).or_insert(operations.clone()).clone();
                     let (id, fingerprint, ttl_ms) = ([*key; 16], [*fingerprint; 16], *ttl_ms);
-                    // Two clients. Either may use a key that the other has used.
+                    // There are two clients, and either may use a key that the other has used.
                     let client = [(*key + fingerprint[0]) % 2; 16];
                     IdempotencyKey { id, client, fingerprint, ttl_ms }
                 });
@@ -735,7 +743,7 @@ impl Sender {
 
     fn operation(&mut self, draft: &OperationDraft) -> Operation {
         match draft {
-            OperationDraft::Same(operation) => operation.clone(),
+            OperationDraft::Literal(operation) => operation.clone(),
             OperationDraft::Billed(operation) => {
                 let (mut operation, now_ms) =
                     (operation.clone(), self.newest_ms.saturating_add_signed(self.offset_ms));
@@ -747,9 +755,9 @@ impl Sender {
                     }) => *ms = now_ms.saturating_sub(*ms),
                     Operation::SetTerms(set) => {
                         let TermsChange { overrides, block, pending_plan, .. } = &mut set.change;
-                        let expiries = overrides.values_mut().map(|one| &mut one.expires_time);
+                        let expiries = overrides.values_mut().map(|limit| &mut limit.expires_time);
                         let expiries =
-                            expiries.chain(block.as_mut().map(|one| &mut one.expires_time));
+                            expiries.chain(block.as_mut().map(|block| &mut block.expires_time));
                         expiries.flatten().for_each(|ms| *ms += now_ms);
                         if let Some(NewPendingPlan { time: Some(time), .. }) = pending_plan {
                             *time = TimeMs::new(now_ms + time.get()).unwrap();
@@ -765,12 +773,8 @@ impl Sender {
             }
             OperationDraft::Log { shard, terms } => {
                 self.logged += 1;
-                let members = Bytes::from(format!(r#""number":{}"#, self.logged));
-                Operation::Log(NewEntry {
-                    shard: shard.clone(),
-                    terms: terms.clone(),
-                    fields: members,
-                })
+                let fields = Bytes::from(format!(r#""number":{}"#, self.logged));
+                Operation::Log(NewEntry { shard: shard.clone(), terms: terms.clone(), fields })
             }
             OperationDraft::CreateToken { new, ttl_ms } => {
                 let mut new = new.clone();

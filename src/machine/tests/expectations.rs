@@ -1,4 +1,4 @@
-//! What a customer expects of a bill, whatever the rules say.
+//! Properties that a customer expects of a bill, independently of the documented rules.
 //!
 //! [`super::oracle`] implements the documented rules, so it cannot notice a rule that is wrong. These tests share none of
 //! its model. Each compares what a customer can see before and after a request, or in two runs.
@@ -30,8 +30,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const START_MS: u64 = 1_800_000_000_000;
 
 #[test]
-fn a_cost_draws_the_allowance_then_credits_and_only_the_rest_is_overage() {
-    run_cases(10_000, life(), |(allowance, is_soft, steps)| {
+fn cost_is_billed_to_allowance_then_credits_then_overage() {
+    run_cases(10_000, customer_scenario(), |(allowance, is_soft, steps)| {
         let mut customer = Customer::new(allowance, is_soft);
         // How much of each day's allowance the customer has used.
         let mut used = BTreeMap::<u64, u64>::new();
@@ -40,7 +40,7 @@ fn a_cost_draws_the_allowance_then_credits_and_only_the_rest_is_overage() {
             let today = customer.server.now_ms / DAY_MS;
             let effect = customer.perform(&step, None);
             if let Effect::Billed { day, cost } = effect {
-                // Only its statement says which allowance a past day had.
+                // The allowance of a past day is available only from its statement.
                 let allowance = match day == today {
                     true => customer.allowance,
                     false => customer.closed.get(&day).map_or(0, |closed| closed.allowance),
@@ -53,17 +53,21 @@ fn a_cost_draws_the_allowance_then_credits_and_only_the_rest_is_overage() {
                 let (total, overage) = expected.entry(day).or_default();
                 *total += cost.cast_signed();
                 *overage += (cost - from_allowance - from_credits).cast_signed();
-            } else if let Effect::Refunded { day, returned: [allowance, back, less] } = effect {
+            } else if let Effect::Refunded {
+                day,
+                returned: [allowance, returned_credits, cancelled_overage],
+            } = effect
+            {
                 *used.entry(day).or_default() -= allowance;
-                prop_assert_eq!(customer.count_credits(), credits + back, "{:?}", step);
+                prop_assert_eq!(customer.count_credits(), credits + returned_credits, "{:?}", step);
                 let (total, overage) = expected.entry(day).or_default();
-                *total -= (allowance + back + less).cast_signed();
-                *overage -= less.cast_signed();
+                *total -= (allowance + returned_credits + cancelled_overage).cast_signed();
+                *overage -= cancelled_overage.cast_signed();
             } else if !matches!(step, Step::Wait { .. } | Step::Grant { .. } | Step::Revoke { .. })
             {
                 prop_assert_eq!(customer.count_credits(), credits, "{:?}", step);
             }
-            // So no grant, reset or higher allowance has paid for earlier overage.
+            // Equal totals prove that no grant, reset or higher allowance has paid for earlier overage.
             expected.retain(|_, sums| *sums != (0, 0));
             prop_assert_eq!(customer.read_totals(), expected, "{:?}", step);
         }
@@ -72,7 +76,7 @@ fn a_cost_draws_the_allowance_then_credits_and_only_the_rest_is_overage() {
 }
 
 #[test]
-fn the_same_final_costs_give_the_same_bill() {
+fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
     // All calls end within the five minutes for which an expired reservation can be committed.
     let times_ms = (0..100_000u64, 0..100_000u64);
     let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
@@ -83,15 +87,15 @@ fn the_same_final_costs_give_the_same_bill() {
     run_cases(10_000, cases, |(allowance, is_soft, grants, calls)| {
         let [mut charged, mut reserved] = [(); 2].map(|()| {
             let mut customer = Customer::new(allowance, is_soft);
-            for (id, &(amount, lasts_ms)) in (0..).zip(&grants) {
-                customer.perform(&Step::Grant { id, amount, lasts_ms }, None);
+            for (id, &(amount, duration_ms)) in (0..).zip(&grants) {
+                customer.perform(&Step::Grant { id, amount, duration_ms }, None);
             }
             customer
         });
         let mut events = Vec::new();
-        for (call, &(cost, _, (start_ms, lasts_ms))) in calls.iter().enumerate() {
+        for (call, &(cost, _, (start_ms, duration_ms))) in calls.iter().enumerate() {
             charged.perform(&Step::Charge { cost, ago_ms: None }, None);
-            events.extend([(start_ms, false, call), (start_ms + lasts_ms, true, call)]);
+            events.extend([(start_ms, false, call), (start_ms + duration_ms, true, call)]);
         }
         events.sort_unstable();
         let mut ids = vec![None; calls.len()];
@@ -118,9 +122,9 @@ fn the_same_final_costs_give_the_same_bill() {
 }
 
 #[test]
-fn changing_one_term_changes_no_other() {
+fn changing_one_customer_term_leaves_the_others_unchanged() {
     run_cases(10_000, vec(term_step().no_shrink(), 1..60), |steps| {
-        let mut server = open_shop(10, false);
+        let mut server = server_with_plans(10, false);
         for step in steps {
             let before = [0, 1].map(|identifier| read_terms(&server, identifier));
             let mut expected = before.clone();
@@ -146,7 +150,7 @@ fn changing_one_term_changes_no_other() {
                     let expected = &mut expected[usize::from(identifier)];
                     expected.remove(term);
                     expected.extend(after.get(term).map(|value| (term.to_owned(), value.clone())));
-                    // A plan that waits for the end of the period still does so, wherever that is now.
+                    // A plan that is scheduled for the end of the period moves with the billing period.
                     if let Some(pending) = expected.get_mut("pendingPlan")
                         && term == "billingPeriod"
                         && pending["atPeriodEnd"] == true
@@ -161,11 +165,15 @@ fn changing_one_term_changes_no_other() {
                             "{step:?}: {new}"
                         );
                     }
-                    prop_assert_eq!(server.set_terms(change, None), Outcome::Done, "a repetition");
+                    prop_assert_eq!(
+                        server.set_terms(change, None),
+                        Outcome::Done,
+                        "a retry must succeed"
+                    );
                 }
             }
             for (identifier, mut expected) in (0..).zip(expected) {
-                // Time ends only the terms that say so themselves.
+                // As time passes, only the terms with an expiry or a scheduled time may change.
                 let is_due = |time: &Value| time.as_u64().is_some_and(|ms| ms <= server.now_ms);
                 expected.retain(|_, value| !is_due(&value["expiresTime"]));
                 if expected.get("pendingPlan").is_some_and(|pending| is_due(&pending["time"])) {
@@ -181,8 +189,8 @@ fn changing_one_term_changes_no_other() {
 }
 
 #[test]
-fn every_change_of_a_bill_or_of_terms_names_its_token() {
-    run_cases(10_000, life(), |(allowance, is_soft, steps)| {
+fn usage_log_records_the_author_of_every_billing_or_terms_change() {
+    run_cases(10_000, customer_scenario(), |(allowance, is_soft, steps)| {
         let mut customer = Customer::new(allowance, is_soft);
         for (number, step) in steps.iter().enumerate() {
             let (token, today) = (format!("token-{number}"), customer.server.now_ms / DAY_MS);
@@ -205,7 +213,9 @@ fn every_change_of_a_bill_or_of_terms_names_its_token() {
                         continue;
                     }
                     // Late usage in a period without a statement is a correction too.
-                    Action::Statement(one) | Action::Correction(one) => ("correction", &one.author),
+                    Action::Statement(statement) | Action::Correction(statement) => {
+                        ("correction", &statement.author)
+                    }
                     Action::Grant { author, .. }
                     | Action::Revocation { author, .. }
                     | Action::Refund { author, .. }
@@ -222,7 +232,7 @@ fn every_change_of_a_bill_or_of_terms_names_its_token() {
     });
 }
 
-/// What happens to a customer who buys `tokens` by the day.
+/// An event in the account of a customer who has a daily allowance of `tokens`.
 #[derive(Clone, Debug)]
 enum Step {
     Wait {
@@ -238,7 +248,7 @@ enum Step {
     Reserve {
         estimate: u64,
     },
-    /// Commits the open reservation that was made `back` before the newest.
+    /// Commits an open reservation. `back` is its position, counted from the newest.
     Commit {
         back: usize,
         cost: u64,
@@ -250,7 +260,7 @@ enum Step {
     Grant {
         id: u8,
         amount: u64,
-        lasts_ms: Option<u64>,
+        duration_ms: Option<u64>,
     },
     Revoke {
         id: u8,
@@ -268,7 +278,7 @@ enum Step {
 }
 
 /// Returns an allowance, whether it is soft, and steps.
-fn life() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
+fn customer_scenario() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
     let allowance = || select(&[0, 5, 20][..]);
     let span_ms = || select(&[1, HOUR_MS, 8 * HOUR_MS, 16 * HOUR_MS, DAY_MS][..]);
     let ago_ms = || option::weighted(0.4, (span_ms(), 1..3u64).prop_map(|(ms, times)| ms * times));
@@ -286,7 +296,7 @@ fn life() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
         4 => (0..3usize, 0..15u64).prop_map(|(back, cost)| Step::Commit { back, cost }),
         3 => (0..15u64, ago_ms()).prop_map(|(amount, ago_ms)| Step::Refund { amount, ago_ms }),
         4 => (0..10u8, select(&[4, 25][..]), option::of(span_ms()))
-            .prop_map(|(id, amount, lasts_ms)| Step::Grant { id, amount, lasts_ms }),
+            .prop_map(|(id, amount, duration_ms)| Step::Grant { id, amount, duration_ms }),
         2 => (0..10u8, select(&[0, 2, 20][..])).prop_map(|(id, amount)| Step::Revoke { id, amount }),
         1 => allowance().prop_map(|allowance| Step::Override { allowance }),
         2 => (select(terms), prop::bool::weighted(0.4))
@@ -296,7 +306,7 @@ fn life() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
     (allowance(), any::<bool>(), vec(step.no_shrink(), 1..80))
 }
 
-/// What a step has done, according to its response. Days are counted from the Unix epoch.
+/// The effect of a step, according to its response. Days are counted from the Unix epoch.
 #[derive(Clone, Copy)]
 enum Effect {
     None,
@@ -319,7 +329,7 @@ fn policy(allowance: u64, is_soft: bool) -> Limits {
 }
 
 /// Returns a server with a policy, and the plans `free` and `pro`.
-fn open_shop(allowance: u64, is_soft: bool) -> Server {
+fn server_with_plans(allowance: u64, is_soft: bool) -> Server {
     let mut server = Server::new(START_MS);
     server.set_policy(Some(policy(allowance, is_soft)));
     server.set_plan("free", Some(parse_changes("minute=100")));
@@ -344,14 +354,20 @@ struct Customer {
     reservations: Vec<([u8; 16], u64)>,
     /// The statements in the usage log by day, with their corrections.
     closed: BTreeMap<u64, Statement>,
-    /// What the last step has added to the usage log.
+    /// The actions that the last step has added to the usage log.
     logged: Vec<Action>,
 }
 
 impl Customer {
     fn new(allowance: u64, is_soft: bool) -> Self {
         let (reservations, closed, logged) = Default::default();
-        Self { server: open_shop(allowance, is_soft), allowance, reservations, closed, logged }
+        Self {
+            server: server_with_plans(allowance, is_soft),
+            allowance,
+            reservations,
+            closed,
+            logged,
+        }
     }
 
     fn perform(&mut self, step: &Step, author: Option<String>) -> Effect {
@@ -360,11 +376,11 @@ impl Customer {
             | None => Effect::None,
             Some(effect) => effect,
         };
-        self.logged = self.server.follow_usage_log();
+        self.logged = self.server.read_new_usage();
         for action in &self.logged {
             if let Action::Statement(new) | Action::Correction(new) = action {
-                let known = self.closed.entry(new.start_time / DAY_MS);
-                known
+                let entry = self.closed.entry(new.start_time / DAY_MS);
+                entry
                     .and_modify(|old| old.add_correction(new.clone()))
                     .or_insert_with(|| new.clone());
             }
@@ -376,8 +392,7 @@ impl Customer {
         let (now_ms, (object, identifier)) = (self.server.now_ms, locate(0));
         let to_time = |ago_ms: Option<u64>| ago_ms.map(|ms| now_ms - ms);
         let to_day = |ago_ms| to_time(ago_ms).unwrap_or(now_ms) / DAY_MS;
-        let is_allowed =
-            |outcome| matches!(outcome, Outcome::Checked(one) if one.limit_decision.allowed);
+        let is_allowed = |outcome| matches!(outcome, Outcome::Checked(decision) if decision.limit_decision.allowed);
         let is_new = |outcome| matches!(outcome, Outcome::Grant { is_replay: false, .. });
         match *step {
             Step::Wait { ms } => self.server.wait_until(now_ms + ms),
@@ -414,8 +429,8 @@ impl Customer {
                 let returned = [paid.allowance, paid.credits, paid.overage];
                 return Some(Effect::Refunded { day: to_day(ago_ms), returned });
             }
-            Step::Grant { id, amount, lasts_ms } => {
-                let expires_ms = lasts_ms.map(|ms| now_ms + ms);
+            Step::Grant { id, amount, duration_ms } => {
+                let expires_ms = duration_ms.map(|ms| now_ms + ms);
                 let action =
                     GrantAction::Create(NewGrant { limit: "tokens".into(), amount, expires_ms });
                 return is_new(self.server.change_grant(id, action, author))
@@ -480,13 +495,17 @@ impl Customer {
         let record = BillingRecord::default();
         let open = self.read_meter().into_iter().flat_map(|meter| meter.into_statements(&record));
         let open = Vec::from_iter(open);
-        let all =
-            self.closed.values().chain(&open).filter(|one| (one.total, one.overage) != (0, 0));
-        all.map(|one| (one.start_time / DAY_MS, (one.total, one.overage))).collect()
+        let all = self
+            .closed
+            .values()
+            .chain(&open)
+            .filter(|statement| (statement.total, statement.overage) != (0, 0));
+        all.map(|statement| (statement.start_time / DAY_MS, (statement.total, statement.overage)))
+            .collect()
     }
 }
 
-/// What happens to the terms of two customers.
+/// An event that may affect the terms of two customers.
 #[derive(Clone, Debug)]
 enum TermStep {
     Wait {
@@ -501,7 +520,8 @@ enum TermStep {
     Charge {
         identifier: u8,
     },
-    /// Sets a term to a value as in the API, or removes it. An override is called by its limit. Times are relative.
+    /// Sets a term to a value in the API's format, or removes it. For an override, `term` is the name of the limit.
+    /// Times are relative to the current time.
     Set {
         identifier: u8,
         term: &'static str,

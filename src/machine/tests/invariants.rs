@@ -24,15 +24,15 @@ use crate::limits::terms::TermsRecord;
 use crate::*;
 
 /// Panics unless the tables satisfy all invariants, and contain everything that the machine keeps in memory.
-pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
-    assert_eq!(Machine::load(rows).unwrap(), *machine, "the tables hold the whole machine");
+pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
+    assert_eq!(Machine::load(rows).unwrap(), *machine, "the loaded machine must be identical");
     let (limiters, shards) = objects(rows);
     assert_cells(rows, &limiters, machine.steady_ms());
     let from_ms = machine.registers.windows_from_ms;
     let mut windows = alarms(rows, Alarm::Window).into_iter();
     assert!(
         windows.all(|key| keys::split_alarm(&key).unwrap().0 >= from_ms),
-        "a tick begins to look at the first alarm or before"
+        "the tick's cursor must not be past any window alarm"
     );
     assert_shards(rows, &shards, machine.clock().moves);
     assert_keys(machine, rows);
@@ -70,19 +70,23 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
         let cell: Cell = codec::decode(value).unwrap();
         let ends_ms = cell.counters.ends_ms();
         let ends_ms =
-            ends_ms.expect("a cell counts something").saturating_sub_signed(cell.offset_ms);
-        assert!(cell.alarm_ms <= ends_ms.max(steady_ms + 1), "no end is missed");
+            ends_ms.expect("a cell must have a counter").saturating_sub_signed(cell.offset_ms);
+        assert!(
+            cell.alarm_ms <= ends_ms.max(steady_ms + 1),
+            "a cell's alarm must not be after its end"
+        );
         let (object, _, identifier) = keys::split_cell(key).unwrap();
         let usage = counted.entry(object.to_vec()).or_default();
         usage.cells += 1;
         usage.bytes += cell.quota_bytes(identifier);
         expected.insert(keys::alarm(Alarm::Window, cell.alarm_ms, key));
     }
-    assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
-    assert_eq!(counted, *limiters, "a limiter has a row while it has cells, and measures them");
+    assert_eq!(alarms(rows, Alarm::Window), expected, "each cell must have exactly one alarm");
+    assert_eq!(counted, *limiters, "the stored limiter sizes must match the cells");
 }
 
-/// Each shard has dense entries, sorted by time. Its row, its alarm, the index and the day match the entries.
+/// Each shard has consecutively numbered entries in sorted runs. Its row, its alarm, the index and the day table match
+/// the entries.
 fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
     let stored = rows.entries();
@@ -93,17 +97,20 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     }
     let (mut oldest, mut index, mut days) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
     for (object, shard) in shards {
-        let entries = entries.remove(&shard.number).expect("a shard has entries");
+        let entries = entries.remove(&shard.number).expect("a shard must have entries");
         let sequences: Vec<u64> = entries.iter().map(|(sequence, _)| *sequence).collect();
-        let dense: Vec<u64> = (shard.first_sequence..shard.next_sequence).collect();
-        assert_eq!(sequences, dense, "sequence numbers are dense");
-        let runs = entries.chunk_by(|(_, one), (_, next)| one.at_ms <= next.at_ms).map(|run| {
+        let consecutive: Vec<u64> = (shard.first_sequence..shard.next_sequence).collect();
+        assert_eq!(sequences, consecutive, "sequence numbers must be consecutive");
+        let runs = entries.chunk_by(|(_, entry), (_, next)| entry.at_ms <= next.at_ms).map(|run| {
             let ((first_sequence, first), (last_sequence, last)) = (run[0], run[run.len() - 1]);
             let next_sequence = last_sequence + 1;
             Run { first_sequence, next_sequence, first_ms: first.at_ms, last_ms: last.at_ms }
         });
-        assert!(runs.eq(shard.sorted_runs()), "times decrease only where the shard says so");
-        assert!(shard.steps_back.len() as u64 <= moves, "and only if the clock was set back");
+        assert!(runs.eq(shard.sorted_runs()), "the recorded runs must match the entries' times");
+        assert!(
+            shard.steps_back.len() as u64 <= moves,
+            "times may decrease only after a clock change"
+        );
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
         for (sequence, entry) in &entries {
@@ -127,8 +134,8 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
     for alarm in &alarms(rows, Alarm::Shard) | &alarms(rows, Alarm::UsageShard) {
         let (at_ms, object) = keys::split_alarm(&alarm).unwrap();
-        let first_ms = oldest.remove(object).expect("an alarm has one shard, a shard one alarm");
-        assert!(first_ms <= at_ms, "no alarm is before the oldest entry");
+        let first_ms = oldest.remove(object).expect("each shard must have exactly one alarm");
+        assert!(first_ms <= at_ms, "an alarm must not precede the oldest entry");
     }
     assert!(oldest.is_empty(), "shards without an alarm: {oldest:?}");
     assert_trees(rows, shards);
@@ -137,7 +144,7 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert_eq!(found, index, "logs without a full segment have only the rows of their feed");
     let found: BTreeMap<Vec<u8>, Vec<u8>> =
         rows.table(Table::Day).map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-    assert_eq!(found, days, "the days are those of the shards");
+    assert_eq!(found, days, "the day table must match the shards");
 }
 
 /// The extents of a shard cover its entries, and none has only expired entries. No offset is used twice.
@@ -160,7 +167,7 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             from = extent.next_sequence();
         }
     }
-    // Tips and expiries outlive all shards.
+    // A feed's last extent and its record of expiries remain after all shards are removed.
     let bytes = keys::last_extent_key(NamespaceId([0; 8])).len();
     let own = rows.table(Table::Index).map(|(key, _)| key.to_vec());
     keys.extend(own.filter(|key| key.starts_with(&[u8::MAX; 8]) && key.len() == bytes));
@@ -211,81 +218,85 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         }
         assert_eq!(tree, shard.tree);
     }
-    assert_eq!(alarms(rows, Alarm::Head), changed, "a shard without its head has an alarm");
+    assert_eq!(alarms(rows, Alarm::Head), changed, "each unrecorded head must have an alarm");
     let found = rows.table(Table::Tree).map(|(key, value)| (key.to_vec(), value.to_vec()));
-    assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the trees are of the entries");
+    assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the trees must match the entries");
 }
 
-/// An idempotency key has an alarm and a stored result. A client has a row only while an alarm names the client. The
-/// rows of all clients add up to the space of all keys.
+/// Each idempotency key has an alarm and a stored outcome. A client has a usage row only while an alarm refers to that
+/// client. The usage of all clients adds up to the stored total.
 fn assert_keys(machine: &Machine, rows: &Memory) {
     let found = alarms(rows, Alarm::Key);
     let now_ms = machine.steady_ms();
     let mut outcomes = 0;
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
-        assert!(!record.outcomes.is_empty(), "a key keeps something");
+        assert!(!record.outcomes.is_empty(), "a key must have a stored outcome");
         // The denial of a reservation can be stored too.
         let may_be_stored =
             |it: &Outcome| it.must_be_stored() || matches!(it, Outcome::CheckedAll { .. });
         assert!(record.outcomes.values().all(may_be_stored), "no other denial is stored");
         assert!(record.outcomes.keys().all(|position| *position < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
-        let lists_it = |(alarm, ids): (&[u8], &[u8])| {
+        let lists_key = |(alarm, ids): (&[u8], &[u8])| {
             found.contains(alarm)
                 && keys::split_idempotency_alarm(alarm) == Some((record.removed_ms, record.client))
                 && ids.chunks(16).any(|listed| listed == id)
         };
-        assert!(rows.table(Table::Alarm).any(lists_it), "a key has an alarm");
+        assert!(rows.table(Table::Alarm).any(lists_key), "a key has an alarm");
         if now_ms < record.expires_ms {
             outcomes += record.outcomes.len() as u64;
         }
     }
-    assert_eq!(machine.keys.totals.alarms, found.len() as u64, "the alarms of keys are counted");
+    assert_eq!(machine.keys.totals.alarms, found.len() as u64, "wrong number of key alarms");
     let clients: BTreeSet<_> =
         found.iter().map(|alarm| keys::split_idempotency_alarm(alarm).unwrap().1).collect();
-    let mut taken = 0;
+    let mut used = 0;
     let mut named = BTreeSet::new();
     for (key, value) in rows.table(Table::Register) {
         if let Some(client) = keys::parse_client_usage_key(key) {
-            taken += codec::decode::<KeyUsage>(value).unwrap().count_at(now_ms);
+            used += codec::decode::<KeyUsage>(value).unwrap().count_at(now_ms);
             named.insert(client);
         }
     }
-    assert!(named.is_subset(&clients), "whoever has a row is named by an alarm, which removes it");
-    assert_eq!(machine.keys.totals.used.count_at(now_ms), taken, "the room of all keys");
-    assert!(outcomes <= taken, "what is kept takes room");
+    assert!(named.is_subset(&clients), "each client's row must have an alarm that removes it");
+    assert_eq!(machine.keys.totals.used.count_at(now_ms), used, "the total usage of keys is wrong");
+    assert!(outcomes <= used, "every stored outcome must count toward the usage");
     let from_ms = machine.keys.totals.from_ms;
     assert!(
         found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= from_ms),
-        "one looks for keys that are due from the first of them on"
+        "the tick's cursor must not be past any key alarm"
     );
 }
 
-/// The numbers of policies and of their terms are right, and each policy has its own revision.
+/// The stored counts of policies and terms are correct, and each policy has a unique revision.
 fn assert_policies(rows: &Memory) {
     let PolicyTotals { policies, identifiers, changes } = policy::load_totals(rows).unwrap();
     let stored = policy::list(rows).unwrap();
-    assert_eq!(stored.len() as u64, policies, "the policies are counted");
-    assert!(policies <= POLICIES_MAX, "they are bounded");
+    assert_eq!(stored.len() as u64, policies, "wrong number of policies");
+    assert!(policies <= POLICIES_MAX, "too many policies");
     let found: Vec<_> =
         rows.table(Table::Register).filter_map(|(key, _)| keys::split_terms(key)).collect();
-    assert_eq!(found.len() as u64, identifiers, "the rows of terms are counted");
+    assert_eq!(found.len() as u64, identifiers, "wrong total number of terms rows");
     for policy in &stored {
         let own = found.iter().filter(|(number, _)| *number == policy.record.number);
-        assert_eq!(own.clone().count() as u64, policy.record.rows, "also by policy");
+        assert_eq!(own.clone().count() as u64, policy.record.rows, "wrong number of terms rows");
         let with_terms = own.filter(|(number, identifier)| {
             let row = rows.get(Table::Register, &keys::terms_key(*number, identifier)).unwrap();
             !codec::decode::<TermsRecord>(&row.unwrap()).unwrap().terms.is_empty()
         });
-        assert_eq!(with_terms.count() as u64, policy.record.identifiers, "and without empty rows");
+        assert_eq!(
+            with_terms.count() as u64,
+            policy.record.identifiers,
+            "wrong number of identifiers"
+        );
     }
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
-    assert_eq!(revisions.len(), stored.len(), "a revision is of one change");
+    assert_eq!(revisions.len(), stored.len(), "revisions must be unique");
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
 }
 
-/// Each plan belongs to a policy, and counts the identifiers whose stored terms name it. Those terms name no other plans.
+/// Each plan belongs to a policy, and counts the identifiers whose terms refer to it. No terms refer to a missing plan.
 fn assert_plans(rows: &Memory) {
     let policies = policy::list(rows).unwrap();
     let numbers: BTreeSet<_> = policies.iter().map(|policy| policy.record.number).collect();
@@ -306,23 +317,23 @@ fn assert_plans(rows: &Memory) {
         *plans.entry(number).or_default() += 1;
     }
     assert!(named.is_empty(), "terms name plans that do not exist: {named:?}");
-    assert!(plans.values().all(|plans| *plans <= PLANS_MAX), "a policy's plans are bounded");
+    assert!(plans.values().all(|plans| *plans <= PLANS_MAX), "a policy has too many plans");
 }
 
 /// The number of tokens is right, and unexpired tokens have different names.
 fn assert_tokens(machine: &Machine, rows: &Memory) {
     let TokenTotals { tokens, changes, .. } = machine.tokens;
     let stored = token::list(rows).unwrap();
-    assert_eq!(stored.len() as u64, tokens, "the tokens are counted");
-    assert!(tokens <= TOKENS_MAX && tokens <= changes, "they are bounded");
-    assert!(machine.tokens.removed.len() as u64 <= TOKENS_MAX, "the removed ones are bounded");
-    let live = stored.iter().filter(|one| !one.record.token.is_expired(machine.now_ms()));
-    let names: Vec<&String> = live.map(|one| &one.record.token.name).collect();
+    assert_eq!(stored.len() as u64, tokens, "wrong number of tokens");
+    assert!(tokens <= TOKENS_MAX && tokens <= changes, "too many tokens");
+    assert!(machine.tokens.removed.len() as u64 <= TOKENS_MAX, "too many removed tokens");
+    let live = stored.iter().filter(|stored| !stored.record.token.is_expired(machine.now_ms()));
+    let names: Vec<&String> = live.map(|stored| &stored.record.token.name).collect();
     let distinct: BTreeSet<_> = names.iter().collect();
-    assert_eq!(distinct.len(), names.len(), "a name is of one token");
+    assert_eq!(distinct.len(), names.len(), "token names must be unique");
 }
 
-/// The stored sums equal the sums over all objects.
+/// The stored size of each namespace equals the sum over its objects.
 fn assert_usage(rows: &Memory) {
     let mut counted: BTreeMap<NamespaceId, NamespaceSize> = BTreeMap::new();
     for (key, value) in rows.table(Table::Object) {
@@ -332,7 +343,7 @@ fn assert_usage(rows: &Memory) {
     }
     let mut stored = quota::load_sizes(rows).unwrap();
     stored.retain(|_, usage| *usage != NamespaceSize::default());
-    assert_eq!(stored, counted, "the sums of namespaces");
+    assert_eq!(stored, counted, "the namespace sizes must match the objects");
 }
 
 fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
@@ -350,34 +361,40 @@ fn assert_reservations(rows: &Memory) {
         reservations += 1;
         match record.alarm_ms {
             None if record.state == ReservationState::Active => {
-                assert!(id >= &totals.from_id[..], "it expires");
+                assert!(id >= &totals.from_id[..], "the expiry cursor skipped a reservation");
             }
-            None => assert!(id >= &totals.removed_id[..], "it is removed"),
+            None => {
+                assert!(id >= &totals.removed_id[..], "the removal cursor skipped a reservation")
+            }
             Some(alarm_ms) => drop(expected.insert(keys::alarm(Alarm::Reservation, alarm_ms, id))),
         }
         let is_open = matches!(record.state, ReservationState::Active | ReservationState::Expired);
         assert_eq!(
             record.open.is_some(),
             is_open,
-            "what it has counted is kept until it is settled"
+            "exactly the unsettled reservations must have claims"
         );
         if record.open.is_some() {
             *clients.entry(keys::reservation_count_key(&record.client)).or_default() += 1;
         }
     }
     let found = alarms(rows, Alarm::Reservation);
-    assert_eq!(found, expected, "an alarm row is of one reservation");
-    assert_eq!(totals.reservations, reservations, "the reservations are counted");
-    assert_eq!(totals.open, clients.values().sum::<u64>(), "those that are not settled too");
+    assert_eq!(found, expected, "the alarms must match the reservations");
+    assert_eq!(totals.reservations, reservations, "wrong number of reservations");
+    assert_eq!(totals.open, clients.values().sum::<u64>(), "wrong number of open reservations");
     assert!(
         found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= totals.from_ms),
-        "a tick sees all"
+        "the tick's cursor must not be past any reservation alarm"
     );
     let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"reservation/"));
     let counted = counted.map(|(key, value)| {
         (key.to_vec(), crate::records::OPEN_RESERVATIONS.decode(value).unwrap())
     });
-    assert_eq!(counted.collect::<BTreeMap<_, u64>>(), clients, "also by client");
+    assert_eq!(
+        counted.collect::<BTreeMap<_, u64>>(),
+        clients,
+        "wrong reservation count of a client"
+    );
 }
 
 /// Accounts are counted, and their meters are valid. A meter's holds are the sum over the stored reservations.
@@ -410,7 +427,7 @@ fn assert_accounts(rows: &Memory) {
             let has_rows = meter.periods.len() + meter.grants.len() > 0;
             assert!(has_rows || meter.returned > 0 || meter.holds > 0, "a meter is in use");
             let held = held.remove(&(key.to_vec(), meter.limit.name.clone()));
-            assert_eq!(meter.holds, held.unwrap_or(0), "the holds are those of the reservations");
+            assert_eq!(meter.holds, held.unwrap_or(0), "the holds must match the reservations");
             for grant in &meter.grants {
                 let finished = rows.get(Table::Billing, &keys::grant_key(key, &grant.id)).unwrap();
                 assert_eq!(finished, None, "a grant is stored once");
@@ -418,37 +435,41 @@ fn assert_accounts(rows: &Memory) {
         }
     }
     assert!(held.is_empty(), "holds without a meter: {held:?}");
-    assert!(uncounted.values().all(|accounts| *accounts == 0), "the accounts are counted");
+    assert!(uncounted.values().all(|accounts| *accounts == 0), "wrong number of accounts");
     let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"periods/"));
     let counted = counted
         .map(|(key, value)| (key.to_vec(), crate::records::OPEN_PERIODS.decode(value).unwrap()));
-    assert_eq!(counted.collect::<BTreeMap<_, _>>(), periods, "the open periods are counted");
+    assert_eq!(counted.collect::<BTreeMap<_, _>>(), periods, "wrong number of open periods");
 }
 
 /// Every statement, correction and refund adds up. Only a correction can be negative.
 fn assert_statements(rows: &Memory) {
     for value in rows.entries().values() {
         let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
-        let one = match entry.map(|entry| entry.action) {
-            Some(Action::Statement(one)) => {
-                assert!((0..=one.total).contains(&one.overage), "{one:?}");
-                one
+        let statement = match entry.map(|entry| entry.action) {
+            Some(Action::Statement(statement)) => {
+                assert!((0..=statement.total).contains(&statement.overage), "{statement:?}");
+                statement
             }
-            Some(Action::Correction(one)) => one,
+            Some(Action::Correction(statement)) => statement,
             Some(Action::Refund { amount, returned, .. }) => {
                 assert_eq!(amount, returned.total());
                 continue;
             }
             _ => continue,
         };
-        let credits = one.credits.unwrap_or_default();
+        let credits = statement.credits.unwrap_or_default();
         assert_eq!(
             credits.opening + credits.granted + credits.returned,
             credits.used + credits.expired + credits.revoked + credits.closing,
-            "{one:?}"
+            "{statement:?}"
         );
-        assert_eq!(one.days.values().sum::<i64>(), one.total, "{one:?}");
-        assert_eq!(one.admitted.cast_signed() - one.refunded.cast_signed(), one.total, "{one:?}");
+        assert_eq!(statement.days.values().sum::<i64>(), statement.total, "{statement:?}");
+        assert_eq!(
+            statement.admitted.cast_signed() - statement.refunded.cast_signed(),
+            statement.total,
+            "{statement:?}"
+        );
     }
 }
 

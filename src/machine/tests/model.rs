@@ -1,7 +1,7 @@
-//! A model of the machine that is too simple to be wrong in the same way.
+//! A reference model of the machine. It is kept simple, so that it is unlikely to share the machine's bugs.
 //!
 //! The model keeps whole histories where the machine keeps counters and alarms, and shares no code with the machine. It
-//! implements limits only as far as sessions, keys, quotas and ticks need them, plus the guide's fixed window.
+//! implements limits only as far as sessions, keys, quotas and ticks need them, plus the unnamed fixed window.
 //! [`super::oracle`] tests the guarantees of limits, including atomic checks and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,15 +31,15 @@ use crate::*;
 #[derive(Default)]
 pub(super) struct Model {
     now_ms: u64,
-    /// The number of entries with this time so far.
-    entries_of_now: u128,
+    /// The number of entries that were created in the current millisecond.
+    entries_in_current_ms: u128,
     random: [u8; 6],
     version: u8,
     settings: Settings,
     settings_changes: u64,
     /// The numbers of sessions and shards ever created.
-    pub(super) sessions_made: u64,
-    shards_made: u64,
+    pub(super) sessions_created: u64,
+    shards_created: u64,
     sessions: BTreeMap<u64, SessionRecord>,
     /// The outcomes of every group that was ever applied, by session and sequence number.
     applied: BTreeMap<(u64, u64), Vec<Outcome>>,
@@ -48,7 +48,7 @@ pub(super) struct Model {
     /// The last record of every key that was ever used, even if it has expired.
     keys: BTreeMap<[u8; 16], KeyRecord>,
     /// The capacity used by stored outcomes: the client, when the capacity is freed, and the number of outcomes.
-    places: Vec<([u8; 16], u64, usize)>,
+    key_usage: Vec<([u8; 16], u64, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
     /// The number of deleted policies whose terms no tick has removed yet.
@@ -58,7 +58,7 @@ pub(super) struct Model {
     tokens: BTreeMap<TokenId, TokenRecord>,
     token_changes: u64,
     signers: SignersRecord,
-    /// The incarnation, and what its witnesses have cosigned.
+    /// The cluster's incarnation, and the latest note that each witness has cosigned.
     witnessed: (u128, BTreeMap<String, WitnessedNote>),
     holds: LegalHolds,
     /// The number of entries in the ledger.
@@ -97,10 +97,10 @@ struct ModelCell {
     limits: BTreeMap<Option<String>, History>,
 }
 
-/// What a limit has counted in its window.
+/// The requests that a limit has counted in its window.
 #[derive(Clone, Default, PartialEq)]
 struct History {
-    /// Requests, negative for a refund.
+    /// The cost of each request. A refund is negative.
     counted: Vec<i64>,
     /// The window's start, and the latest end that an outcome has reported.
     window_ms: Option<(u64, u64)>,
@@ -111,7 +111,7 @@ impl History {
         self.counted.iter().fold(0, |count, requests| count.saturating_add_signed(*requests))
     }
 
-    /// When the requests stop counting for every limit.
+    /// Returns the time after which the requests no longer count under any window length.
     fn ends_ms(&self) -> u64 {
         self.window_ms.map_or(0, |(_, ends_ms)| ends_ms)
     }
@@ -123,9 +123,9 @@ impl History {
 
     /// Refunds at most `amount` requests, and returns the number refunded.
     fn refund(&mut self, amount: u64) -> u64 {
-        let given = self.count().min(amount);
-        self.counted.extend((given > 0).then_some(-given.cast_signed()));
-        given
+        let refunded = self.count().min(amount);
+        self.counted.extend((refunded > 0).then_some(-refunded.cast_signed()));
+        refunded
     }
 
     /// Decides a request, and counts it if it is admitted.
@@ -179,12 +179,11 @@ struct ModelShard {
     /// The number of removed entries.
     removed: usize,
     is_sealed: bool,
-    /// The time of the first change that the ledger has no head of.
+    /// The time of the first change since the ledger last recorded the shard's tree head.
     changed_ms: Option<u64>,
-    /// The time in its alarm, if that is not the time of the first entry: when expired entries were imported, or later
-    /// because the shard is held.
-    held_ms: Option<u64>,
-    /// Time, fields, body.
+    /// The time of the shard's alarm, if an import of expired entries or a legal hold has postponed it.
+    postponed_ms: Option<u64>,
+    /// The time, the indexed fields and the body of each entry.
     entries: Vec<(u64, Terms, Bytes)>,
 }
 
@@ -198,14 +197,14 @@ impl Model {
             return vec![GroupOutcome::Stale; batch.groups.len()];
         }
         if batch.at_ms > self.now_ms {
-            self.entries_of_now = 0;
+            self.entries_in_current_ms = 0;
         }
         self.now_ms = batch.at_ms;
         self.random.copy_from_slice(&batch.random[..6]);
-        batch.groups.iter().map(|group| self.group(group)).collect()
+        batch.groups.iter().map(|group| self.apply_group(group)).collect()
     }
 
-    fn group(&mut self, group: &Group) -> GroupOutcome {
+    fn apply_group(&mut self, group: &Group) -> GroupOutcome {
         if group.session == 0 {
             let outcomes = group.commands.iter().map(|command| self.apply_system_command(command));
             return GroupOutcome::Done(outcomes.collect());
@@ -227,11 +226,13 @@ impl Model {
         }
         session.used_ms = self.now_ms;
         let outcomes = group.commands.iter().map(|command| match command {
-            Command::One(operation) => self.operation(operation),
-            Command::Several { key: Some(key), operations } => self.once(key, operations),
+            Command::One(operation) => self.apply_operation(operation),
+            Command::Several { key: Some(key), operations } => {
+                self.apply_idempotent(key, operations)
+            }
             Command::Several { key: None, operations } => {
                 let results = operations.iter().map(|operation| OperationResult {
-                    outcome: self.operation(operation),
+                    outcome: self.apply_operation(operation),
                     replayed: false,
                 });
                 Outcome::Several(results.collect())
@@ -245,7 +246,7 @@ impl Model {
 
     fn apply_system_command(&mut self, command: &Command) -> Outcome {
         match command {
-            Command::OpenSession { node } => self.open(*node),
+            Command::OpenSession { node } => self.open_session(*node),
             Command::Tick => self.tick(),
             Command::Raise { version } => {
                 self.version = self.version.max(*version).max(VERSION_MIN);
@@ -283,7 +284,7 @@ impl Model {
         self.ledger += self.shards.values_mut().filter_map(due).count() as u64;
     }
 
-    fn operation(&mut self, operation: &Operation) -> Outcome {
+    fn apply_operation(&mut self, operation: &Operation) -> Outcome {
         match operation {
             Operation::SetClock { .. } | Operation::ConfirmClock { .. } => {
                 unreachable!("no random batch moves the clock")
@@ -350,11 +351,11 @@ impl Model {
                 Outcome::TokenRevoked { existed }
             }
             Operation::Witnessed(CosignedNotes { incarnation, size, notes }) => {
-                let (known, before) = std::mem::take(&mut self.witnessed);
+                let (existing, before) = std::mem::take(&mut self.witnessed);
                 let new = notes.clone().into_iter().map(|(name, note)| {
                     (name, WitnessedNote { size: *size, at_ms: self.now_ms, note })
                 });
-                let before = before.into_iter().filter(|_| known == *incarnation);
+                let before = before.into_iter().filter(|_| existing == *incarnation);
                 let mut all: Vec<_> = before.chain(new).collect();
                 // The last note of each name is kept.
                 all.sort_by_key(|(_, note)| note.size);
@@ -365,16 +366,16 @@ impl Model {
                 Outcome::Done
             }
             Operation::Enroll(Enroll { node, key, log, replaces, incarnation }) => {
-                let known = &mut self.signers;
-                if known.incarnation != *incarnation {
-                    let (incarnation, needs_recovery_key) = (*incarnation, known.log.is_some());
-                    *known =
+                let existing = &mut self.signers;
+                if existing.incarnation != *incarnation {
+                    let (incarnation, needs_recovery_key) = (*incarnation, existing.log.is_some());
+                    *existing =
                         SignersRecord { incarnation, needs_recovery_key, ..Default::default() };
                     self.ledger += 1;
                 }
-                self.ledger += u64::from(known.nodes.insert(*node, *key) != Some(*key));
-                if known.log == *replaces && known.log != Some(*log) {
-                    known.log = Some(*log);
+                self.ledger += u64::from(existing.nodes.insert(*node, *key) != Some(*key));
+                if existing.log == *replaces && existing.log != Some(*log) {
+                    existing.log = Some(*log);
                     self.ledger += 1;
                 }
                 Outcome::Done
@@ -382,11 +383,11 @@ impl Model {
         }
     }
 
-    fn once(&mut self, key: &IdempotencyKey, operations: &[Operation]) -> Outcome {
+    fn apply_idempotent(&mut self, key: &IdempotencyKey, operations: &[Operation]) -> Outcome {
         let (now_ms, settings) = (self.now_ms, self.settings.idempotency);
         let live = |record: &KeyRecord| now_ms < record.expires_ms;
-        let known = self.keys.get(&key.id).filter(|record| live(record)).cloned();
-        let mut record = match known {
+        let existing = self.keys.get(&key.id).filter(|record| live(record)).cloned();
+        let mut record = match existing {
             Some(record) if record.fingerprint == key.fingerprint => record,
             Some(_) => return Outcome::Rejected(Rejection::KeyReused),
             None => {
@@ -404,23 +405,23 @@ impl Model {
                 }
             }
         };
-        let taken = |is_own: bool| -> usize {
-            let places = self.places.iter().filter(|(client, until_ms, _)| {
+        let used_capacity = |is_own: bool| -> usize {
+            let key_usage = self.key_usage.iter().filter(|(client, until_ms, _)| {
                 now_ms < *until_ms && (*client == record.client) == is_own
             });
-            places.map(|(_, _, outcomes)| outcomes).sum()
+            key_usage.map(|(_, _, outcomes)| outcomes).sum()
         };
         let before = record.outcomes.len();
-        let needed = taken(true) + operations.len() - before;
+        let needed = used_capacity(true) + operations.len() - before;
         // A client may use half of the space that the others leave, rounded up.
-        let left = settings.responses_max.saturating_sub(taken(false) as u64);
+        let left = settings.responses_max.saturating_sub(used_capacity(false) as u64);
         if before < operations.len() && needed as u64 > left - left / 2 {
             return Outcome::Rejected(Rejection::KeysFull);
         }
         let results = (0..).zip(operations).map(|(position, operation)| {
             let before = record.outcomes.get(&position).cloned();
             let replayed = before.is_some();
-            let outcome = before.unwrap_or_else(|| self.operation(operation));
+            let outcome = before.unwrap_or_else(|| self.apply_operation(operation));
             let is_kept = match &outcome {
                 Outcome::Checked(decision) => decision.limit_decision.allowed,
                 other => !matches!(other, Outcome::Rejected(_)),
@@ -433,7 +434,7 @@ impl Model {
         let results = results.collect();
         let kept = record.outcomes.len() - before;
         if kept > 0 {
-            self.places.push((record.client, record.removed_ms, kept));
+            self.key_usage.push((record.client, record.removed_ms, kept));
             self.keys.insert(key.id, record);
         }
         Outcome::Several(results)
@@ -556,19 +557,19 @@ impl Model {
         Outcome::Refunded { requests, unmatched, metered: BTreeMap::new() }
     }
 
-    fn open(&mut self, node: u64) -> Outcome {
-        self.sessions_made += 1;
+    fn open_session(&mut self, node: u64) -> Outcome {
+        self.sessions_created += 1;
         self.sessions.retain(|_, session| session.node != node);
         let record = SessionRecord { node, used_ms: self.now_ms, acked_below: 1 };
-        self.sessions.insert(self.sessions_made, record);
-        Outcome::SessionOpened { session: self.sessions_made }
+        self.sessions.insert(self.sessions_created, record);
+        Outcome::SessionOpened { session: self.sessions_created }
     }
 
     fn check(&mut self, check: &Check, count: CountMode) -> Outcome {
-        let is_look = check.cost.is_zero() && count == CountMode::Checked;
-        let before = is_look.then(|| self.cells.clone());
+        let is_peek = check.cost.is_zero() && count == CountMode::Checked;
+        let before = is_peek.then(|| self.cells.clone());
         let mut outcome = self.decide(check, count);
-        if is_look
+        if is_peek
             && let rejected @ Outcome::Rejected(_) =
                 self.decide(&Check { cost: Cost::new(1), ..check.clone() }, count)
         {
@@ -614,19 +615,19 @@ impl Model {
             .iter()
             .map(|limit| limit.name.as_ref().and_then(|name| by_name.get(name)).unwrap_or(cost));
         let costs: Vec<u64> = costs.copied().collect();
-        let is_too_much =
+        let exceeds_limit =
             |(limit, cost): (&Limit, &u64)| !limit.soft && *cost > limit.requests.max(1);
-        if count != CountMode::Charged && limits.iter().zip(&costs).any(is_too_much) {
+        if count != CountMode::Charged && limits.iter().zip(&costs).any(exceeds_limit) {
             return Outcome::Rejected(Rejection::CostExceedsLimit);
         }
         let id = (check.object.id, check.identifier.clone());
         let before = self.cells.get(&id).cloned();
         let histories = limits.iter().map(|limit| {
-            let known = before.as_ref().and_then(|cell| cell.limits.get(&limit.name)).cloned();
-            known.filter(|known| known.is_open(now_ms, limit)).unwrap_or_default()
+            let existing = before.as_ref().and_then(|cell| cell.limits.get(&limit.name)).cloned();
+            existing.filter(|existing| existing.is_open(now_ms, limit)).unwrap_or_default()
         });
         let histories: Vec<History> = histories.collect();
-        let rule = |costs: &[u64]| -> Vec<(History, LimitDecision)> {
+        let decide_all = |costs: &[u64]| -> Vec<(History, LimitDecision)> {
             let each = histories.iter().cloned().zip(limits.iter().zip(costs));
             each.map(|(mut history, (limit, cost))| {
                 let limit_decision = history.decide(limit, *cost, count, now_ms);
@@ -634,22 +635,22 @@ impl Model {
             })
             .collect()
         };
-        let mut ruled = rule(&costs);
-        if ruled.iter().any(|(_, one)| !one.allowed && !one.is_soft) {
-            let costs = ruled.iter().zip(&costs);
+        let mut decided = decide_all(&costs);
+        if decided.iter().any(|(_, limit)| !limit.allowed && !limit.is_soft) {
+            let costs = decided.iter().zip(&costs);
             let costs = costs
                 .map(|((_, limit_decision), cost)| if limit_decision.allowed { 0 } else { *cost });
-            ruled = rule(&costs.collect::<Vec<_>>());
+            decided = decide_all(&costs.collect::<Vec<_>>());
         }
         let limit_decisions: Vec<LimitDecision> =
-            ruled.iter().map(|(_, limit_decision)| *limit_decision).collect();
-        let enforced = || limit_decisions.iter().copied().filter(|one| !one.is_soft);
-        let longest = enforced().filter(|one| !one.allowed).max_by_key(|one| one.retry_ms);
-        let least = enforced().min_by_key(|one| one.remaining);
+            decided.iter().map(|(_, limit_decision)| *limit_decision).collect();
+        let enforced = || limit_decisions.iter().copied().filter(|limit| !limit.is_soft);
+        let longest = enforced().filter(|limit| !limit.allowed).max_by_key(|limit| limit.retry_ms);
+        let least = enforced().min_by_key(|limit| limit.remaining);
         let names = limits.iter().map(|limit| limit.name.clone());
         let decision = Decision {
             limit_decision: longest.or(least).unwrap_or(without_limits((1 << 53) - 1, now_ms)),
-            would_deny: longest.is_none() && limit_decisions.iter().any(|one| !one.allowed),
+            would_deny: longest.is_none() && limit_decisions.iter().any(|limit| !limit.allowed),
             limits: if limits.len() > 1 || limits[0].soft {
                 names.zip(limit_decisions.clone()).collect()
             } else {
@@ -658,7 +659,7 @@ impl Model {
             now_ms,
         };
         let changed =
-            limits.iter().zip(ruled).zip(&histories).filter_map(|((limit, (new, _)), old)| {
+            limits.iter().zip(decided).zip(&histories).filter_map(|((limit, (new, _)), old)| {
                 (!new.counted.is_empty() && new != *old).then(|| (limit.name.clone(), new))
             });
         let changed: Vec<_> = changed.collect();
@@ -734,13 +735,14 @@ impl Model {
         self.check_quota(object, before, before.unwrap_or(0) + 64 + body.len() as u64)
     }
 
-    /// The shard, to which an entry is added. The first one of today seals the days before.
+    /// Returns the shard for a new entry, and creates it if necessary. The first entry of a day seals the shards of
+    /// earlier days.
     fn shard(&mut self, object: &ObjectRef, day: Option<u32>) -> &mut ModelShard {
         let today = (self.now_ms / 86_400_000) as u32;
         let is_usage = object.namespace == Namespace::new(BINDING).id();
-        let known = self.shards.get(&object.id);
-        let last_ms = known.and_then(|shard| Some(shard.entries.last()?.0)).unwrap_or(0);
-        let own = known.and_then(|shard| shard.day).or(day);
+        let existing = self.shards.get(&object.id);
+        let last_ms = existing.and_then(|shard| Some(shard.entries.last()?.0)).unwrap_or(0);
+        let own = existing.and_then(|shard| shard.day).or(day);
         if own == Some(today) && last_ms / 86_400_000 < today.into() {
             let before = self
                 .shards
@@ -751,11 +753,11 @@ impl Model {
                 self.ledger += 1;
             }
         }
-        let (made, ledger) = (&mut self.shards_made, &mut self.ledger);
+        let (created, ledger) = (&mut self.shards_created, &mut self.ledger);
         let shard = self.shards.entry(object.id).or_insert_with(|| {
-            *made += 1;
+            *created += 1;
             *ledger += 1;
-            ModelShard { number: *made, is_usage, ..ModelShard::default() }
+            ModelShard { number: *created, is_usage, ..ModelShard::default() }
         });
         *ledger += u64::from(std::mem::take(&mut shard.is_sealed));
         shard.day = shard.day.or(day);
@@ -764,19 +766,19 @@ impl Model {
     }
 
     fn next_id(&mut self) -> u128 {
-        let number = self.entries_of_now;
-        self.entries_of_now += 1;
+        let number = self.entries_in_current_ms;
+        self.entries_in_current_ms += 1;
         let random = self.random.iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte));
         let id = u128::from(self.now_ms) << 80 | 7 << 76 | (number >> 14) << 64 | 2 << 62;
         id | (number & 0x3fff) << 48 | random
     }
 
     /// Returns the id and the body of a new entry.
-    fn new_entry(&mut self, members: &str) -> (u128, Bytes) {
+    fn new_entry(&mut self, fields: &str) -> (u128, Bytes) {
         let (now_ms, id) = (self.now_ms, self.next_id());
         let digits = format!("{id:032x}");
         let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]);
-        (id, format!(r#"{{"id":"{}","timestamp":{now_ms},{members}}}"#, parts.join("-")).into())
+        (id, format!(r#"{{"id":"{}","timestamp":{now_ms},{fields}}}"#, parts.join("-")).into())
     }
 
     fn log_usage(&mut self, entry: &UsageEntry) {
@@ -809,24 +811,24 @@ impl Model {
 
     fn import(&mut self, import: &Import) -> Outcome {
         let mut full = BTreeMap::new();
-        let locate = |entry: &ImportedEntry| {
-            let placed = self.import_entry(entry, import.keep_expired, &full);
-            if let ImportStatus::Rejected(Rejection::ObjectFull | Rejection::ObjectsFull) = placed {
-                full.insert(entry.object.id, placed);
+        let import_entry = |entry: &ImportedEntry| {
+            let status = self.import_entry(entry, import.keep_expired, &full);
+            if let ImportStatus::Rejected(Rejection::ObjectFull | Rejection::ObjectsFull) = status {
+                full.insert(entry.object.id, status);
             }
-            placed
+            status
         };
-        let placed: Vec<_> = import.entries.iter().map(locate).collect();
+        let status: Vec<_> = import.entries.iter().map(import_entry).collect();
         let added = import
             .entries
             .iter()
-            .zip(&placed)
-            .filter(|(_, placed)| **placed == ImportStatus::Added);
+            .zip(&status)
+            .filter(|(_, status)| **status == ImportStatus::Added);
         for (entry, _) in added {
             let shard = self.shards.get_mut(&entry.object.id).unwrap();
             self.ledger += u64::from(shard.changed_ms.take().is_some());
         }
-        Outcome::Imported(placed)
+        Outcome::Imported(status)
     }
 
     /// Imports one entry. `full` maps the objects whose quotas have already rejected an entry of this import to that
@@ -845,11 +847,11 @@ impl Model {
         };
         let target = sort_key(*at_ms, body);
         let entries = self.shards.get(&object.id).map_or(&[][..], |shard| &shard.entries);
-        if let Some((_, _, there)) =
+        if let Some((_, _, stored)) =
             entries.iter().find(|(ms, _, text)| sort_key(*ms, text) == target)
         {
-            let is_redacted = there.windows(10).any(|part| part == br#""payload":"#);
-            return match there == body || is_redacted {
+            let is_redacted = stored.windows(10).any(|part| part == br#""payload":"#);
+            return match stored == body || is_redacted {
                 true => ImportStatus::Present,
                 false => ImportStatus::Rejected(Rejection::ImportConflict),
             };
@@ -864,8 +866,8 @@ impl Model {
         if is_expired && !keep_expired {
             return ImportStatus::Rejected(Rejection::ImportExpired);
         }
-        if let Some(placed) = full.get(&object.id) {
-            return *placed;
+        if let Some(status) = full.get(&object.id) {
+            return *status;
         }
         if let Some(rejection) = self.check_entry_quota(object, body) {
             return ImportStatus::Rejected(rejection);
@@ -873,7 +875,7 @@ impl Model {
         let now_ms = self.now_ms;
         let shard = self.shard(object, Some(*day));
         if is_expired {
-            shard.held_ms = shard.held_ms.or(Some(now_ms));
+            shard.postponed_ms = shard.postponed_ms.or(Some(now_ms));
         }
         shard.entries.push((*at_ms, terms.clone(), body.clone()));
         ImportStatus::Added
@@ -889,11 +891,11 @@ impl Model {
 
     fn redact_one(
         &mut self,
-        of: &Redact,
+        redact: &Redact,
         entry: &tallykeep_tlog::RedactedEntry,
         ledger: u64,
     ) -> RedactStatus {
-        let found = self.shards.get_mut(&of.object.id).and_then(|shard| {
+        let found = self.shards.get_mut(&redact.object.id).and_then(|shard| {
             let position = (entry.index as usize).checked_sub(shard.removed)?;
             (entry_id(&shard.entries.get(position)?.2) == entry.id.as_bytes())
                 .then_some((shard, position))
@@ -914,8 +916,8 @@ impl Model {
         }
         let (id, payload) = (&entry.id, "x".repeat(44));
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
-        let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
-        *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
+        let fields = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
+        *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{fields}}}"#).into();
         *terms = [Some("redacted".into()), Some("redacted".into()), None, None, None, None];
         RedactStatus::Now { ledger }
     }
@@ -942,8 +944,8 @@ impl Model {
                 false => self.settings.retention_ms,
             };
             let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
-            if shard.held_ms.take_if(|held_ms| is_due(*held_ms)).is_none()
-                && shard.held_ms.is_some()
+            if shard.postponed_ms.take_if(|postponed_ms| is_due(*postponed_ms)).is_none()
+                && shard.postponed_ms.is_some()
             {
                 return true;
             }
@@ -951,7 +953,7 @@ impl Model {
             let (first_ms, last_ms) = (shard.entries[0].0, shard.entries.last().unwrap().0);
             let is_held = |hold: &LegalHold| hold.start_ms <= last_ms && hold.end_ms >= first_ms;
             if due > 0 && self.holds.values().any(is_held) {
-                shard.held_ms = Some(now_ms - retention_ms + 60 * 60 * 1000);
+                shard.postponed_ms = Some(now_ms - retention_ms + 60 * 60 * 1000);
                 return true;
             }
             if due == shard.entries.len() {
@@ -997,15 +999,18 @@ impl Model {
 
         let expected = self.cells.iter().map(|((object, identifier), cell)| {
             let key = [&super::batches::namespace().id().0[..], &object.0, identifier.as_bytes()];
-            let counts =
-                cell.limits.iter().map(|(name, one)| (name.clone(), (one.count(), one.ends_ms())));
+            let counts = cell
+                .limits
+                .iter()
+                .map(|(name, history)| (name.clone(), (history.count(), history.ends_ms())));
             (key.concat(), (cell.alarm_ms, counts.collect::<BTreeMap<_, _>>()))
         });
         let found = rows.table(Table::Cell).map(|(key, value)| {
             let Cell { alarm_ms, counters, .. } = codec::decode(value).unwrap();
             let counts = counters.0.into_iter();
-            let counts = counts
-                .map(|one| (one.limit.name, (one.counter.count_at(0), one.counter.ends_ms())));
+            let counts = counts.map(|limit| {
+                (limit.limit.name, (limit.counter.count_at(0), limit.counter.ends_ms()))
+            });
             (key.to_vec(), (alarm_ms, counts.collect()))
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), expected.collect(), "the cells");
@@ -1020,7 +1025,7 @@ impl Model {
         let found = found.iter().map(|(key, value)| {
             let EntryRecord { at_ms, terms, body, .. } = EntryRecord::decode(value).unwrap();
             let mut body = body.to_vec();
-            // The model does not know salts, and so not the hashes of redacted entries.
+            // Mask the hash of a redacted entry, because the model has no salts to compute it.
             if body.ends_with(b"=\"}}") {
                 let end = body.len() - 3;
                 body[end - 44..end].fill(b'x');
@@ -1064,7 +1069,7 @@ impl Model {
         let usage = quota::load_sizes(rows).unwrap();
         let usage = usage.get(&super::batches::namespace().id()).copied().unwrap_or_default();
         assert_eq!(usage.objects, sizes.len() as u64, "the number of objects");
-        assert_eq!(usage.bytes, sizes.values().sum::<u64>(), "their bytes");
+        assert_eq!(usage.bytes, sizes.values().sum::<u64>(), "the total size of the objects");
 
         let live = |(_, record): &(&[u8; 16], &KeyRecord)| self.now_ms < record.expires_ms;
         let expected = self.keys.iter().filter(live).map(|(id, record)| (*id, record.clone()));
@@ -1073,7 +1078,7 @@ impl Model {
             (self.now_ms < record.expires_ms).then_some((id.try_into().unwrap(), record))
         });
         let expected: BTreeMap<_, _> = expected.collect();
-        assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "what keys keep");
+        assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the idempotency records");
     }
 }
 

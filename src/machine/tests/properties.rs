@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::batches::{BILLED, Sender, TTL_MS, drafts};
-use super::invariants::assert_sound;
+use super::invariants::assert_invariants;
 use super::memory::Memory;
 use super::model::Model;
 use crate::*;
@@ -23,21 +23,21 @@ impl Replica {
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
         let (outcomes, effects) = self.machine.apply(&self.rows, batch).unwrap();
         self.rows.apply(&effects);
-        assert_sound(&self.machine, &self.rows);
+        assert_invariants(&self.machine, &self.rows);
         outcomes
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig { cases: 32, ..super::seeded_config() })]
 
     /// The machine's outcomes and tables equal the model's.
     #[test]
-    fn the_machine_agrees_with_the_model(drafts in drafts(2 * TTL_MS)) {
+    fn machine_matches_the_reference_model(drafts in drafts(2 * TTL_MS)) {
         let (mut model, mut sender) = (Model::default(), Sender::default());
         let mut replica = Replica::new();
         for draft in &drafts {
-            let mut batch = sender.batch(draft, model.sessions_made);
+            let mut batch = sender.batch(draft, model.sessions_created);
             batch.groups.retain(is_modelled);
             prop_assert_eq!(replica.apply(&batch), model.apply(&batch));
             model.assert_equal(&replica.machine, &replica.rows);
@@ -46,18 +46,18 @@ proptest! {
 
     /// The invariants of the tables also hold while reservations are made, settled and expired.
     #[test]
-    fn the_tables_stay_sound(drafts in drafts(2 * TTL_MS)) {
+    fn random_batches_preserve_table_invariants(drafts in drafts(2 * TTL_MS)) {
         let (mut replica, mut sender) = (Replica::new(), Sender::default());
         for draft in &drafts {
             let batch = sender.batch(draft, replica.machine.registers.sessions);
-            sender.learn(&replica.apply(&batch));
+            sender.record_reservations(&replica.apply(&batch));
         }
     }
 
     /// Ticks change no outcome except that of an import or a redaction, which shows whether an entry still exists. This
     /// holds while no session expires, and without quotas, because ticks free storage.
     #[test]
-    fn no_outcome_depends_on_ticks(drafts in drafts(1_000)) {
+    fn outcomes_are_the_same_with_and_without_ticks(drafts in drafts(1_000)) {
         let (mut ticked, mut sender) = (Replica::new(), Sender::default());
         let mut unticked = Replica::new();
         for draft in &drafts {
@@ -65,9 +65,10 @@ proptest! {
             batch.groups.retain(|group| {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
-                // A tick refunds what expired reservations have counted, and fixes the allowance that late usage finds.
-                // It also rewrites the terms that name a previous plan, which can be deleted only then, and it ends the terms
-                // and periods for which the deletion of a policy needs a confirmation.
+                // Skip the operations whose outcomes legitimately depend on ticks. A tick refunds expired reservations,
+                // and fixes the allowance for late usage. It rewrites terms that refer to a previous plan, which can be
+                // deleted only afterwards. It also ends the terms and periods that make the deletion of a policy
+                // require a confirmation.
                 !matches!(group.commands[..], [Command::Configure { .. }])
                     && !operations.any(|operation| {
                         matches!(
@@ -80,40 +81,40 @@ proptest! {
                     })
             });
             let is_tick = |group: &Group| matches!(group.commands[..], [Command::Tick]);
-            let kept = |group: &&Group| group.session > 0 || !is_tick(group);
-            let groups = batch.groups.iter().filter(kept).cloned().collect();
+            let is_kept = |group: &&Group| group.session > 0 || !is_tick(group);
+            let groups = batch.groups.iter().filter(is_kept).cloned().collect();
             let outcomes = batch.groups.iter().zip(ticked.apply(&batch));
             let outcomes: Vec<_> =
-                outcomes.filter(|(group, _)| kept(group)).map(|(_, outcome)| outcome).collect();
-            let without = unticked.apply(&Batch { groups, ..batch });
-            prop_assert_eq!(without_imports(outcomes), without_imports(without));
+                outcomes.filter(|(group, _)| is_kept(group)).map(|(_, outcome)| outcome).collect();
+            let unticked_outcomes = unticked.apply(&Batch { groups, ..batch });
+            prop_assert_eq!(normalize_outcomes(outcomes), normalize_outcomes(unticked_outcomes));
         }
     }
 
-    /// The tables stay sound however the clock is moved, and a tick is due only if it has something to do.
+    /// The invariants hold however the clock is moved, and a tick is due only if it has work to do.
     #[test]
-    fn the_clock_may_be_moved_at_any_time(
+    fn clock_changes_preserve_table_invariants(
         drafts in drafts(1_000),
         moves in prop::collection::vec(prop::option::of(-300..300i64), 1..20),
         scale_ms in prop::sample::select(&[1i64, 100_000][..]),
     ) {
         let (mut replica, mut sender) = (Replica::new(), Sender::default());
-        let outside = |replica: &mut Replica, command| {
+        let apply_outside_session = |replica: &mut Replica, command| {
             let (at_ms, groups) = (replica.machine.steady_ms(), vec![Group::outside_session(vec![command])]);
             replica.apply(&Batch { at_ms, random: [0; RANDOM_BYTES], groups });
         };
-        // A long gap, which leaves room to go back.
-        outside(&mut replica, Command::StartClock { at_ms: 100_000_000, incarnation: None });
-        for (draft, by) in drafts.iter().zip(moves.iter().cycle()) {
+        // Start with a large jump forward, so that the clock can be set back.
+        apply_outside_session(&mut replica, Command::StartClock { at_ms: 100_000_000, incarnation: None });
+        for (draft, shift) in drafts.iter().zip(moves.iter().cycle()) {
             let mut batch = sender.batch(draft, replica.machine.registers.sessions);
             batch.at_ms = batch.at_ms.max(replica.machine.steady_ms());
-            if let Some(by) = by {
-                let to_ms = replica.machine.now_ms().saturating_add_signed(by * scale_ms);
+            if let Some(shift) = shift {
+                let to_ms = replica.machine.now_ms().saturating_add_signed(shift * scale_ms);
                 let commands = std::sync::Arc::new(vec![Command::One(Operation::SetClock { to_ms })]);
                 let (session, sequence) = (replica.machine.registers.sessions, (1 << 32) + batch.at_ms);
                 batch.groups.insert(0, Group { session, sequence, acked_below: 0, commands });
             }
-            sender.learn(&replica.apply(&batch));
+            sender.record_reservations(&replica.apply(&batch));
             sender.offset_ms = replica.machine.clock().offset_ms;
         }
         let is_due = |replica: &Replica| {
@@ -124,8 +125,8 @@ proptest! {
             if !is_due(&replica) {
                 break;
             }
-            prop_assert!(ticks < 50, "ticks come to an end");
-            outside(&mut replica, Command::Tick);
+            prop_assert!(ticks < 50, "a tick is still due after 50 ticks");
+            apply_outside_session(&mut replica, Command::Tick);
         }
     }
 }
@@ -144,9 +145,9 @@ fn is_modelled(group: &Group) -> bool {
     })
 }
 
-/// The outcomes of all commands but imports and redactions. Entry ids are cleared, because statements use up ids too,
-/// and so is the use of a deleted policy, which includes expired terms until the next tick.
-fn without_imports(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
+/// Removes the parts of outcomes that depend on ticks: imports, redactions, entry ids (which statements also consume),
+/// and the reported use of a deleted policy (which includes expired terms until the next tick).
+fn normalize_outcomes(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
     for group in &mut groups {
         if let GroupOutcome::Done(outcomes) = group {
             outcomes
@@ -162,7 +163,7 @@ fn clear_effects_of_ticks(outcome: &mut Outcome) {
         Outcome::Logged { id } => *id = [0; 16],
         Outcome::PolicySet { removed, .. } => *removed = None,
         Outcome::Several(results) => {
-            results.iter_mut().for_each(|one| clear_effects_of_ticks(&mut one.outcome))
+            results.iter_mut().for_each(|result| clear_effects_of_ticks(&mut result.outcome))
         }
         _ => {}
     }

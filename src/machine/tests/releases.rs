@@ -12,7 +12,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
-use super::golden::run_scripts;
+use super::golden::{list_scripts, run_script};
 use super::memory::Memory;
 use crate::{Batch, Machine, VERSION_MAX};
 
@@ -41,10 +41,10 @@ fn replay(batches: &[String]) -> String {
 }
 
 #[test]
-fn the_raft_logs_of_a_release_produce_the_same_state_hashes() {
+fn raft_logs_of_earlier_releases_replay_to_the_same_state_hashes() {
     let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(FILE));
     let paths: Vec<_> = paths.filter(|path| path.exists()).collect();
-    assert!(!paths.is_empty(), "a release has samples");
+    assert!(!paths.is_empty(), "no release has sample logs");
     for path in paths {
         let text = io::read_to_string(GzDecoder::new(File::open(&path).unwrap())).unwrap();
         for log in serde_json::from_str::<Vec<Log>>(&text).unwrap() {
@@ -58,7 +58,9 @@ fn the_raft_logs_of_a_release_produce_the_same_state_hashes() {
 fn write_samples() {
     // A script may use a version that no release has defined yet.
     let is_released = |batch: &Batch| Batch::decode(&batch.encode(), VERSION_MAX).is_ok();
-    let scripts = run_scripts().filter(|(_, batches)| batches.iter().all(is_released));
+    let paths = list_scripts();
+    let scripts = paths.iter().map(|path| (path.display().to_string(), run_script(path)));
+    let scripts = scripts.filter(|(_, batches)| batches.iter().all(is_released));
     let logs = scripts.map(|(script, batches)| {
         let batches: Vec<_> = batches.iter().map(|batch| hex::encode(batch.encode())).collect();
         Log { script, state_hash: replay(&batches), batches }

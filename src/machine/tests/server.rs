@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use proptest::test_runner::{TestRng, TestRunner};
+use proptest::test_runner::TestRunner;
 
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::{LimitChange, LimitChanges, TermsChange};
@@ -18,27 +18,22 @@ use crate::*;
 pub(super) const TYPE: &str = "type";
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-pub(super) type Verdict<T = ()> = Result<T, TestCaseError>;
+pub(super) type TestResult<T = ()> = Result<T, TestCaseError>;
 
 /// Runs random cases until the machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies. `test`
-/// returns the [`Server::operations`] of its case. Without that variable the cases are always the same, so that a failure
-/// belongs to the change that is being tested.
+/// returns the [`Server::operations`] of its case.
 pub(super) fn run_cases<S: Strategy>(
     operations: u64,
     cases: S,
-    test: impl Fn(S::Value) -> Verdict<u64>,
+    test: impl Fn(S::Value) -> TestResult<u64>,
 ) {
     #[expect(clippy::disallowed_methods, reason = "it only sets the length of a test")]
     let requested = std::env::var("ORACLE_OPERATIONS").ok();
-    let config = ProptestConfig { max_shrink_iters: 2000, ..Default::default() };
-    let (wanted, mut runner) = match requested {
-        Some(text) => (text.parse().unwrap(), TestRunner::new(config)),
-        None => {
-            let rng = TestRng::deterministic_rng(config.rng_algorithm);
-            (operations, TestRunner::new_with_rng(config, rng))
-        }
-    };
-    let (executed, mut passed) = (Cell::new(0), 0);
+    let wanted = requested.map_or(operations, |text| text.parse().unwrap());
+    let config = ProptestConfig { max_shrink_iters: 2000, ..super::seeded_config() };
+    let mut runner = TestRunner::new(config);
+    let executed = Cell::new(0);
+    let mut passed = 0;
     while executed.get() < wanted {
         let case = cases.new_tree(&mut runner).unwrap();
         let count = |case| test(case).map(|operations| executed.set(executed.get() + operations));
@@ -68,7 +63,7 @@ pub(super) fn parse_changes(text: &str) -> LimitChanges {
 }
 
 /// Returns a request that changes no term of an identifier.
-pub(super) fn keep_terms(identifier: u8) -> TermsChange {
+pub(super) fn empty_terms_change(identifier: u8) -> TermsChange {
     TermsChange::new(TYPE.parse().unwrap(), locate(identifier).1.parse().unwrap())
 }
 
@@ -81,16 +76,17 @@ pub(super) struct Server {
     pub(super) operations: u64,
     session: u64,
     sequence: u64,
-    /// The keys of the entries that [`Self::follow_usage_log`] has returned.
-    followed: BTreeSet<Vec<u8>>,
+    /// The keys of the entries that [`Self::read_new_usage`] has returned.
+    seen_entries: BTreeSet<Vec<u8>>,
 }
 
 impl Server {
     pub(super) fn new(start_ms: u64) -> Self {
         let rows = Memory::default();
         let machine = Machine::load(&rows).unwrap();
-        let (now_ms, operations, session, sequence, followed) = Default::default();
-        let mut server = Self { machine, rows, now_ms, operations, session, sequence, followed };
+        let (now_ms, operations, session, sequence, seen_entries) = Default::default();
+        let mut server =
+            Self { machine, rows, now_ms, operations, session, sequence, seen_entries };
         server.wait_until(start_ms);
         server
     }
@@ -139,11 +135,11 @@ impl Server {
         limits::reservation::find(&self.rows, namespace().id(), None, id).unwrap().is_some()
     }
 
-    /// Returns what the usage logs have recorded since the last call.
-    pub(super) fn follow_usage_log(&mut self) -> Vec<Action> {
+    /// Returns the actions that the usage logs have recorded since the last call.
+    pub(super) fn read_new_usage(&mut self) -> Vec<Action> {
         let mut entries = self.rows.entries();
         let ledger = keys::entry(ledger::NUMBER, 0)..keys::entry(ledger::NUMBER + 1, 0);
-        entries.retain(|key, _| !ledger.contains(key) && self.followed.insert(key.clone()));
+        entries.retain(|key, _| !ledger.contains(key) && self.seen_entries.insert(key.clone()));
         let parse = |row: &Vec<u8>| UsageEntry::parse(EntryRecord::decode(row).unwrap().body);
         entries.values().map(|row| parse(row).unwrap().action).collect()
     }
@@ -156,7 +152,7 @@ impl Server {
         outcomes.pop().unwrap()
     }
 
-    /// Lets time pass. The leader ticks, and the node has a session again.
+    /// Advances the time, runs the ticks that are due, and opens a new session in case the old one has expired.
     pub(super) fn wait_until(&mut self, at_ms: u64) {
         self.now_ms = at_ms;
         // A tick applies one due change of each identifier's terms, and the leader ticks again while another is due.

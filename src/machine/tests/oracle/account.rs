@@ -6,20 +6,20 @@ use std::ops::Range;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::usage::Payment;
 
-use super::book::Book;
+use super::history::History;
 use super::terms::{find_date, find_period};
 
-/// The numbers of a statement that are not 0, by the name of their field or their day.
+/// The nonzero amounts of a statement, keyed by field name or by date.
 pub(super) type Figures = BTreeMap<String, i64>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Period {
-    pub(super) during: Range<u64>,
+    pub(super) range_ms: Range<u64>,
     limit: Limit,
     pub(super) allowance: u64,
     paid: Payment,
     /// Each amount, with the time at which it counts and its field in the statement.
-    lines: Vec<(u64, &'static str, u64)>,
+    amounts: Vec<(u64, &'static str, u64)>,
     is_reserved: bool,
     /// Whether Envoy's peeks are denied (rule 23).
     is_exhausted: bool,
@@ -42,44 +42,53 @@ pub(super) struct Account {
     limit: Limit,
     now_ms: u64,
     periods: Vec<Period>,
-    /// Oldest first.
+    /// The grants in the order of their creation.
     pub(super) grants: Vec<Grant>,
     returned: u64,
-    /// By the number of the reservation.
+    /// The held cost of each open reservation, keyed by its number.
     holds: BTreeMap<usize, u64>,
-    /// What remained after the last operation; `None` if there is no open period, credit or hold, and so nothing to watch.
-    watched: Option<u64>,
+    /// The remaining amount after the last operation, or `None` if there is no open period, credit or hold.
+    last_remaining: Option<u64>,
     /// The threshold and the remainder of each `low_balance`.
     pub(super) alerts: Vec<(u64, u64)>,
 }
 
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
-        let (periods, grants, returned, holds, watched, alerts) = Default::default();
-        Self { limit: limit.clone(), now_ms, periods, grants, returned, holds, watched, alerts }
+        let (periods, grants, returned, holds, last_remaining, alerts) = Default::default();
+        Self {
+            limit: limit.clone(),
+            now_ms,
+            periods,
+            grants,
+            returned,
+            holds,
+            last_remaining,
+            alerts,
+        }
     }
 
     fn find(&self, at_ms: u64) -> Option<usize> {
-        self.periods.iter().position(|period| period.during.contains(&at_ms))
+        self.periods.iter().position(|period| period.range_ms.contains(&at_ms))
     }
 
-    /// Returns the period of a time. A new one does not overlap the others.
+    /// Returns the period that contains `at_ms`. If there is none, it opens one that overlaps no other.
     fn open(&mut self, at_ms: u64) -> &mut Period {
         let at = self.find(at_ms).unwrap_or_else(|| {
-            let mut during = find_period(&self.limit, at_ms);
+            let mut range_ms = find_period(&self.limit, at_ms);
             for other in &self.periods {
-                match other.during.end <= at_ms {
-                    true => during.start = during.start.max(other.during.end),
-                    false => during.end = during.end.min(other.during.start),
+                match other.range_ms.end <= at_ms {
+                    true => range_ms.start = range_ms.start.max(other.range_ms.end),
+                    false => range_ms.end = range_ms.end.min(other.range_ms.start),
                 }
             }
             self.periods.push(Period {
-                has_ended: during.end <= self.now_ms,
-                during,
+                has_ended: range_ms.end <= self.now_ms,
+                range_ms,
                 limit: self.limit.clone(),
                 allowance: self.limit.requests,
                 paid: Payment::default(),
-                lines: Vec::new(),
+                amounts: Vec::new(),
                 is_reserved: false,
                 is_exhausted: false,
                 is_late: true,
@@ -97,12 +106,12 @@ impl Account {
         if amount > 0 {
             let period = self.open(at_ms);
             period.is_late &= period.has_ended;
-            period.lines.push((at_ms, field, amount));
+            period.amounts.push((at_ms, field, amount));
         }
     }
 
     pub(super) fn has_period_of(&self, limit: &Limit) -> bool {
-        Book::title(limit) == Book::title(&self.limit)
+        History::count_key(limit) == History::count_key(&self.limit)
     }
 
     /// Adopts the limit that applies now. Returns true if that ends the open period (rule 17).
@@ -110,45 +119,49 @@ impl Account {
         let (now_ms, is_same) = (self.now_ms, *limit == self.limit || self.has_period_of(limit));
         self.limit = limit.clone();
         let has_ended = self.current().is_some_and(|period| {
-            let new = if is_same { period.during.clone() } else { find_period(limit, now_ms) };
-            let continues = new.contains(&period.during.start) && new.end == period.during.end;
-            if continues || period.during.start == now_ms {
+            let new = if is_same { period.range_ms.clone() } else { find_period(limit, now_ms) };
+            let continues = new.contains(&period.range_ms.start) && new.end == period.range_ms.end;
+            if continues || period.range_ms.start == now_ms {
                 period.is_exhausted &= period.allowance == limit.requests;
-                (period.during.end, period.allowance) = (new.end, limit.requests);
+                (period.range_ms.end, period.allowance) = (new.end, limit.requests);
             } else {
-                (period.during.end, period.has_ended) = (now_ms, true);
+                (period.range_ms.end, period.has_ended) = (now_ms, true);
             }
             period.has_ended
         });
-        self.watch();
+        self.check_low_balance();
         has_ended
     }
 
-    /// Rule 22.
-    fn watch(&mut self) {
+    /// Records an alert for each low-balance threshold that has been crossed (rule 22).
+    fn check_low_balance(&mut self) {
         let remaining = self.remaining();
-        let before = self.watched.replace(remaining).unwrap_or(remaining);
+        let before = self.last_remaining.replace(remaining).unwrap_or(remaining);
         let thresholds = self.limit.alert_remaining.iter().rev();
         let reached = thresholds.filter(|amount| remaining <= **amount && **amount < before);
         self.alerts.extend(reached.map(|amount| (*amount, remaining)));
     }
 
-    /// Forgets a period that has nothing but a lifted denial, because it does not determine where others begin.
-    fn forget_unused(&mut self) {
-        self.periods.retain(|one| {
-            one.has_ended || one.is_reserved || one.is_exhausted || !one.lines.is_empty()
+    /// Removes a period that was opened only by a denial that no longer applies. Such a period must not determine where
+    /// others begin.
+    fn remove_unused_periods(&mut self) {
+        self.periods.retain(|period| {
+            period.has_ended
+                || period.is_reserved
+                || period.is_exhausted
+                || !period.amounts.is_empty()
         });
     }
 
     pub(super) fn finish_operation(&mut self) {
-        self.watch();
-        self.forget_unused();
+        self.check_low_balance();
+        self.remove_unused_periods();
         if self.current().is_none() && self.balance() == 0 && self.held() == 0 {
-            self.watched = None;
+            self.last_remaining = None;
         }
     }
 
-    /// Lets time pass under this limit. Returns true if credits have expired or a period has ended.
+    /// Advances the time under this limit. Returns true if credits have expired or a period has ended.
     pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit) -> bool {
         let mut has_changed = false;
         for at in self.order_grants() {
@@ -159,7 +172,7 @@ impl Account {
             }
         }
         for at in 0..self.periods.len() {
-            if !self.periods[at].has_ended && self.periods[at].during.end <= now_ms {
+            if !self.periods[at].has_ended && self.periods[at].range_ms.end <= now_ms {
                 (self.periods[at].has_ended, has_changed) = (true, true);
                 if self.has_period_of(limit) {
                     self.periods[at].allowance = limit.requests;
@@ -226,7 +239,7 @@ impl Account {
     }
 
     pub(super) fn bill_late(&mut self, at_ms: u64, cost: u64) {
-        self.forget_unused();
+        self.remove_unused_periods();
         self.bill(at_ms, cost);
     }
 
@@ -243,27 +256,27 @@ impl Account {
         true
     }
 
-    /// Refunds usage at `at_ms`, and returns what had paid for it (rule 19).
+    /// Refunds usage at `at_ms`, and returns how it had been paid (rule 19).
     pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
-        let mut back = Payment::default();
-        let Some(at) = self.find(at_ms) else { return back };
+        let mut refunded = Payment::default();
+        let Some(at) = self.find(at_ms) else { return refunded };
         let paid = &mut self.periods[at].paid;
         for _ in 0..amount {
             let (from, to) = match *paid {
-                Payment { overage: 1.., .. } => (&mut paid.overage, &mut back.overage),
-                Payment { credits: 1.., .. } => (&mut paid.credits, &mut back.credits),
-                Payment { allowance: 1.., .. } => (&mut paid.allowance, &mut back.allowance),
+                Payment { overage: 1.., .. } => (&mut paid.overage, &mut refunded.overage),
+                Payment { credits: 1.., .. } => (&mut paid.credits, &mut refunded.credits),
+                Payment { allowance: 1.., .. } => (&mut paid.allowance, &mut refunded.allowance),
                 _ => break,
             };
             (*from, *to) = (*from - 1, *to + 1);
         }
-        self.returned += back.credits;
-        self.record(at_ms, "refunded", back.total());
-        self.record(self.now_ms, "returned", back.credits);
+        self.returned += refunded.credits;
+        self.record(at_ms, "refunded", refunded.total());
+        self.record(self.now_ms, "returned", refunded.credits);
         if let Some(period) = self.current() {
-            period.is_exhausted &= back.total() == 0;
+            period.is_exhausted &= refunded.total() == 0;
         }
-        back
+        refunded
     }
 
     pub(super) fn grant(&mut self, id: u8, amount: u64, expires_ms: Option<u64>) {
@@ -282,7 +295,7 @@ impl Account {
         removed
     }
 
-    /// Notes that a request from Envoy with this cost was denied (rule 23).
+    /// Records that a request from Envoy with this cost was denied (rule 23).
     pub(super) fn deny(&mut self, cost: u64) {
         if !self.limit.soft && (1..cost).contains(&self.remaining()) {
             self.open(self.now_ms).is_exhausted = true;
@@ -294,9 +307,10 @@ impl Account {
     }
 
     /// Returns the statements, with their corrections added (rules 16 and 21).
-    pub(super) fn write_statements(&self) -> Vec<(&Period, Figures)> {
-        let mut periods = Vec::from_iter(self.periods.iter().filter(|one| !one.lines.is_empty()));
-        periods.sort_by_key(|period| period.during.start);
+    pub(super) fn build_statements(&self) -> Vec<(&Period, Figures)> {
+        let mut periods =
+            Vec::from_iter(self.periods.iter().filter(|period| !period.amounts.is_empty()));
+        periods.sort_by_key(|period| period.range_ms.start);
         let (mut statements, mut balance) = (Vec::new(), 0);
         for period in periods {
             let mut figures = Figures::new();
@@ -304,7 +318,7 @@ impl Account {
                 *figures.entry(name.to_owned()).or_default() += amount;
             };
             add("opening", balance);
-            for &(at_ms, field, amount) in &period.lines {
+            for &(at_ms, field, amount) in &period.amounts {
                 add(field, amount.cast_signed());
                 let is_added = matches!(field, "admitted" | "granted" | "returned");
                 let change = if is_added { amount.cast_signed() } else { -amount.cast_signed() };

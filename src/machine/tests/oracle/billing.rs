@@ -1,5 +1,5 @@
 //! The oracle for policies with metered limits. It predicts every decision of one customer and, after all periods have
-//! ended, the usage log.
+//! ended, the usage log. Rule numbers refer to `docs/reference/counting.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,48 +13,48 @@ use tallykeep_primitives::limit::{Limit, OnExpiry};
 use tallykeep_primitives::usage::{Action, Statement};
 
 use super::account::{Account, Figures};
-use super::book::Book;
+use super::history::History;
 use super::steps::{Request, start_ms};
 use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
-use super::{Retry, check_of, decisions, judge_summary};
-use crate::tests::server::{HOUR_MS, Server, TYPE, Verdict, locate, parse_limits, run_cases};
+use super::{Retry, build_check, decisions, verify_summary};
+use crate::tests::server::{HOUR_MS, Server, TYPE, TestResult, locate, parse_limits, run_cases};
 use crate::*;
 
 /// How long after its expiry a reservation becomes final: the five minutes of rule 12, and ten seconds for late ticks.
 const GRACE_MS: u64 = 310_000;
 
 #[test]
-fn statements_are_the_sum_of_what_was_allowed() {
+fn statements_equal_the_sum_of_allowed_costs() {
     run_cases(10_000, (start_ms(), scenario()), |(start_ms, (policy, steps))| {
-        follow(start_ms, &policy, steps)
+        verify_steps(start_ms, &policy, steps)
     });
 }
 
 #[test]
-fn a_period_with_only_a_lifted_denial_does_not_place_late_usage() {
+fn period_opened_only_by_a_denial_does_not_affect_late_usage() {
     let steps = vec![
         Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"),
-        Step::Terms(Change::Override { change: "b=6".to_owned(), lasts_ms: Some(HOUR_MS) }),
+        Step::Terms(Change::Override { change: "b=6".to_owned(), duration_ms: Some(HOUR_MS) }),
         Step::Wait { ms: 6 * HOUR_MS },
         Step::Request(Kind::Late { ago_ms: 6 * HOUR_MS }, "b=2"),
     ];
-    follow(1_804_939_200_000, "a=0/month,metered b=3/5h,metered u=12/1h", steps).unwrap();
+    verify_steps(1_804_939_200_000, "a=0/month,metered b=3/5h,metered u=12/1h", steps).unwrap();
 }
 
 #[test]
-fn a_pending_plan_does_not_wait_for_a_week_that_outlasts_the_month() {
+fn pending_plan_starts_at_month_end_even_if_a_weekly_period_ends_later() {
     let steps = vec![
         Step::Terms(Change::Plan(Some("pro"))),
-        Step::Terms(Change::Pend { plan: None, after_ms: None }),
+        Step::Terms(Change::SchedulePlan { plan: None, after_ms: None }),
         Step::Wait { ms: 24 * HOUR_MS },
         Step::Request(Kind::Check, "a=8"),
     ];
     // Wednesday, 2027-03-31T12:00Z.
-    follow(1_806_494_400_000, "a=3/month,metered b=3/week,metered u=12/1h", steps).unwrap();
+    verify_steps(1_806_494_400_000, "a=3/month,metered b=3/week,metered u=12/1h", steps).unwrap();
 }
 
 #[test]
-fn the_usage_of_a_week_does_not_count_against_its_last_day() {
+fn weekly_usage_does_not_carry_over_when_the_limit_becomes_daily() {
     let steps = vec![
         Step::Request(Kind::Check, "5"),
         Step::Policy("a=6/day,metered b=6/day,metered u=12/1h".to_owned()),
@@ -63,14 +63,14 @@ fn the_usage_of_a_week_does_not_count_against_its_last_day() {
         Step::Request(Kind::Check, "6"),
     ];
     // Saturday, 2027-10-30T12:00Z.
-    follow(1_824_897_600_000, "a=6/week,metered b=6/day,metered u=12/1h", steps).unwrap();
+    verify_steps(1_824_897_600_000, "a=6/week,metered b=6/day,metered u=12/1h", steps).unwrap();
 }
 
 /// Verifies the steps and the usage log, and returns the number of operations.
-fn follow(start_ms: u64, policy: &str, steps: Vec<Step>) -> Verdict<u64> {
+fn verify_steps(start_ms: u64, policy: &str, steps: Vec<Step>) -> TestResult<u64> {
     let mut oracle = Oracle::new(start_ms, policy)?;
     steps.into_iter().try_for_each(|step| oracle.step(step))?;
-    oracle.judge_usage_log()?;
+    oracle.verify_usage_log()?;
     Ok(oracle.server.operations)
 }
 
@@ -83,7 +83,7 @@ enum Kind {
     Envoy(GatewayMode),
 }
 
-/// Limits and costs are texts, so that a failing case is readable.
+/// Limits and costs are strings, so that a failing case is readable.
 #[derive(Clone, Debug)]
 enum Step {
     Wait { ms: u64 },
@@ -95,7 +95,7 @@ enum Step {
     Plan { name: &'static str, changes: Option<String> },
     Terms(Change),
     Anchor { ago_s: Option<u64>, zone: Option<&'static str>, confirm: bool },
-    Grant { id: u8, limit: &'static str, amount: u64, lasts_ms: Option<u64> },
+    Grant { id: u8, limit: &'static str, amount: u64, duration_ms: Option<u64> },
     Revoke { id: u8, amount: u64 },
 }
 
@@ -175,20 +175,20 @@ fn step(
             if changes_periods { Step::Anchor { ago_s, zone, confirm } } else { Step::Wait { ms: 1 } }
         }),
         10 => (0..12u8, name(), select(&[2, 9][..]), prop::option::of(span_ms()))
-            .prop_map(|(id, limit, amount, lasts_ms)| Step::Grant { id, limit, amount, lasts_ms }),
+            .prop_map(|(id, limit, amount, duration_ms)| Step::Grant { id, limit, amount, duration_ms }),
         5 => (0..12u8, select(&[0, 0, 1, 5][..])).prop_map(|(id, amount)| Step::Revoke { id, amount }),
     ]
 }
 
 struct KnownReservation {
     id: [u8; 16],
-    made_ms: u64,
+    created_ms: u64,
     on_expiry: OnExpiry,
     /// When it expires or, after that, when it becomes final; `None` once it is final.
     due_ms: Option<u64>,
     is_expired: bool,
     costs: Vec<(Limit, u64)>,
-    /// What it holds of the unmetered limit.
+    /// The cost that it has reserved in the unmetered limit.
     held: u64,
 }
 
@@ -196,12 +196,12 @@ struct Oracle {
     server: Server,
     catalog: Catalog,
     accounts: BTreeMap<String, Account>,
-    unmetered: Book,
+    unmetered: History,
     reservations: Vec<KnownReservation>,
 }
 
 impl Oracle {
-    fn new(start_ms: u64, policy: &str) -> Verdict<Self> {
+    fn new(start_ms: u64, policy: &str) -> TestResult<Self> {
         let (mut server, mut catalog) = (Server::new(start_ms), Catalog::default());
         let limits = parse_limits(policy);
         catalog.set_policy(&mut server, Some(limits.clone()));
@@ -210,9 +210,9 @@ impl Oracle {
         }
         let accounts = limits[..2]
             .iter()
-            .map(|one| (one.name.clone().unwrap(), Account::new(one, start_ms)))
+            .map(|limit| (limit.name.clone().unwrap(), Account::new(limit, start_ms)))
             .collect();
-        let (unmetered, reservations) = (Book::new(&limits[2]), Vec::new());
+        let (unmetered, reservations) = (History::new(&limits[2]), Vec::new());
         Ok(Self { server, catalog, accounts, unmetered, reservations })
     }
 
@@ -222,20 +222,20 @@ impl Oracle {
 
     /// Returns the account of a limit, for an operation that applies the current terms to it.
     fn account(&mut self, name: &str) -> &mut Account {
-        let limit = self.terms().limits.into_iter().find(|one| one.key() == name).unwrap();
+        let limit = self.terms().limits.into_iter().find(|limit| limit.key() == name).unwrap();
         let account = self.accounts.get_mut(name).unwrap();
         account.adopt(&limit);
         account
     }
 
-    /// Returns a copy of that account, for a request that may change nothing.
+    /// Returns a copy of a limit's account, for a request that may leave the account unchanged.
     fn preview(&self, limit: &Limit) -> Account {
         let mut account = self.accounts[&*limit.key()].clone();
         account.adopt(limit);
         account
     }
 
-    fn step(&mut self, step: Step) -> Verdict {
+    fn step(&mut self, step: Step) -> TestResult {
         if matches!(step, Step::Policy(_) | Step::Anchor { .. }) {
             // A reservation from the millisecond in which its period is cut off could belong to either period.
             self.wait_until(self.server.now_ms + 1);
@@ -250,10 +250,10 @@ impl Oracle {
                 self.refund(amount, ago_ms.map(|ms| now_ms - ms), is_billed)?;
             }
             Step::Reset { limit } => {
-                // Rule 11.
+                // A metered limit cannot be reset (rule 11).
                 let is_metered = limit.is_some_and(|name| self.accounts.contains_key(name));
                 if !is_metered {
-                    self.unmetered = Book::new(self.unmetered.limit());
+                    self.unmetered = History::new(self.unmetered.limit());
                 }
                 let (object, identifier) = locate(0);
                 let (type_, limit) = (Some(TYPE.into()), limit.map(str::to_owned));
@@ -275,8 +275,8 @@ impl Oracle {
                 let period = period.filter(|_| ago_s.is_some() || zone.is_some());
                 self.change_terms(Change::Anchor { period, confirm })?;
             }
-            Step::Grant { id, limit, amount, lasts_ms } => {
-                let expires_ms = lasts_ms.map(|ms| now_ms + ms);
+            Step::Grant { id, limit, amount, duration_ms } => {
+                let expires_ms = duration_ms.map(|ms| now_ms + ms);
                 self.grant(id, NewGrant { limit: limit.into(), amount, expires_ms })?;
             }
             Step::Revoke { id, amount } => self.revoke(id, amount)?,
@@ -285,9 +285,12 @@ impl Oracle {
         Ok(())
     }
 
-    fn change_terms(&mut self, change: Change) -> Verdict {
+    fn change_terms(&mut self, change: Change) -> TestResult {
         let ends_period = |terms: &Terms| {
-            self.accounts.values().zip(&terms.limits).any(|(one, limit)| one.clone().adopt(limit))
+            self.accounts
+                .values()
+                .zip(&terms.limits)
+                .any(|(account, limit)| account.clone().adopt(limit))
         };
         if self.catalog.change(&mut self.server, 0, change, ends_period)? {
             self.account("a");
@@ -296,8 +299,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Rules 18 and 19.
-    fn refund(&mut self, amount: Cost, at_ms: Option<u64>, is_billed: bool) -> Verdict {
+    /// Sends a refund, and verifies the amounts that it returns (rules 18 and 19).
+    fn refund(&mut self, amount: Cost, at_ms: Option<u64>, is_billed: bool) -> TestResult {
         let (now_ms, mut returned) = (self.server.now_ms, BTreeMap::new());
         for limit in self.terms().limits {
             match (find_cost(&amount, &limit), limit.metered) {
@@ -317,9 +320,9 @@ impl Oracle {
         let (object, identifier) = locate(0);
         let outcome =
             self.server.send(Operation::Refund(Refund { scope, object, identifier, amount }));
-        let is_right =
+        let is_expected =
             matches!(&outcome, Outcome::Refunded { metered, .. } if *metered == returned);
-        prop_assert!(is_right, "{outcome:?}, and not {returned:?}");
+        prop_assert!(is_expected, "{outcome:?}, expected {returned:?}");
         Ok(())
     }
 
@@ -330,8 +333,8 @@ impl Oracle {
         })
     }
 
-    fn grant(&mut self, id: u8, new: NewGrant) -> Verdict {
-        let is_grantable = |one: &Limit| one.period.is_some() && one.key() == new.limit;
+    fn grant(&mut self, id: u8, new: NewGrant) -> TestResult {
+        let is_grantable = |limit: &Limit| limit.period.is_some() && limit.key() == new.limit;
         let expected = match self.find_grant(id) {
             Some((name, at)) => {
                 let original = self.accounts[&name].grants[at].original;
@@ -352,8 +355,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Rule 20.
-    fn revoke(&mut self, id: u8, amount: u64) -> Verdict {
+    /// Revokes a grant down to `amount`, and verifies the outcome (rule 20).
+    fn revoke(&mut self, id: u8, amount: u64) -> TestResult {
         let outcome = self.server.change_grant(id, GrantAction::Revoke { amount }, None);
         let Some((name, at)) = self.find_grant(id) else {
             prop_assert_eq!(outcome, Outcome::Rejected(Rejection::UnknownGrant));
@@ -378,10 +381,10 @@ impl Oracle {
         Ok(())
     }
 
-    /// Lets time pass, and stops whenever a reservation ends or a term changes.
+    /// Advances the time, and stops at each point where a reservation ends or a term changes.
     fn wait_until(&mut self, until_ms: u64) {
         while self.server.now_ms < until_ms {
-            let due = self.reservations.iter().filter_map(|made| made.due_ms);
+            let due = self.reservations.iter().filter_map(|reservation| reservation.due_ms);
             let now_ms = due.chain(self.catalog.next_change_ms(0)).fold(until_ms, u64::min);
             self.server.wait_until(now_ms);
             let (before, mut has_changed) = (self.terms(), false);
@@ -398,13 +401,13 @@ impl Oracle {
                 account.finish_operation();
             }
             for number in 0..self.reservations.len() {
-                let made = &mut self.reservations[number];
-                if made.due_ms != Some(now_ms) {
+                let reservation = &mut self.reservations[number];
+                if reservation.due_ms != Some(now_ms) {
                     continue;
                 }
-                let is_final = std::mem::replace(&mut made.is_expired, true);
-                made.due_ms = (!is_final).then_some(now_ms + GRACE_MS);
-                match (made.on_expiry, is_final) {
+                let is_final = std::mem::replace(&mut reservation.is_expired, true);
+                reservation.due_ms = (!is_final).then_some(now_ms + GRACE_MS);
+                match (reservation.on_expiry, is_final) {
                     (OnExpiry::Release, false) => self.bill(number, Some(&Cost::new(0))),
                     (OnExpiry::Charge, true) => self.bill(number, None),
                     _ => {}
@@ -414,11 +417,11 @@ impl Oracle {
         }
     }
 
-    fn request(&mut self, kind: Kind, cost: Cost) -> Verdict {
+    fn request(&mut self, kind: Kind, cost: Cost) -> TestResult {
         let (now_ms, number, terms) = (self.server.now_ms, self.reservations.len(), self.terms());
-        let consulted = terms.consult(&cost);
+        let consulted = terms.applicable_limits(&cost);
         let is_peek = matches!(kind, Kind::Check | Kind::Envoy(_)) && cost == Cost::new(0);
-        let check = check_of(&Request { identifier: 0, config: None, cost: cost.clone() });
+        let check = build_check(&Request { identifier: 0, config: None, cost: cost.clone() });
         let operation = match kind {
             Kind::Check => Operation::Check(check),
             Kind::Charge => Operation::Charge(Charge { check, at_ms: None, author: None }),
@@ -455,7 +458,8 @@ impl Oracle {
 
         // Rule 22: even a denied request logs the alert of a lower allowance.
         let metered = || consulted.iter().map(|(limit, _)| limit).filter(|limit| limit.metered);
-        let has_alert = |one: &Limit| self.preview(one).alerts != self.accounts[&*one.key()].alerts;
+        let has_alert =
+            |limit: &Limit| self.preview(limit).alerts != self.accounts[&*limit.key()].alerts;
         if !is_admitted && !is_peek && metered().any(has_alert) {
             metered().for_each(|limit| _ = self.account(&limit.key()));
         }
@@ -463,9 +467,10 @@ impl Oracle {
         let mut costs = consulted.clone();
         if let Kind::Reserve { .. } = kind {
             // Rule 13: a limit that is not checked is still reserved.
-            let named = terms.limits.iter().filter(|one| find_cost(&cost, one) == Some(0));
-            let unchecked = named.filter(|one| !consulted.iter().any(|(other, _)| other == *one));
-            costs.extend(unchecked.map(|one| (one.clone(), 0)));
+            let named = terms.limits.iter().filter(|limit| find_cost(&cost, limit) == Some(0));
+            let unchecked =
+                named.filter(|limit| !consulted.iter().any(|(other, _)| other == *limit));
+            costs.extend(unchecked.map(|limit| (limit.clone(), 0)));
         }
         costs.retain(|(limit, _)| match limit.metered {
             true => is_overridden || (is_admitted && !is_peek),
@@ -499,7 +504,7 @@ impl Oracle {
                 id,
                 on_expiry,
                 due_ms,
-                made_ms: now_ms,
+                created_ms: now_ms,
                 is_expired: false,
                 costs,
                 held,
@@ -510,11 +515,11 @@ impl Oracle {
         if matches!((kind, is_admitted), (Kind::Late { .. }, _) | (Kind::Envoy(_), false)) {
             return Ok(());
         }
-        judge_summary(decision)?;
+        verify_summary(decision)?;
         prop_assert_eq!(decision.would_deny, would_deny);
         for (limit, _) in consulted.iter().filter(|_| !is_blocked && !is_overridden) {
             let named = decision.limits.iter().find(|(name, _)| *name == limit.name);
-            let reported = named.map_or(decision.limit_decision, |(_, one)| *one);
+            let reported = named.map_or(decision.limit_decision, |(_, decision)| *decision);
             let remaining = self.remaining(limit);
             let balance = limit.period.map(|_| self.preview(limit).balance().min(remaining));
             prop_assert_eq!(
@@ -524,38 +529,50 @@ impl Oracle {
                 limit
             );
         }
-        if is_admitted { Ok(()) } else { self.judge_retry(&operation, &consulted, decision) }
+        if is_admitted { Ok(()) } else { self.verify_retry_time(&operation, &consulted, decision) }
     }
 
     /// Verifies that a denied request is admitted at its retry time if all reservations are released.
-    fn judge_retry(
+    fn verify_retry_time(
         &self,
         operation: &Operation,
         costs: &[(Limit, u64)],
         denial: &Decision,
-    ) -> Verdict {
-        let open = self.reservations.iter().filter(|made| made.due_ms.is_some());
-        let retry = Retry::new(&self.server, operation, open.map(|made| made.id));
+    ) -> TestResult {
+        let open = self.reservations.iter().filter(|reservation| reservation.due_ms.is_some());
+        let retry = Retry::new(&self.server, operation, open.map(|reservation| reservation.id));
         let (retry_ms, changes_ms) =
             (denial.limit_decision.retry_ms, self.catalog.list_changes_ms(0));
-        let (now_ms, is_plain) = (self.server.now_ms, changes_ms.is_empty());
+        let (now_ms, has_stable_terms) = (self.server.now_ms, changes_ms.is_empty());
         let is_covered = |(limit, cost): &(Limit, u64)| match limit.metered {
             true => limit.soft || self.preview(limit).remaining() >= (*cost).max(1),
             false => limit.soft || self.remaining(limit) >= (*cost).max(1),
         };
-        if is_plain && self.terms().blocked_until_ms.is_none() && costs.iter().all(is_covered) {
-            prop_assert!(retry_ms <= now_ms + 100, "only holds are in the way: {denial:?}");
+        if has_stable_terms
+            && self.terms().blocked_until_ms.is_none()
+            && costs.iter().all(is_covered)
+        {
+            prop_assert!(
+                retry_ms <= now_ms + 100,
+                "a denial caused only by holds must have a short wait: {denial:?}"
+            );
         }
-        let ends_ms = Vec::from_iter(denial.limits.iter().map(|(_, one)| one.reset_ms));
+        let ends_ms = Vec::from_iter(denial.limits.iter().map(|(_, decision)| decision.reset_ms));
         if retry_ms == LimitDecision::NEVER_MS {
-            return retry.judge_never(&changes_ms, ends_ms.into_iter().filter(|_| is_plain));
+            return retry.verify_never_admitted(
+                &changes_ms,
+                ends_ms.into_iter().filter(|_| has_stable_terms),
+            );
         }
         for at_ms in retry.list_times_ms(retry_ms) {
-            // The expiry of credits is foreseen only up to the end of the period that the request waits for.
-            let is_unforeseen = |(index, one): (usize, &(Limit, u64))| {
-                let is_foreseen =
-                    is_plain && !is_covered(one) && ends_ms.get(index) == Some(&at_ms);
-                one.0.metered && !is_foreseen && self.preview(&one.0).loses_credits_by(at_ms)
+            // The retry time accounts for expiring credits only up to the end of the period that the request waits for.
+            let is_unforeseen = |(index, limit_cost): (usize, &(Limit, u64))| {
+                let is_foreseen = has_stable_terms
+                    && !is_covered(limit_cost)
+                    && ends_ms.get(index) == Some(&at_ms);
+                limit_cost.0.metered
+                    && !is_foreseen
+                    && self.preview(&limit_cost.0).loses_credits_by(at_ms)
             };
             if !costs.iter().enumerate().any(is_unforeseen) {
                 prop_assert_ne!(
@@ -574,35 +591,36 @@ impl Oracle {
             true => self.preview(limit).available(),
             false => limit
                 .requests
-                .saturating_sub(self.unmetered.count(self.server.now_ms).most.cast_unsigned()),
+                .saturating_sub(self.unmetered.count(self.server.now_ms).max.cast_unsigned()),
         }
     }
 
-    fn settle(&mut self, back: usize, settlement: Settlement) -> Verdict {
+    fn settle(&mut self, back: usize, settlement: Settlement) -> TestResult {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
-        let made = &mut self.reservations[number];
+        let reservation = &mut self.reservations[number];
         let cost = if let Settlement::Commit { cost } = &settlement {
             cost.clone()
         } else {
             Some(Cost::new(0))
         };
-        let outcome = self.server.settle(made.id, settlement, None);
-        if made.due_ms.is_none() {
+        let outcome = self.server.settle(reservation.id, settlement, None);
+        if reservation.due_ms.is_none() {
             return Ok(());
         }
         // Every reservation includes the unmetered limit.
-        let is_reserved =
-            |name: &String| name == "u" || made.costs.iter().any(|(one, _)| one.key() == **name);
-        let metered = made.costs.iter().filter(|(limit, _)| limit.metered);
+        let is_reserved = |name: &String| {
+            name == "u" || reservation.costs.iter().any(|(limit, _)| limit.key() == **name)
+        };
+        let metered = reservation.costs.iter().filter(|(limit, _)| limit.metered);
         let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
-        // Rule 13.
+        // A commit may name only reserved limits, and a plain number is ambiguous if their costs differ (rule 13).
         let rejection = cost.as_ref().and_then(|cost| match cost.by_name.is_empty() {
             true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
             false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
         });
         prop_assert_eq!(find_rejection(&outcome), rejection);
         if rejection.is_none() {
-            made.due_ms = None;
+            reservation.due_ms = None;
             self.bill(number, cost.as_ref());
         }
         Ok(())
@@ -611,32 +629,32 @@ impl Oracle {
     /// Applies the actual cost of a reservation (rules 13 and 14).
     fn bill(&mut self, number: usize, cost: Option<&Cost>) {
         let now_ms = self.server.now_ms;
-        let KnownReservation { made_ms, held, ref costs, .. } = self.reservations[number];
+        let KnownReservation { created_ms, held, ref costs, .. } = self.reservations[number];
         for (limit, reserved) in costs.clone() {
             let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(reserved);
             if limit.metered {
                 let account = self.account(&limit.key());
                 account.release(number);
-                account.bill(made_ms, cost);
+                account.bill(created_ms, cost);
             } else {
                 self.reservations[number].held -=
-                    self.unmetered.settle(now_ms, number, cost).most.cast_unsigned();
+                    self.unmetered.settle(now_ms, number, cost).max.cast_unsigned();
                 self.unmetered.add(now_ms, cost.saturating_sub(held).into(), None);
             }
         }
     }
 
-    fn judge_usage_log(&mut self) -> Verdict {
+    fn verify_usage_log(&mut self) -> TestResult {
         self.wait_until(self.server.now_ms + 48 * HOUR_MS);
         let ends = self
             .accounts
             .values()
-            .flat_map(Account::write_statements)
-            .map(|(period, _)| period.during.end);
+            .flat_map(Account::build_statements)
+            .map(|(period, _)| period.range_ms.end);
         self.wait_until(ends.fold(self.server.now_ms, u64::max) + HOUR_MS);
         let mut logged = BTreeMap::<_, (u64, Figures)>::new();
         let mut alerts = BTreeMap::<_, Vec<_>>::new();
-        for action in self.server.follow_usage_log() {
+        for action in self.server.read_new_usage() {
             let is_correction = matches!(action, Action::Correction(_));
             match action {
                 Action::Statement(statement) | Action::Correction(statement) => {
@@ -655,8 +673,8 @@ impl Oracle {
         for (name, account) in &self.accounts {
             let alerts = alerts.remove(name).unwrap_or_default();
             prop_assert_eq!(&alerts, &account.alerts, "the low balances of {}", name);
-            for (period, mut figures) in account.write_statements() {
-                let key = (name.clone(), period.during.start, period.during.end);
+            for (period, mut figures) in account.build_statements() {
+                let key = (name.clone(), period.range_ms.start, period.range_ms.end);
                 let found = logged.remove(&key);
                 if period.is_late
                     && found.as_ref().is_some_and(|(_, all)| !all.contains_key("opening"))

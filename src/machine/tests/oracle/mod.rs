@@ -3,7 +3,7 @@
 //!
 //! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
 //! - A soft limit reports what it would deny, and affects neither the decision nor its top-level fields.
-//! - So units are conserved, and peeks and denials change nothing: the oracle records neither ([`book`]).
+//! - Units are conserved. Peeks and denials change no count, so the oracle records neither ([`history`]).
 //! - A denied request is admitted at its retry time if all open reservations are released, and not before. Without a
 //!   retry time, it stays denied. Both are tested on a copy of the machine.
 //! - A retried reservation is never reported as active after it has ended.
@@ -14,7 +14,7 @@
 
 mod account;
 mod billing;
-mod book;
+mod history;
 mod steps;
 mod terms;
 mod vectors;
@@ -27,15 +27,15 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, OnExpiry};
 
-use self::book::{Between, Book};
+use self::history::{Bounds, History};
 use self::steps::{Request, Scenario, Step, scenario};
 use self::terms::{Catalog, Change, Terms, find_cost};
-use super::server::{HOUR_MS, Server, TYPE, Verdict, locate, parse_limits, run_cases};
+use super::server::{HOUR_MS, Server, TYPE, TestResult, locate, parse_limits, run_cases};
 use crate::format::RESERVATION_KEPT_MS;
 use crate::*;
 
 #[test]
-fn limits_keep_their_promises() {
+fn random_requests_satisfy_the_documented_limit_guarantees() {
     run_cases(15_000, scenario(), |Scenario { start_ms, steps }| {
         let mut oracle = Oracle::new(start_ms);
         steps.into_iter().try_for_each(|step| oracle.step(step))?;
@@ -43,7 +43,7 @@ fn limits_keep_their_promises() {
     });
 }
 
-fn follow(steps: Vec<Step>) {
+fn verify_steps(steps: Vec<Step>) {
     let mut oracle = Oracle::new(1_800_000_000_000);
     steps.into_iter().try_for_each(|step| oracle.step(step)).unwrap();
 }
@@ -52,42 +52,45 @@ fn policy(limit: &str) -> Step {
     Step::Policy(Some(parse_limits(limit)))
 }
 
-fn costing(cost: u64) -> Request {
+fn request_with_cost(cost: u64) -> Request {
     Request { identifier: 0, config: None, cost: Cost::new(cost) }
 }
 
 fn reserve(cost: u64) -> Step {
-    Step::All { requests: vec![costing(cost)], reserve: Some((60_000, OnExpiry::Release)) }
+    Step::All {
+        requests: vec![request_with_cost(cost)],
+        reserve: Some((60_000, OnExpiry::Release)),
+    }
 }
 
 #[test]
-fn a_bucket_gets_back_all_released_reservations() {
+fn token_bucket_regains_the_tokens_of_all_released_reservations() {
     let releases = (0..25).map(|back| Step::Settle { back, settlement: Settlement::Release });
     let mut steps = vec![policy("100000/1m,token-bucket")];
     steps.extend(
         vec![reserve(4000); 25].into_iter().chain([Step::Wait { ms: 3000 }]).chain(releases),
     );
-    follow([steps, vec![Step::Check(costing(0))]].concat());
+    verify_steps([steps, vec![Step::Check(request_with_cost(0))]].concat());
 }
 
 #[test]
-fn a_commit_under_an_old_limit_leaves_the_new_count() {
+fn commit_under_a_replaced_limit_does_not_change_the_new_count() {
     let commit = Settlement::Commit { cost: Some(Cost::new(2)) };
-    follow(vec![
+    verify_steps(vec![
         policy("100/1s"),
         reserve(1),
         Step::Wait { ms: 1200 },
         policy("100/month"),
-        Step::Check(costing(100)),
+        Step::Check(request_with_cost(100)),
         Step::Wait { ms: 1200 },
         Step::Settle { back: 0, settlement: commit },
-        Step::Check(costing(0)),
+        Step::Check(request_with_cost(0)),
     ]);
 }
 
 #[test]
-fn a_commit_after_a_reset_is_refilled_at_the_current_rate() {
-    follow(vec![
+fn tokens_committed_after_a_reset_refill_at_the_current_rate() {
+    verify_steps(vec![
         policy("6/10s,token-bucket"),
         reserve(1),
         policy("20/10s,token-bucket"),
@@ -95,46 +98,46 @@ fn a_commit_after_a_reset_is_refilled_at_the_current_rate() {
         Step::Settle { back: 0, settlement: Settlement::Commit { cost: Some(Cost::new(6)) } },
         Step::Wait { ms: 501 },
         policy("21/10s,token-bucket"),
-        Step::Check(costing(0)),
+        Step::Check(request_with_cost(0)),
     ]);
 }
 
 #[test]
-fn a_reservation_that_was_charged_on_expiry_is_no_longer_open() {
-    follow(vec![
+fn reservation_charged_on_expiry_no_longer_shortens_the_retry_time() {
+    verify_steps(vec![
         policy("6/24h"),
-        Step::All { requests: vec![costing(5)], reserve: Some((1000, OnExpiry::Charge)) },
+        Step::All { requests: vec![request_with_cost(5)], reserve: Some((1000, OnExpiry::Charge)) },
         Step::Wait { ms: HOUR_MS },
         Step::Wait { ms: HOUR_MS },
-        Step::Check(costing(5)),
+        Step::Check(request_with_cost(5)),
     ]);
 }
 
 #[test]
-fn a_plan_can_be_deleted_after_several_terms_have_ended() {
+fn plan_can_be_deleted_after_an_override_expires_and_its_customer_leaves() {
     let terms = |change| Step::Terms { identifier: 0, change };
-    follow(vec![
+    verify_steps(vec![
         policy("6/1s"),
         Step::Plan { name: "free", changes: Some("1s=7".to_owned()) },
-        terms(Change::Override { change: "1s=8".to_owned(), lasts_ms: Some(62) }),
+        terms(Change::Override { change: "1s=8".to_owned(), duration_ms: Some(62) }),
         terms(Change::Plan(Some("free"))),
-        terms(Change::Pend { plan: None, after_ms: Some(152) }),
+        terms(Change::SchedulePlan { plan: None, after_ms: Some(152) }),
         Step::Wait { ms: 152 },
         Step::Plan { name: "free", changes: None },
     ]);
 }
 
 #[test]
-fn a_throttle_leaves_the_month() {
-    let change = Change::Override { change: "1s=5".to_owned(), lasts_ms: Some(3000) };
-    follow(vec![
+fn temporary_rate_override_keeps_the_monthly_count() {
+    let change = Change::Override { change: "1s=5".to_owned(), duration_ms: Some(3000) };
+    verify_steps(vec![
         policy("1000/month 1000/1s"),
-        Step::Check(costing(1000)),
+        Step::Check(request_with_cost(1000)),
         Step::Wait { ms: 1200 },
         Step::Terms { identifier: 0, change },
-        Step::Check(costing(1)),
+        Step::Check(request_with_cost(1)),
         Step::Wait { ms: 4000 },
-        Step::Check(costing(900)),
+        Step::Check(request_with_cost(900)),
     ]);
 }
 
@@ -147,18 +150,18 @@ struct KnownReservation {
     on_expiry: OnExpiry,
     state: ReservationState,
     /// For each identifier and limit: the reserved cost, and how much of it was returned on expiry.
-    holds: Vec<(u8, Limit, u64, Between)>,
+    holds: Vec<(u8, Limit, u64, Bounds)>,
 }
 
 struct Oracle {
     server: Server,
     catalog: Catalog,
-    books: [BTreeMap<String, Book>; 2],
+    histories: [BTreeMap<String, History>; 2],
     reservations: Vec<KnownReservation>,
     has_refunded: bool,
 }
 
-fn check_of(Request { identifier, config, cost }: &Request) -> Check {
+fn build_check(Request { identifier, config, cost }: &Request) -> Check {
     let (object, identifier) = locate(*identifier);
     let limits = config.clone().map_or(CheckLimits::Policy(TYPE.to_owned()), CheckLimits::Own);
     Check { object, identifier, cost: cost.clone(), limits }
@@ -181,7 +184,7 @@ struct Retry<'a> {
     server: Server,
     operation: &'a Operation,
     /// Whether any reservation was open.
-    was_held: bool,
+    had_reservations: bool,
 }
 
 impl<'a> Retry<'a> {
@@ -190,11 +193,12 @@ impl<'a> Retry<'a> {
         operation: &'a Operation,
         open: impl Iterator<Item = [u8; 16]>,
     ) -> Self {
-        let (mut server, mut was_held) = (server.clone(), false);
+        let (mut server, mut had_reservations) = (server.clone(), false);
         for id in open {
-            was_held |= matches!(server.settle(id, Settlement::Release, None), Outcome::Settled(_));
+            had_reservations |=
+                matches!(server.settle(id, Settlement::Release, None), Outcome::Settled(_));
         }
-        Self { server, operation, was_held }
+        Self { server, operation, had_reservations }
     }
 
     /// Returns whether the request is admitted at a time, or why it has become invalid under other limits.
@@ -205,7 +209,9 @@ impl<'a> Retry<'a> {
             Outcome::Rejected(rejection) | Outcome::CheckRejected { rejection, .. } => {
                 Err(rejection)
             }
-            outcome => Ok(decisions(&outcome).iter().all(|one| one.limit_decision.allowed)),
+            outcome => {
+                Ok(decisions(&outcome).iter().all(|decision| decision.limit_decision.allowed))
+            }
         }
     }
 
@@ -218,7 +224,11 @@ impl<'a> Retry<'a> {
     }
 
     /// Verifies that the request is not admitted at the times `soon_ms`, nor a year after the last of `changes_ms`.
-    fn judge_never(&self, changes_ms: &[u64], soon_ms: impl Iterator<Item = u64>) -> Verdict {
+    fn verify_never_admitted(
+        &self,
+        changes_ms: &[u64],
+        soon_ms: impl Iterator<Item = u64>,
+    ) -> TestResult {
         let last_ms = changes_ms.iter().copied().fold(self.server.now_ms, u64::max);
         for at_ms in soon_ms.chain([last_ms + 367 * 24 * HOUR_MS]) {
             prop_assert_ne!(
@@ -232,36 +242,42 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// Verifies that only the enforced limits set the top-level fields (rule 4).
-fn judge_summary(decision: &Decision) -> Verdict {
+/// Verifies that only the enforced limits set the top-level fields (rule 4 of `counting.md`).
+fn verify_summary(decision: &Decision) -> TestResult {
     let Decision { limit_decision: top, limits, would_deny, .. } = decision;
     let (soft, enforced): (Vec<LimitDecision>, _) =
-        limits.iter().map(|(_, one)| *one).partition(|one| one.is_soft);
-    prop_assert_eq!(*would_deny, top.allowed && soft.iter().any(|one| !one.allowed));
+        limits.iter().map(|(_, limit)| *limit).partition(|limit| limit.is_soft);
+    prop_assert_eq!(*would_deny, top.allowed && soft.iter().any(|limit| !limit.allowed));
     prop_assert!(!top.is_soft);
     if !limits.is_empty() {
-        prop_assert_eq!(top.allowed, enforced.iter().all(|one| one.allowed));
-        let least = enforced.iter().map(|one| one.remaining).min().unwrap_or(REQUESTS_MAX);
-        prop_assert!(!top.allowed || top.remaining == least, "{decision:?}");
-        let balances = enforced.iter().map(|one| one.balance);
-        prop_assert!(balances.chain([None]).any(|one| one == top.balance), "{decision:?}");
+        prop_assert_eq!(top.allowed, enforced.iter().all(|limit| limit.allowed));
+        let min = enforced.iter().map(|limit| limit.remaining).min().unwrap_or(REQUESTS_MAX);
+        prop_assert!(!top.allowed || top.remaining == min, "{decision:?}");
+        let balances = enforced.iter().map(|limit| limit.balance);
+        prop_assert!(balances.chain([None]).any(|balance| balance == top.balance), "{decision:?}");
     }
     Ok(())
 }
 
 impl Oracle {
     fn new(start_ms: u64) -> Self {
-        let (catalog, books, reservations, has_refunded) = Default::default();
-        Self { server: Server::new(start_ms), catalog, books, reservations, has_refunded }
+        let (catalog, histories, reservations, has_refunded) = Default::default();
+        Self { server: Server::new(start_ms), catalog, histories, reservations, has_refunded }
     }
 
-    fn step(&mut self, step: Step) -> Verdict {
+    fn step(&mut self, step: Step) -> TestResult {
         let now_ms = self.server.now_ms;
         match step {
             Step::Wait { ms } => self.wait_until(now_ms + ms),
-            Step::Check(request) => self.count(Operation::Check(check_of(&request)), &[request])?,
-            Step::Charge(request) => self.count(
-                Operation::Charge(Charge { check: check_of(&request), at_ms: None, author: None }),
+            Step::Check(request) => {
+                self.send_and_verify(Operation::Check(build_check(&request)), &[request])?
+            }
+            Step::Charge(request) => self.send_and_verify(
+                Operation::Charge(Charge {
+                    check: build_check(&request),
+                    at_ms: None,
+                    author: None,
+                }),
                 &[request],
             )?,
             Step::All { requests, reserve } => {
@@ -270,15 +286,15 @@ impl Oracle {
                     ttl_ms,
                     on_expiry,
                 });
-                let checks = requests.iter().map(check_of).collect();
-                self.count(Operation::CheckAll(CheckAll { checks, reserve }), &requests)?;
+                let checks = requests.iter().map(build_check).collect();
+                self.send_and_verify(Operation::CheckAll(CheckAll { checks, reserve }), &requests)?;
             }
             Step::Settle { back, settlement } => self.settle(back, settlement)?,
             Step::Repeat { back } => self.repeat(back)?,
             Step::Refund { identifier, amount } => {
                 self.has_refunded = true;
-                for book in self.books[usize::from(identifier)].values_mut() {
-                    book.refund(now_ms, find_cost(&amount, book.limit()).unwrap_or(0));
+                for history in self.histories[usize::from(identifier)].values_mut() {
+                    history.refund(now_ms, find_cost(&amount, history.limit()).unwrap_or(0));
                 }
                 let (object, identifier) = locate(identifier);
                 self.server.send(Operation::Refund(Refund {
@@ -289,7 +305,7 @@ impl Oracle {
                 }));
             }
             Step::Reset { identifier } => {
-                self.books[usize::from(identifier)].clear();
+                self.histories[usize::from(identifier)].clear();
                 let (object, identifier) = locate(identifier);
                 self.server.send(Operation::Reset(Reset {
                     object,
@@ -306,15 +322,17 @@ impl Oracle {
                 self.catalog.change(&mut self.server, identifier, change, |_| false)?;
             }
         }
-        self.note_rates();
+        self.record_rates();
         Ok(())
     }
 
-    /// Tells each book the rate that its policy has now.
-    fn note_rates(&mut self) {
-        for (identifier, books) in (0..).zip(&mut self.books) {
+    /// Records the current rate of each policy limit in its history.
+    fn record_rates(&mut self) {
+        for (identifier, histories) in (0..).zip(&mut self.histories) {
             for limit in self.catalog.terms(identifier).into_iter().flat_map(|terms| terms.limits) {
-                books.entry(Book::title(&limit)).and_modify(|book| book.note_rate(&limit));
+                histories
+                    .entry(History::count_key(&limit))
+                    .and_modify(|history| history.record_rate(&limit));
             }
         }
     }
@@ -322,34 +340,40 @@ impl Oracle {
     fn wait_until(&mut self, now_ms: u64) {
         self.server.wait_until(now_ms);
         self.catalog.wait_until(now_ms);
-        self.note_rates();
+        self.record_rates();
         let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
-        due.retain(|(_, made)| made.state == ReservationState::Active && made.expires_ms <= now_ms);
+        due.retain(|(_, reservation)| {
+            reservation.state == ReservationState::Active && reservation.expires_ms <= now_ms
+        });
         let are_several = due.len() > 1;
-        for (number, made) in due {
-            made.state = ReservationState::Expired;
-            for (identifier, limit, reserved, given) in &mut made.holds {
-                let book = self.books[usize::from(*identifier)].get_mut(&Book::title(limit));
-                let is_released = made.on_expiry == OnExpiry::Release || is_concurrent(limit);
-                if let Some(book) = book.filter(|_| is_released && *reserved > 0) {
-                    *given = book.settle(now_ms, number, 0);
-                    // Nothing is promised about their order, which decides whose units a refund has taken.
+        for (number, reservation) in due {
+            reservation.state = ReservationState::Expired;
+            for (identifier, limit, reserved, refunded) in &mut reservation.holds {
+                let history =
+                    self.histories[usize::from(*identifier)].get_mut(&History::count_key(limit));
+                let is_released =
+                    reservation.on_expiry == OnExpiry::Release || is_concurrent(limit);
+                if let Some(history) = history.filter(|_| is_released && *reserved > 0) {
+                    *refunded = history.settle(now_ms, number, 0);
+                    // The order of simultaneous expiries is unspecified, so the refund of each is known only within
+                    // bounds.
                     if are_several {
-                        *given = Between { least: 0, most: reserved.cast_signed() };
+                        *refunded = Bounds { min: 0, max: reserved.cast_signed() };
                     }
                 }
             }
         }
         // A reservation that is charged on expiry is committed when it is removed. The time of that depends on ticks.
-        for (number, made) in self.reservations.iter_mut().enumerate() {
-            let is_charged =
-                made.state == ReservationState::Expired && made.on_expiry == OnExpiry::Charge;
-            if is_charged && !self.server.has_reservation(&made.id) {
-                made.state = ReservationState::Committed { cost: None };
-                for (identifier, limit, reserved, _) in std::mem::take(&mut made.holds) {
-                    let book = self.books[usize::from(identifier)].get_mut(&Book::title(&limit));
-                    if let Some(book) = book.filter(|_| reserved > 0) {
-                        book.settle(now_ms, number, reserved);
+        for (number, reservation) in self.reservations.iter_mut().enumerate() {
+            let is_charged = reservation.state == ReservationState::Expired
+                && reservation.on_expiry == OnExpiry::Charge;
+            if is_charged && !self.server.has_reservation(&reservation.id) {
+                reservation.state = ReservationState::Committed { cost: None };
+                for (identifier, limit, reserved, _) in std::mem::take(&mut reservation.holds) {
+                    let history = self.histories[usize::from(identifier)]
+                        .get_mut(&History::count_key(&limit));
+                    if let Some(history) = history.filter(|_| reserved > 0) {
+                        history.settle(now_ms, number, reserved);
                     }
                 }
             }
@@ -363,15 +387,15 @@ impl Oracle {
         }
     }
 
-    fn book(&mut self, identifier: u8, limit: &Limit) -> &mut Book {
-        let book = self.books[usize::from(identifier)].entry(Book::title(limit));
-        let book = book.or_insert_with(|| Book::new(limit));
-        book.note_rate(limit);
-        book
+    fn history(&mut self, identifier: u8, limit: &Limit) -> &mut History {
+        let history = self.histories[usize::from(identifier)].entry(History::count_key(limit));
+        let history = history.or_insert_with(|| History::new(limit));
+        history.record_rate(limit);
+        history
     }
 
     /// Sends checks, a charge or a reservation, verifies the outcome, and records what was admitted.
-    fn count(&mut self, operation: Operation, requests: &[Request]) -> Verdict {
+    fn send_and_verify(&mut self, operation: Operation, requests: &[Request]) -> TestResult {
         let (now_ms, number) = (self.server.now_ms, self.reservations.len());
         let is_charge = matches!(operation, Operation::Charge(_));
         let reserve = if let Operation::CheckAll(all) = &operation { all.reserve } else { None };
@@ -379,12 +403,12 @@ impl Oracle {
         let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
         let outcome = self.server.send_with_key(reserve.map(|_| key), operation.clone());
         if let Outcome::Rejected(rejection) | Outcome::CheckRejected { rejection, .. } = outcome {
-            let is_due =
+            let is_justified =
                 |request| self.is_invalid(request, rejection, is_charge, reserve.is_some());
-            let is_too_much =
-                rejection == Rejection::CostExceedsLimit && self.is_too_much(requests);
+            let exceeds_capacity =
+                rejection == Rejection::CostExceedsLimit && self.exceeds_capacity(requests);
             prop_assert!(
-                is_too_much || requests.iter().any(is_due),
+                exceeds_capacity || requests.iter().any(is_justified),
                 "{rejection:?} for {requests:?}"
             );
             return Ok(());
@@ -393,53 +417,55 @@ impl Oracle {
         let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
         let mut holds = Vec::new();
         for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
-            let is_again =
-                requests[..position].iter().any(|one| one.identifier == request.identifier);
+            let is_duplicate =
+                requests[..position].iter().any(|earlier| earlier.identifier == request.identifier);
             let terms = self.terms(request).expect("a policy");
-            judge_summary(decision)?;
+            verify_summary(decision)?;
             if terms.blocked_until_ms.is_some() && !is_charge {
                 prop_assert!(!decision.limit_decision.allowed, "admitted while blocked");
                 continue;
             }
             let changed_ms = self.catalog.changed_ms[usize::from(request.identifier)];
             let changed_ms = request.config.is_none().then_some(changed_ms);
-            for (at, (limit, cost)) in terms.consult(&request.cost).iter().enumerate() {
-                let book = self.book(request.identifier, limit);
-                book.consult(now_ms, limit, changed_ms);
-                if is_again && !is_admitted {
+            for (at, (limit, cost)) in terms.applicable_limits(&request.cost).iter().enumerate() {
+                let history = self.history(request.identifier, limit);
+                history.select_rate(now_ms, limit, changed_ms);
+                if is_duplicate && !is_admitted {
                     // The outcome reflects costs that were rolled back, so only the retry time is verified.
                     continue;
                 }
-                let (cost, most) = (*cost, limit.capacity().cast_signed());
+                let (cost, max) = (*cost, limit.capacity().cast_signed());
                 // If another identifier was denied, the outcome shows what the next request would get.
                 let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
-                let count = book.count(now_ms);
-                let fits = |count: i64| is_charge || count + needed.cast_signed() <= most;
-                let limit_decision =
-                    decision.limits.get(at).map_or(decision.limit_decision, |(_, one)| *one);
+                let count = history.count(now_ms);
+                let fits = |count: i64| is_charge || count + needed.cast_signed() <= max;
+                let limit_decision = decision
+                    .limits
+                    .get(at)
+                    .map_or(decision.limit_decision, |(_, decision)| *decision);
                 let LimitDecision { allowed, is_soft, .. } = limit_decision;
                 prop_assert_eq!(is_soft, limit.soft, "{}", limit);
-                prop_assert!(!allowed || fits(count.least), "admitted beyond {limit}");
-                prop_assert!(allowed || !fits(count.most), "denied while {limit} has room");
+                prop_assert!(!allowed || fits(count.min), "admitted beyond {limit}");
+                prop_assert!(allowed || !fits(count.max), "denied while {limit} has capacity");
                 if limit.algorithm == Algorithm::FixedWindow {
                     prop_assert_eq!(
                         limit_decision.reset_ms,
-                        book.window_ends_ms(now_ms),
+                        history.window_ends_ms(now_ms),
                         "{}",
                         limit
                     );
                 }
                 if is_admitted && allowed && (reserve.is_some() || !is_concurrent(limit)) {
-                    book.add(now_ms, cost.into(), reserve.map(|_| number));
-                    holds.push((request.identifier, limit.clone(), cost, Between::default()));
+                    history.add(now_ms, cost.into(), reserve.map(|_| number));
+                    holds.push((request.identifier, limit.clone(), cost, Bounds::default()));
                 }
-                let count = book.count(now_ms);
-                let left = (most - count.most).max(0)..=(most - count.least).max(0);
+                let count = history.count(now_ms);
+                let left = (max - count.max).max(0)..=(max - count.min).max(0);
                 let reported = limit_decision.remaining.cast_signed();
                 prop_assert!(
                     left.contains(&reported),
-                    "{limit}: {reported} remain, and not {left:?}"
+                    "{limit}: {reported} remain, expected {left:?}"
                 );
             }
         }
@@ -449,7 +475,7 @@ impl Oracle {
             let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
             let (request, state) = ((key, operation), ReservationState::Active);
             let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
-            let made = KnownReservation {
+            let reservation = KnownReservation {
                 id,
                 request,
                 key_expires_ms: now_ms + kept_ms.min(KeySettings::default().retention_ms),
@@ -458,10 +484,14 @@ impl Oracle {
                 state,
                 holds,
             };
-            self.reservations.push(made);
+            self.reservations.push(reservation);
         } else if !is_admitted {
             let deciding = LimitDecision::strictest(decisions, |decision| &decision.limit_decision);
-            self.judge_retry(&operation, requests, deciding.unwrap().limit_decision.retry_ms)?;
+            self.verify_retry_time(
+                &operation,
+                requests,
+                deciding.unwrap().limit_decision.retry_ms,
+            )?;
         }
         Ok(())
     }
@@ -469,34 +499,35 @@ impl Oracle {
     fn is_invalid(
         &self,
         request: &Request,
-        why: Rejection,
+        rejection: Rejection,
         is_charge: bool,
-        has_end: bool,
+        is_reservation: bool,
     ) -> bool {
-        let Some(terms) = self.terms(request) else { return why == Rejection::NoPolicy };
-        match why {
-            Rejection::UnknownLimit => !terms.knows_names(&request.cost),
+        let Some(terms) = self.terms(request) else { return rejection == Rejection::NoPolicy };
+        match rejection {
+            Rejection::UnknownLimit => !terms.contains_named_limits(&request.cost),
             Rejection::OnlyReserved => {
-                !has_end && terms.limits.iter().any(|one| is_concurrent(one) && !one.soft)
+                !is_reservation
+                    && terms.limits.iter().any(|limit| is_concurrent(limit) && !limit.soft)
             }
             Rejection::CostExceedsLimit => {
                 !is_charge
                     && terms
-                        .consult(&request.cost)
+                        .applicable_limits(&request.cost)
                         .iter()
-                        .any(|(one, cost)| !one.soft && *cost > one.capacity().max(1))
+                        .any(|(limit, cost)| !limit.soft && *cost > limit.capacity().max(1))
             }
             _ => false,
         }
     }
 
     /// Whether requests of one identifier cost more together than a limit can ever admit.
-    fn is_too_much(&self, requests: &[Request]) -> bool {
+    fn exceeds_capacity(&self, requests: &[Request]) -> bool {
         let mut sums = BTreeMap::<_, u64>::new();
         requests.iter().any(|request| {
             let Some(terms) = self.terms(request) else { return false };
-            terms.consult(&request.cost).into_iter().any(|(limit, cost)| {
-                let sum = sums.entry((request.identifier, Book::title(&limit))).or_default();
+            terms.applicable_limits(&request.cost).into_iter().any(|(limit, cost)| {
+                let sum = sums.entry((request.identifier, History::count_key(&limit))).or_default();
                 let before = *sum;
                 *sum += cost;
                 !limit.soft && before > 0 && before + cost.max(1) > limit.capacity()
@@ -505,35 +536,45 @@ impl Oracle {
     }
 
     /// Verifies that a denied request is admitted at its retry time and not before, if all reservations are released.
-    fn judge_retry(&self, operation: &Operation, requests: &[Request], retry_ms: u64) -> Verdict {
-        let open = self.reservations.iter().filter(|made| match made.state {
-            ReservationState::Expired => made.on_expiry == OnExpiry::Charge,
-            _ => made.state == ReservationState::Active,
+    fn verify_retry_time(
+        &self,
+        operation: &Operation,
+        requests: &[Request],
+        retry_ms: u64,
+    ) -> TestResult {
+        let open = self.reservations.iter().filter(|reservation| match reservation.state {
+            ReservationState::Expired => reservation.on_expiry == OnExpiry::Charge,
+            _ => reservation.state == ReservationState::Active,
         });
-        let retry = Retry::new(&self.server, operation, open.map(|made| made.id));
+        let retry = Retry::new(&self.server, operation, open.map(|reservation| reservation.id));
         let (now_ms, is_single) = (self.server.now_ms, requests.len() == 1);
-        let by_policy = requests.iter().filter(|one| one.config.is_none());
-        let changes_ms =
-            Vec::from_iter(by_policy.flat_map(|one| self.catalog.list_changes_ms(one.identifier)));
-        // The wait of several checks is only ever extended, although a change of terms may shorten it. And a reservation
-        // that is in the way after a change adds a second.
-        let is_earliest = changes_ms.is_empty() || (is_single && !retry.was_held);
+        let by_policy = requests.iter().filter(|request| request.config.is_none());
+        let changes_ms = Vec::from_iter(
+            by_policy.flat_map(|request| self.catalog.list_changes_ms(request.identifier)),
+        );
+        // The retry time is not always the earliest possible one. With several checks, the wait is never shortened by a
+        // change of terms. A reservation that blocks the request after such a change adds a second.
+        let is_earliest = changes_ms.is_empty() || (is_single && !retry.had_reservations);
         if retry_ms == LimitDecision::NEVER_MS {
             // The request has its best chance in the last whole second before each change.
             let last_ms =
                 changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
-            return retry.judge_never(&changes_ms, last_ms.filter(|_| is_earliest));
+            return retry.verify_never_admitted(&changes_ms, last_ms.filter(|_| is_earliest));
         }
-        let is_mixed = |one: &Request| {
-            requests
-                .iter()
-                .any(|other| other.identifier == one.identifier && other.config != one.config)
+        let is_mixed = |request: &Request| {
+            requests.iter().any(|other| {
+                other.identifier == request.identifier && other.config != request.config
+            })
         };
-        let has_limit = |one: &Request, is_it: fn(&Limit) -> bool| {
-            self.terms(one).is_some_and(|terms| terms.limits.iter().any(is_it))
+        let has_limit = |request: &Request, predicate: fn(&Limit) -> bool| {
+            self.terms(request).is_some_and(|terms| terms.limits.iter().any(predicate))
         };
-        // If one count is both soft and enforced in a request, more room can make the soft check take it from the other.
-        if requests.iter().any(|one| is_mixed(one) && has_limit(one, |limit| limit.soft)) {
+        // If a soft and an enforced check share a count, the soft check may consume the capacity that the other waits
+        // for.
+        if requests
+            .iter()
+            .any(|request| is_mixed(request) && has_limit(request, |limit| limit.soft))
+        {
             return Ok(());
         }
         let times_ms = retry.list_times_ms(retry_ms);
@@ -545,15 +586,15 @@ impl Oracle {
         }
         // After a refill or a refund, a count may overestimate what would remain without its open reservations.
         let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
-        let is_estimate = retry.was_held
-            && (self.has_refunded || requests.iter().any(|one| has_limit(one, is_bucket)));
+        let is_estimate = retry.had_reservations
+            && (self.has_refunded || requests.iter().any(|request| has_limit(request, is_bucket)));
         // If no other limit can apply meanwhile, the retry time of one check is exact to the ms.
         let before_ms = match is_single && changes_ms.is_empty() {
             true => times_ms[0] - 1,
             false => times_ms[times_ms.len() - 1] - 1000,
         };
-        let soonest_ms = now_ms + if retry.was_held { 100 } else { 1 };
-        // One bucket under two rates at once may be told to wait for the slower one.
+        let soonest_ms = now_ms + if retry.had_reservations { 100 } else { 1 };
+        // If a request uses one bucket at two rates, its retry time may be based on the slower rate.
         if is_earliest && !is_estimate && !requests.iter().any(is_mixed) && before_ms >= soonest_ms
         {
             prop_assert_ne!(retry.is_admitted(before_ms), Ok(true), "before its retry time");
@@ -561,64 +602,72 @@ impl Oracle {
         Ok(())
     }
 
-    fn settle(&mut self, back: usize, settlement: Settlement) -> Verdict {
+    fn settle(&mut self, back: usize, settlement: Settlement) -> TestResult {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
-        let (now_ms, made) = (self.server.now_ms, &mut self.reservations[number]);
-        let is_open = matches!(made.state, ReservationState::Active | ReservationState::Expired);
-        let is_unsure = |(_, limit, _, given): &(u8, Limit, u64, Between)| {
-            given.least != given.most && limit.algorithm != Algorithm::TokenBucket
+        let (now_ms, reservation) = (self.server.now_ms, &mut self.reservations[number]);
+        let is_open =
+            matches!(reservation.state, ReservationState::Active | ReservationState::Expired);
+        let is_uncertain = |(_, limit, _, refunded): &(u8, Limit, u64, Bounds)| {
+            refunded.min != refunded.max && limit.algorithm != Algorithm::TokenBucket
         };
-        if made.holds.iter().any(is_unsure) || made.expires_ms + RESERVATION_KEPT_MS <= now_ms {
+        if reservation.holds.iter().any(is_uncertain)
+            || reservation.expires_ms + RESERVATION_KEPT_MS <= now_ms
+        {
             return Ok(());
         }
-        let outcome = self.server.settle(made.id, settlement.clone(), None);
+        let outcome = self.server.settle(reservation.id, settlement.clone(), None);
         let is_extension = matches!(settlement, Settlement::Extend { .. });
         if is_extension {
             let is_extended = matches!(outcome, Outcome::Settled(_));
-            prop_assert_eq!(is_extended, made.state == ReservationState::Active);
+            prop_assert_eq!(is_extended, reservation.state == ReservationState::Active);
         }
         let (Outcome::Settled(settled), true) = (&outcome, is_open) else {
             prop_assert!(!is_open || is_extension, "{outcome:?}");
             return Ok(());
         };
-        (made.state, made.expires_ms) = (settled.state.clone(), settled.expires_ms);
+        (reservation.state, reservation.expires_ms) = (settled.state.clone(), settled.expires_ms);
         let cost = match settlement {
             Settlement::Extend { .. } => return Ok(()),
             Settlement::Release => Some(Cost::new(0)),
             Settlement::Commit { cost } => cost,
         };
-        for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
+        for (identifier, limit, reserved, refunded) in std::mem::take(&mut reservation.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            // After a reset the book is new, and knows only the rate that the reservation had.
-            self.book(identifier, &limit);
-            self.note_rates();
-            let book = self.book(identifier, &limit);
-            book.consult(now_ms, &limit, Some(now_ms));
+            // After a reset, the new history contains only the reservation's rate, so add the current rates.
+            self.history(identifier, &limit);
+            self.record_rates();
+            let history = self.history(identifier, &limit);
+            history.select_rate(now_ms, &limit, Some(now_ms));
             if reserved > 0 {
-                book.settle(now_ms, number, cost);
+                history.settle(now_ms, number, cost);
             }
-            book.loosen();
-            // What is not counted yet, or not any more, is charged now.
-            let more = |given: i64| (cost.cast_signed() - reserved.cast_signed() + given).max(0);
-            book.add(now_ms, Between { least: more(given.least), most: more(given.most) }, None);
+            history.discard_timeline();
+            // Charge the part of the cost that was never reserved, or was refunded on expiry.
+            let excess =
+                |refunded: i64| (cost.cast_signed() - reserved.cast_signed() + refunded).max(0);
+            history.add(
+                now_ms,
+                Bounds { min: excess(refunded.min), max: excess(refunded.max) },
+                None,
+            );
         }
         Ok(())
     }
 
-    fn repeat(&mut self, back: usize) -> Verdict {
-        let Some(made) = self.reservations.iter().rev().nth(back) else { return Ok(()) };
-        if made.key_expires_ms <= self.server.now_ms {
+    fn repeat(&mut self, back: usize) -> TestResult {
+        let Some(reservation) = self.reservations.iter().rev().nth(back) else { return Ok(()) };
+        if reservation.key_expires_ms <= self.server.now_ms {
             return Ok(());
         }
-        let (key, operation) = made.request.clone();
+        let (key, operation) = reservation.request.clone();
         let reported = match self.server.send_with_key(Some(key), operation) {
             Outcome::CheckedAll { reservation, .. } => reservation,
             _ => None,
         };
-        let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
+        let held = NewReservation { id: reservation.id, expires_ms: reservation.expires_ms };
         prop_assert!(reported.is_none_or(|reported| reported == held), "{reported:?}");
-        prop_assert_eq!(reported.is_some(), made.state == ReservationState::Active);
+        prop_assert_eq!(reported.is_some(), reservation.state == ReservationState::Active);
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! What clients and operators do, at random. There are few names, windows and identifiers, so that everything meets.
+//! Generates random actions of clients and operators. There are few names, windows and identifiers, so that the actions
+//! often affect the same counts.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -13,7 +14,7 @@ use crate::tests::server::HOUR_MS;
 
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {
-    /// In ms since the Unix epoch.
+    /// The start time, in milliseconds since the Unix epoch.
     pub(super) start_ms: u64,
     pub(super) steps: Vec<Step>,
 }
@@ -21,7 +22,7 @@ pub(super) struct Scenario {
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) identifier: u8,
-    /// `None` goes by the policy.
+    /// The request's own limits, or `None` to use the stored policy.
     pub(super) config: Option<Limits>,
     pub(super) cost: Cost,
 }
@@ -33,17 +34,18 @@ pub(super) enum Step {
     },
     Check(Request),
     Charge(Request),
-    /// Several identifiers at once. With a time to live and what happens then, they are reserved.
+    /// Checks several identifiers atomically. If `reserve` has a time to live and an expiry action, the costs are
+    /// reserved.
     All {
         requests: Vec<Request>,
         reserve: Option<(u64, OnExpiry)>,
     },
-    /// Settles the reservation that was made `back` before the newest.
+    /// Settles a reservation. `back` is its position, counted from the newest.
     Settle {
         back: usize,
         settlement: Settlement,
     },
-    /// Sends its request again, with the same idempotency key.
+    /// Sends the request of a reservation again, with the same idempotency key.
     Repeat {
         back: usize,
     },
@@ -66,8 +68,8 @@ pub(super) enum Step {
     },
 }
 
-/// The windows of a scenario, and the unit of its waits in ms. The calendar's are in zones whose clocks change at 2:00,
-/// at midnight, and by half an hour.
+/// The windows of each scenario, and the unit of its waits in milliseconds. The calendar periods use time zones whose
+/// clocks change at 2:00, at midnight, and by half an hour.
 const WINDOWS: [(&[&str], u64); 6] = [
     (&["/1s", "/10s", "/1s,sliding-window", "/1s,token-bucket", ",concurrency", "/month"], 100),
     (&["/1s,token-bucket", "/10s,token-bucket,burst=9"], 30),
@@ -77,7 +79,7 @@ const WINDOWS: [(&[&str], u64); 6] = [
     (&["/month,timezone=America/Havana", "/day,timezone=Australia/Lord_Howe", "/1s"], HOUR_MS),
 ];
 
-/// Some hours before the clocks of those zones change in 2027, and a day on which none does.
+/// Start times shortly before the daylight saving changes of those zones in 2027, and one on a day without a change.
 const STARTS: [&str; 7] = [
     "2027-03-13T12:00Z",
     "2027-03-27T12:00Z",
@@ -88,7 +90,7 @@ const STARTS: [&str; 7] = [
     "2027-06-30T23:59:55Z",
 ];
 
-/// The steps of a scenario, on average.
+/// The average number of steps in a scenario.
 const STEPS: usize = 100;
 
 pub(super) fn start_ms() -> impl Strategy<Value = u64> {
@@ -98,7 +100,7 @@ pub(super) fn start_ms() -> impl Strategy<Value = u64> {
 }
 
 pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
-    // A bucket with settlements is only known exactly while its rate stays the same.
+    // Some scenarios use a single rate, because only then can the oracle predict a bucket with settlements exactly.
     let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
     (select(&WINDOWS[..]), requests, start_ms()).no_shrink().prop_flat_map(
         |(windows, all, start_ms)| {
@@ -130,7 +132,7 @@ fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<L
     limits.boxed()
 }
 
-/// Returns what a plan or an override changes in one limit, which the policy may lack.
+/// Generates a change of one limit for a plan or an override. The policy may lack that limit.
 fn limit_change(windows: &[&str], requests: &'static [u64]) -> BoxedStrategy<String> {
     let unnamed = windows.iter().map(|window| format!("1{window}").parse::<Limit>().unwrap());
     let keys =
@@ -151,11 +153,12 @@ fn cost() -> impl Strategy<Value = Cost> {
 
 fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> BoxedStrategy<Step> {
     let identifier = || select(&[0, 0, 0, 1][..]);
-    // The guide's window takes the length of each request, which `model.rs` tests. Here it has only one.
-    let is_other_guide = |limits: &Limits| matches!(&limits[..], [one] if *one == Limit::new(one.requests, one.window_ms) && one.window_ms > 1000);
+    // An unnamed fixed window adopts the length of each request. `model.rs` tests that, so only one length is used
+    // here.
+    let is_long_unnamed_window = |limits: &Limits| matches!(&limits[..], [limit] if *limit == Limit::new(limit.requests, limit.window_ms) && limit.window_ms > 1000);
     let config =
         prop::option::weighted(if windows.len() == 1 { 0.01 } else { 0.2 }, limits(windows, all))
-            .prop_map(move |config| config.filter(|limits| !is_other_guide(limits)));
+            .prop_map(move |config| config.filter(|limits| !is_long_unnamed_window(limits)));
     let request = (identifier(), config, cost())
         .prop_map(|(identifier, config, cost)| Request { identifier, config, cost })
         .boxed();

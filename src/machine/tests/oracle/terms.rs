@@ -16,31 +16,31 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
 use tallykeep_primitives::terms::{Block, LimitChanges, NewPendingPlan, Term, TermsChange};
 
-use crate::tests::server::{Server, Verdict, keep_terms, parse_changes};
+use crate::tests::server::{Server, TestResult, empty_terms_change, parse_changes};
 use crate::{Outcome, Rejection};
 
 pub(super) const PLANS: [&str; 2] = ["free", "pro"];
 
-/// A change of one term. Changes of limits are texts, so that a failing case is readable.
+/// A change of one term. Changes of limits are strings, so that a failing case is readable.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Plan(Option<&'static str>),
     /// Without `after_ms`, the plan waits for the end of the period.
-    Pend {
+    SchedulePlan {
         plan: Option<&'static str>,
         after_ms: Option<u64>,
     },
     Cancel,
     Override {
         change: String,
-        lasts_ms: Option<u64>,
+        duration_ms: Option<u64>,
     },
     /// Removes the override of the limit that `change` names.
     Restore {
         change: String,
     },
     Block {
-        lasts_ms: Option<u64>,
+        duration_ms: Option<u64>,
     },
     Unblock,
     Anchor {
@@ -58,11 +58,11 @@ pub(super) fn change(
     let end = |share| prop::option::weighted(share, span_ms.clone());
     prop_oneof![
         4 => plan().prop_map(Change::Plan),
-        4 => (plan(), end(0.6)).prop_map(|(plan, after_ms)| Change::Pend { plan, after_ms }),
+        4 => (plan(), end(0.6)).prop_map(|(plan, after_ms)| Change::SchedulePlan { plan, after_ms }),
         1 => Just(Change::Cancel),
-        6 => (limit.clone(), end(0.6)).prop_map(|(change, lasts_ms)| Change::Override { change, lasts_ms }),
+        6 => (limit.clone(), end(0.6)).prop_map(|(change, duration_ms)| Change::Override { change, duration_ms }),
         2 => limit.prop_map(|change| Change::Restore { change }),
-        2 => end(0.9).prop_map(|lasts_ms| Change::Block { lasts_ms }),
+        2 => end(0.9).prop_map(|duration_ms| Change::Block { duration_ms }),
         2 => Just(Change::Unblock),
     ]
     .boxed()
@@ -122,10 +122,11 @@ impl Catalog {
         server: &mut Server,
         name: &'static str,
         changes: Option<&str>,
-    ) -> Verdict {
+    ) -> TestResult {
         let changes = changes.map(parse_changes);
-        let is_named = |one: &Customer| {
-            one.plan == Some(name) || one.pending.is_some_and(|next| next.plan == Some(name))
+        let is_named = |customer: &Customer| {
+            customer.plan == Some(name)
+                || customer.pending.is_some_and(|next| next.plan == Some(name))
         };
         let is_in_use = changes.is_none() && self.customers.iter().any(is_named);
         let rejection = match self.policy {
@@ -154,22 +155,22 @@ impl Catalog {
         identifier: u8,
         change: Change,
         ends_period: impl Fn(&Terms) -> bool,
-    ) -> Verdict<bool> {
+    ) -> TestResult<bool> {
         let (now_ms, at) = (server.now_ms, usize::from(identifier));
         let mut new = self.clone();
         let request = new.customers[at].change(identifier, change.clone(), now_ms);
         let has_moved = new.customers[at].billing_period != self.customers[at].billing_period;
         let (terms, confirm) = (new.terms(identifier), request.confirm);
         let end_ms = terms.as_ref().and_then(|terms| terms.find_period_end_ms(now_ms));
-        let is_waiting = matches!(change, Change::Pend { after_ms: None, .. });
+        let is_waiting = matches!(change, Change::SchedulePlan { after_ms: None, .. });
         let rejection = match (terms, change) {
             (None, _) => Some(Rejection::NoPolicy),
-            (_, Change::Plan(Some(plan)) | Change::Pend { plan: Some(plan), .. })
+            (_, Change::Plan(Some(plan)) | Change::SchedulePlan { plan: Some(plan), .. })
                 if !self.plans.contains_key(plan) =>
             {
                 Some(Rejection::UnknownPlan)
             }
-            // Rule 9.
+            // A change that ends an open period requires a confirmation (rule 9).
             (Some(terms), _) if has_moved && !confirm && ends_period(&terms) => {
                 Some(Rejection::WouldEndPeriod)
             }
@@ -249,7 +250,7 @@ impl Catalog {
 impl Customer {
     /// Changes one term, and returns the request that does the same.
     fn change(&mut self, identifier: u8, change: Change, now_ms: u64) -> TermsChange {
-        let mut request = keep_terms(identifier);
+        let mut request = empty_terms_change(identifier);
         let to_time = |span_ms: Option<u64>| span_ms.map(|ms| now_ms + ms);
         let to_name = |plan: Option<&str>| plan.map(|name| name.parse().unwrap());
         match change {
@@ -257,16 +258,19 @@ impl Customer {
                 request.remove.extend(plan.is_none().then_some(Term::Plan));
                 (self.plan, request.plan) = (plan, to_name(plan));
             }
-            Change::Pend { plan, after_ms } => {
+            Change::SchedulePlan { plan, after_ms } => {
                 let (at_ms, is_at_period_end) = (to_time(after_ms), after_ms.is_none());
                 let time = at_ms.map(|at_ms| TimeMs::new(at_ms).unwrap());
                 request.pending_plan = Some(NewPendingPlan { plan: to_name(plan), time });
                 self.pending = Some(Pending { plan, at_ms: at_ms.unwrap_or(0), is_at_period_end });
             }
             Change::Cancel => (self.pending, request.remove) = (None, vec![Term::PendingPlan]),
-            Change::Override { change, lasts_ms } => {
+            Change::Override { change, duration_ms } => {
                 request.overrides = parse_changes(&change);
-                request.overrides.values_mut().for_each(|one| one.expires_time = to_time(lasts_ms));
+                request
+                    .overrides
+                    .values_mut()
+                    .for_each(|limit| limit.expires_time = to_time(duration_ms));
                 self.overrides.extend(request.overrides.clone());
             }
             Change::Restore { change } => {
@@ -275,9 +279,9 @@ impl Customer {
                     request.remove_overrides.push(key.parse().unwrap());
                 }
             }
-            Change::Block { lasts_ms } => {
-                request.block = Some(Block { expires_time: to_time(lasts_ms) });
-                self.blocked_until_ms = to_time(lasts_ms).or(Some(u64::MAX));
+            Change::Block { duration_ms } => {
+                request.block = Some(Block { expires_time: to_time(duration_ms) });
+                self.blocked_until_ms = to_time(duration_ms).or(Some(u64::MAX));
             }
             Change::Unblock => (self.blocked_until_ms, request.remove) = (None, vec![Term::Block]),
             Change::Anchor { period, confirm } => {
@@ -305,8 +309,9 @@ impl Terms {
     }
 
     /// Returns the limits that a request consults, each with its cost (rules 5 and 6).
-    pub(super) fn consult(&self, cost: &Cost) -> Vec<(Limit, u64)> {
-        let is_billed = self.limits.iter().any(|one| one.metered && find_cost(cost, one) > Some(0));
+    pub(super) fn applicable_limits(&self, cost: &Cost) -> Vec<(Limit, u64)> {
+        let is_billed =
+            self.limits.iter().any(|limit| limit.metered && find_cost(cost, limit) > Some(0));
         let consulted = self.limits.iter().filter_map(|limit| match find_cost(cost, limit) {
             None if limit.metered => None,
             Some(0) if limit.metered && is_billed => None,
@@ -315,10 +320,10 @@ impl Terms {
         consulted.collect()
     }
 
-    pub(super) fn knows_names(&self, cost: &Cost) -> bool {
+    pub(super) fn contains_named_limits(&self, cost: &Cost) -> bool {
         cost.by_name
             .keys()
-            .all(|name| self.limits.iter().any(|one| one.name.as_ref() == Some(name)))
+            .all(|name| self.limits.iter().any(|limit| limit.name.as_ref() == Some(name)))
     }
 }
 

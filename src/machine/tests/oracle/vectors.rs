@@ -13,7 +13,7 @@ use crate::{Check, CheckLimits, LimitDecision, Operation};
 const START_MS: u64 = 1_800_000_000_123;
 
 #[test]
-fn the_fallback_of_the_clients_decides_as_the_machine_does() {
+fn machine_decisions_match_the_client_fallback_vectors() {
     for case in file::cases("fallback").iter().filter(|case| case["server"] == true) {
         let mut server = Server::new(START_MS);
         for step in case["steps"].as_array().unwrap() {
@@ -31,7 +31,7 @@ fn the_fallback_of_the_clients_decides_as_the_machine_does() {
             let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);
             let has_wait =
                 !limit_decision.allowed && limit_decision.retry_ms != LimitDecision::NEVER_MS;
-            let got = json!([
+            let actual = json!([
                 limit_decision.allowed,
                 limit_decision.remaining,
                 limit_decision.reset_ms - START_MS,
@@ -39,7 +39,7 @@ fn the_fallback_of_the_clients_decides_as_the_machine_does() {
             ]);
             let names = ["allowed", "remaining", "reset_ms", "retry_after_s"];
             let expected = Value::from_iter(names.map(|name| step[name].clone()));
-            assert_eq!(got, expected, "{}: {step}", case["name"]);
+            assert_eq!(actual, expected, "{}: {step}", case["name"]);
         }
     }
 }

@@ -1,0 +1,270 @@
+//! The script commands that can be repeated or sent with an idempotency key.
+
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
+use tallykeep_primitives::terms::{LimitChange, LimitChanges};
+
+use super::{Result, Runner, pad, take_argument, unpad};
+use crate::*;
+
+/// The policy type of grants, and the default one of plans and terms.
+pub(super) const DEFAULT_TYPE: &str = "api";
+
+/// A client's request. A limit looks like `3/1s`, and a cost like `2` or `"a=2,b=1"`. `policy` is the type of a stored
+/// policy, and `object` defaults to the identifier. Every request also accepts these arguments:
+///
+/// - `key=NAME` sends it with an idempotency key, which has the client `by=`, the fingerprint `request=`, and `ttl=`.
+/// - `repeat=N` puts N commands into one group, and appends a number to the identifier or name of each.
+/// - With `together=true` or a key, the repeated operations are instead identical, and form one command.
+/// - With `apart=true`, they remain separate commands, and each has its own numbered key.
+#[derive(Clone, goldenscript::Command)]
+#[rustfmt::skip] // Keeps each attribute on the line of its field.
+pub(super) enum Request {
+    /// Checks the limits of an identifier, and counts the cost if it is allowed.
+    Check {
+        identifier: String,
+        #[arg(optional)] limits: Vec<Limit>,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key, optional)] cost: Cost,
+        #[arg(key)] object: Option<String>,
+    },
+    /// Counts a cost, even beyond the limits. `time` backdates the usage.
+    Charge {
+        identifier: String,
+        #[arg(optional)] limits: Vec<Limit>,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key, optional)] cost: Cost,
+        #[arg(key)] object: Option<String>,
+        #[arg(key)] time: Option<u64>,
+        #[arg(key)] author: Option<String>,
+    },
+    /// Checks two identifiers, and counts both or neither. `also` has the form `IDENTIFIER[:COST]`.
+    Atomic {
+        identifier: String,
+        #[arg(optional)] limits: Vec<Limit>,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key, optional)] cost: Cost,
+        #[arg(key)] also: Option<String>,
+    },
+    /// Like `atomic`, but reserves the cost, by default for a minute. `expiry` is `release` or `charge`.
+    Reserve {
+        identifier: String,
+        #[arg(optional)] limits: Vec<Limit>,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key, optional)] cost: Cost,
+        #[arg(key)] also: Option<String>,
+        #[arg(key = "for")] ttl_ms: Option<u64>,
+        #[arg(key)] expiry: Option<String>,
+    },
+    /// Clears the counts of an identifier, or only that of one limit.
+    Reset {
+        identifier: String,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key)] limit: Option<String>,
+        #[arg(key)] object: Option<String>,
+    },
+    /// Refunds an amount. `policy`, `charged` and `billed` each name a policy type, and select the [`RefundScope`].
+    Refund {
+        identifier: String,
+        #[arg(key)] amount: Cost,
+        #[arg(key)] policy: Option<String>,
+        #[arg(key)] charged: Option<String>,
+        #[arg(key)] billed: Option<String>,
+        #[arg(key)] object: Option<String>,
+        #[arg(key)] time: Option<u64>,
+        #[arg(key)] author: Option<String>,
+    },
+    /// Appends an entry to a log. The name `today` selects the shard of the current day.
+    Append {
+        log: String,
+        #[arg(key = "type")] type_: Option<String>,
+        #[arg(key)] action: Option<String>,
+        #[arg(key)] user: Option<String>,
+        #[arg(key)] ip: Option<String>,
+        #[arg(key, optional)] body: String,
+        /// Whether the command contains only the id of the log, and not its name.
+        #[arg(key, optional)] nameless: bool,
+        /// Whether each repetition appends to its own numbered log.
+        #[arg(key, optional)] spread: bool,
+    },
+    /// Stores a policy, or removes it if no limit is given.
+    Policy {
+        type_: String,
+        #[arg(optional)] limits: Vec<Limit>,
+        #[arg(key = "space")] namespace: Option<String>,
+        #[arg(key)] revision: Option<u64>,
+        #[arg(key, optional)] confirm: bool,
+    },
+    /// Stores or deletes a plan. A change looks like `"calls=5,soft"`.
+    Plan {
+        name: String,
+        #[arg(optional)] changes: Vec<String>,
+        #[arg(key = "type")] type_: Option<String>,
+        #[arg(key, optional)] delete: bool,
+    },
+}
+
+impl Runner {
+    /// Parses a [`Request`], and returns the commands for all its repetitions.
+    pub(super) fn build_requests(
+        &mut self,
+        mut line: goldenscript::Command,
+    ) -> Result<Vec<Command>> {
+        let repeat: Option<usize> = take_argument(&mut line, "repeat")?;
+        let together = take_argument(&mut line, "together")?.unwrap_or(false);
+        let apart = take_argument(&mut line, "apart")?.unwrap_or(false);
+        let key = take_idempotency_key(&mut line)?;
+        let request = Request::try_from(&line)?;
+
+        if !apart && (together || key.is_some()) {
+            let operations = vec![self.build_operation(request, "")?; repeat.unwrap_or(1)];
+            return Ok(vec![Command::Several { key, operations }]);
+        }
+        let mut commands = Vec::new();
+        for number in 0..repeat.unwrap_or(1) {
+            let suffix = if repeat.is_some() { format!("-{number}") } else { String::new() };
+            let operation = self.build_operation(request.clone(), &suffix)?;
+            if apart {
+                let mut key = key.ok_or("`apart` requires `key`")?;
+                key.id = pad(&(unpad(&key.id) + &suffix));
+                commands.push(Command::Several { key: Some(key), operations: vec![operation] });
+            } else {
+                commands.push(Command::One(operation));
+            }
+        }
+        Ok(commands)
+    }
+
+    /// Converts a request into an operation, and appends `suffix` to its identifier or name.
+    fn build_operation(&mut self, request: Request, suffix: &str) -> Result<Operation> {
+        Ok(match request {
+            Request::Check { identifier, limits, policy, cost, object } => {
+                let object = self.object(object.as_ref().unwrap_or(&identifier));
+                let limits = select_limits(limits, policy)?;
+                Operation::Check(Check { object, identifier: identifier + suffix, cost, limits })
+            }
+            Request::Charge { identifier, limits, policy, cost, object, time, author } => {
+                let object = self.object(object.as_ref().unwrap_or(&identifier));
+                let limits = select_limits(limits, policy)?;
+                let check = Check { object, identifier: identifier + suffix, cost, limits };
+                Operation::Charge(Charge { check, at_ms: time, author })
+            }
+            Request::Atomic { identifier, limits, policy, cost, also } => {
+                let limits = select_limits(limits, policy)?;
+                let checks = self.build_checks(identifier + suffix, also, &cost, &limits)?;
+                Operation::CheckAll(CheckAll { checks, reserve: None })
+            }
+            Request::Reserve { identifier, limits, policy, cost, also, ttl_ms, expiry } => {
+                let limits = select_limits(limits, policy)?;
+                let checks = self.build_checks(identifier + suffix, also, &cost, &limits)?;
+                let on_expiry = match expiry {
+                    Some(text) => serde_json::from_value(text.into())?,
+                    None => OnExpiry::default(),
+                };
+                let ttl_ms = ttl_ms.unwrap_or(60_000);
+                let reserve = Some(Reserve { client: pad("client"), ttl_ms, on_expiry });
+                Operation::CheckAll(CheckAll { checks, reserve })
+            }
+            Request::Reset { identifier, policy, limit, object } => {
+                let object = self.object(object.as_ref().unwrap_or(&identifier));
+                let identifier = identifier + suffix;
+                Operation::Reset(Reset { object, identifier, type_: policy, limit })
+            }
+            Request::Refund {
+                identifier,
+                amount,
+                policy,
+                charged,
+                billed,
+                object,
+                time,
+                author,
+            } => {
+                let object = self.object(object.as_ref().unwrap_or(&identifier));
+                let scope = match (charged, billed) {
+                    (Some(type_), _) => RefundScope::Charged(CheckLimits::Policy(type_)),
+                    (None, Some(type_)) => RefundScope::Billed { type_, at_ms: time, author },
+                    (None, None) => RefundScope::All(policy),
+                };
+                let amount = amount.zero_unnamed_limits();
+                Operation::Refund(Refund { scope, object, identifier: identifier + suffix, amount })
+            }
+            Request::Append { log, type_, action, user, ip, body, nameless, spread } => {
+                let log = if spread { log + suffix } else { log };
+                let shard = self.build_shard_ref(&log, nameless);
+                // The indexed fields are in the order of `Field::ALL`.
+                let terms =
+                    [type_, action, user, ip, None, None].map(|field| field.map(Into::into));
+                Operation::Log(NewEntry { shard, terms, fields: body.into() })
+            }
+            Request::Policy { type_, limits, namespace, revision, confirm } => {
+                let namespace = self.namespace_id(namespace);
+                let type_ = type_ + suffix;
+                let limits = if limits.is_empty() { None } else { Some(Limits::new(limits)?) };
+                Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm })
+            }
+            Request::Plan { name, changes, type_, delete } => Operation::SetPlan(SetPlan {
+                namespace: self.namespace.id(),
+                type_: type_.unwrap_or(DEFAULT_TYPE.into()),
+                name: name + suffix,
+                limits: if delete { None } else { Some(parse_changes(&changes)?) },
+            }),
+        })
+    }
+
+    /// Builds the checks of one or two identifiers, each given as `IDENTIFIER[:COST]`.
+    fn build_checks(
+        &mut self,
+        first: String,
+        second: Option<String>,
+        default_cost: &Cost,
+        limits: &CheckLimits,
+    ) -> Result<Vec<Check>> {
+        let mut checks = Vec::new();
+        for text in [first].into_iter().chain(second) {
+            let (identifier, cost) = match text.split_once(':') {
+                Some((identifier, cost)) => (identifier.to_owned(), cost.parse()?),
+                None => (text, default_cost.clone()),
+            };
+            let object = self.object(&identifier);
+            checks.push(Check { object, identifier, cost, limits: limits.clone() });
+        }
+        Ok(checks)
+    }
+
+    fn build_shard_ref(&mut self, log: &str, is_nameless: bool) -> ShardRef {
+        let key = *self.namespace.key();
+        if log == "today" {
+            let (today, _) = daily_shard(&self.namespace, self.at_ms);
+            self.names.insert(today.id.0, today.name.unwrap_or_default());
+            return ShardRef::Day { key };
+        }
+        let mut object = self.object(log);
+        if is_nameless {
+            object.name = None;
+        }
+        ShardRef::Object { object, key }
+    }
+}
+
+fn select_limits(limits: Vec<Limit>, policy: Option<String>) -> Result<CheckLimits> {
+    match policy {
+        Some(type_) => Ok(CheckLimits::Policy(type_)),
+        None if limits.is_empty() => Err("expected a limit or `policy`".into()),
+        None => Ok(CheckLimits::Own(Limits::new(limits)?)),
+    }
+}
+
+pub(super) fn parse_changes(texts: &[String]) -> Result<LimitChanges> {
+    texts.iter().map(|text| Ok(LimitChange::parse(text)?)).collect()
+}
+
+fn take_idempotency_key(line: &mut goldenscript::Command) -> Result<Option<IdempotencyKey>> {
+    let Some(name) = take_argument::<String>(line, "key")? else { return Ok(None) };
+    Ok(Some(IdempotencyKey {
+        id: pad(&name),
+        client: pad(&take_argument(line, "by")?.unwrap_or("client".to_owned())),
+        fingerprint: pad(&take_argument(line, "request")?.unwrap_or("request".to_owned())),
+        ttl_ms: take_argument(line, "ttl")?,
+    }))
+}
