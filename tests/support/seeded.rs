@@ -13,5 +13,5 @@ pub(crate) fn config() -> Config {
     };
     // The test harness shows this line if the test fails.
     println!("TEST_SEED={seed}");
-    Config { rng_seed: RngSeed::Fixed(seed), ..Config::default() }
+    Config { rng_seed: RngSeed::Fixed(seed), failure_persistence: None, ..Config::default() }
 }

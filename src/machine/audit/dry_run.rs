@@ -136,6 +136,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeded::config())]
+
         #[test]
         fn import_dry_run_predicts_the_outcome_of_the_real_import(
             existing in entries(Namespace::new("n")),

@@ -222,6 +222,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeded::config())]
+
         #[test]
         fn feed_never_underreports_the_newest_expired_unread_entry(
             mut expired in prop::collection::vec((0..500u64, 0..500u64), 0..200),

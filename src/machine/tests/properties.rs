@@ -29,7 +29,7 @@ impl Replica {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..super::seeded_config() })]
+    #![proptest_config(ProptestConfig { cases: 32, ..super::seeded::config() })]
 
     /// The machine's outcomes and tables equal the model's.
     #[test]

@@ -30,7 +30,7 @@ pub(super) fn run_cases<S: Strategy>(
     #[expect(clippy::disallowed_methods, reason = "it only sets the length of a test")]
     let requested = std::env::var("ORACLE_OPERATIONS").ok();
     let wanted = requested.map_or(operations, |text| text.parse().unwrap());
-    let config = ProptestConfig { max_shrink_iters: 2000, ..super::seeded_config() };
+    let config = ProptestConfig { max_shrink_iters: 2000, ..super::seeded::config() };
     let mut runner = TestRunner::new(config);
     let executed = Cell::new(0);
     let mut passed = 0;

@@ -1,6 +1,6 @@
 //! Golden tests of the machine. Each file in `tests/scripts` is one test: a list of commands and their expected output.
 //!
-//! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh golden` writes the new output into the scripts. Review
+//! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh --lib golden` writes the new output into the scripts. Review
 //! the diff before you commit it.
 //!
 //! [`RunnerCommand`], [`MachineCommand`] and [`requests::Request`] define the commands of a script. All times are in
