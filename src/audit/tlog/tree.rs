@@ -376,7 +376,8 @@ mod tests {
                 let added = usize::try_from(size - old).unwrap();
                 let reference_proof = expected.prove_consistency(added);
                 prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
-                prop_assert!(!verify_consistency((old, &leaf), (size, &root), &proof));
+                // A leaf would not do as the wrong hash, because the root of a tree of size 1 is its leaf.
+                prop_assert!(!verify_consistency((old, &root), (size, &root), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));
             }
