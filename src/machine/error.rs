@@ -1,8 +1,8 @@
 //! How applying a command fails.
 //!
 //! A function rejects a command by returning its [`Rejection`] as an error. [`into_outcome`] converts that error into the
-//! outcome that the client receives. Returning an error rolls nothing back, so a function either validates before it
-//! writes, or runs in [`crate::Transaction::run_atomically`].
+//! outcome that the client receives. Returning an error rolls nothing back, so writes that must not survive a
+//! rejection either follow all validation, or run in [`crate::Transaction::run_atomically`].
 
 use std::io;
 

@@ -177,6 +177,7 @@ impl Transaction<'_> {
     }
 
     /// Runs `work` like [`Self::run_atomically`], but also rolls it back if `should_keep` returns false for its result.
+    /// A single step is never rolled back: a denied check counts nothing, and its side effects are meant to remain.
     fn run_tentatively<T>(
         &mut self,
         steps: usize,

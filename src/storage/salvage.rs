@@ -61,9 +61,12 @@ impl SalvageReader {
         }
         check_format(data_dir)?;
         let lock = states.is_dir().then(|| files::lock_dir(&states)).transpose()?;
-        let bases = Vec::new();
-        let entries = Entries::new();
-        let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };
+        let mut remains = Self {
+            bases: Vec::new(),
+            entries: Entries::new(),
+            scratch: TempDir::new()?,
+            _lock: lock,
+        };
         let mut dirs = numbered_dirs(&states, on_loss);
         if dirs.is_empty() {
             on_loss(format!("the whole state: none was found in {}", states.display()));

@@ -115,12 +115,16 @@ impl Records {
         self.state.apply(now.event, now.at_ms, &event)?;
         match event {
             Event::Opened { shard, log: title, object } => {
-                let heads = Vec::new();
-                let redacted = BTreeSet::new();
-                self.logs.insert(
-                    shard,
-                    Log { title, object, opened: now, heads, archived: 0, redacted, expired: None },
-                );
+                let log = Log {
+                    title,
+                    object,
+                    opened: now,
+                    heads: Vec::new(),
+                    archived: 0,
+                    redacted: BTreeSet::new(),
+                    expired: None,
+                };
+                self.logs.insert(shard, log);
             }
             Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
                 self.add_head(now, head)?

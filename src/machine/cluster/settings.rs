@@ -362,10 +362,13 @@ pub(crate) fn configure(
     if before.settings.lock_forbids_change(settings) {
         return Err(Rejection::RetentionLocked.into());
     }
-    let settings = settings.clone();
-    let awaited = BTreeSet::new();
-    let files = BTreeMap::new();
-    store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
+    let after = SettingsRecord {
+        settings: settings.clone(),
+        awaited: BTreeSet::new(),
+        files: BTreeMap::new(),
+        ..before.clone()
+    };
+    store(tx, &before, after)
 }
 
 fn store(

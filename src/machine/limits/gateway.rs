@@ -86,7 +86,8 @@ struct GatewayDecision {
     fallback_reason: Option<Rejection>,
 }
 
-/// Decides all checks in order. If any are rejected, the request is rejected because of the first.
+/// Decides all checks in order. If any are rejected, the request is rejected because of the first. The later
+/// checks are still decided, so that their quota warnings are reported.
 fn decide_each(tx: &mut Transaction, checks: &[Check]) -> ApplyResult<Vec<GatewayDecision>> {
     let mut results = Vec::with_capacity(checks.len());
     for (position, check) in (0..).zip(checks) {

@@ -245,7 +245,8 @@ pub fn find(
 pub fn list(
     view: &dyn View,
     policy: &PolicyRecord,
-    (first, limit): (&str, usize),
+    first: &str,
+    limit: usize,
     now_ms: u64,
 ) -> io::Result<Vec<(String, Terms)>> {
     let from = keys::terms_key(policy.number, first);

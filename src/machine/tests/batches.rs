@@ -285,11 +285,12 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
     let limits =
         (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
             let metered = Limit { metered: true, ..text.parse().unwrap() };
-            let bucket = has_bucket.then(|| "rate=9/20ms,token-bucket".parse().unwrap());
-            match bucket.filter(|_| metered.period.is_some()) {
-                Some(bucket) => Limits::new(vec![metered, bucket]).unwrap(),
+            if has_bucket && metered.period.is_some() {
+                let bucket = "rate=9/20ms,token-bucket".parse().unwrap();
+                Limits::new(vec![metered, bucket]).unwrap()
+            } else {
                 // This bypasses the validation, which would reject such a short metered window.
-                None => metered.into(),
+                metered.into()
             }
         });
     let policy = (prop::option::weighted(0.9, limits), prop::bool::weighted(0.8));

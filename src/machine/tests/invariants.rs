@@ -163,7 +163,9 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             assert!(
                 (extent.offset..extent.next_offset()).all(|at| offsets.insert((namespace, at)))
             );
-            keys.extend(extent.index_keys(namespace).into_iter().filter(|_| extent != tip));
+            if extent != tip {
+                keys.extend(extent.index_keys(namespace));
+            }
             from = extent.next_sequence();
         }
     }

@@ -355,8 +355,11 @@ impl Model {
                 let new = notes.clone().into_iter().map(|(name, note)| {
                     (name, WitnessedNote { size: *size, at_ms: self.now_ms, note })
                 });
-                let before = before.into_iter().filter(|_| existing == *incarnation);
-                let mut all: Vec<_> = before.chain(new).collect();
+                let mut all = Vec::new();
+                if existing == *incarnation {
+                    all.extend(before);
+                }
+                all.extend(new);
                 // The last note of each name is kept.
                 all.sort_by_key(|(_, note)| note.size);
                 let mut all = Vec::from_iter(BTreeMap::from_iter(all));
@@ -443,7 +446,7 @@ impl Model {
     fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
         let SetPolicy { namespace, type_, limits, confirm, .. } = set;
         let key = (*namespace, type_.clone());
-        let removed = self.policies.get(&key).filter(|_| limits.is_none());
+        let removed = if limits.is_none() { self.policies.get(&key) } else { None };
         let removed =
             removed.map(|old| PolicyUse { identifiers: old.terms.len() as u64, open_periods: 0 });
         if let Some(used) = removed.filter(|used| used.identifiers > 0 && !confirm) {
@@ -1049,7 +1052,7 @@ impl Model {
             let policy::StoredPolicy { namespace, type_, record } = stored;
             let plans = plan::list(rows, record.number).unwrap().into_iter();
             let plans = plans.map(|(name, plan)| (name, plan.limits)).collect();
-            let terms = terms::list(rows, &record, ("", usize::MAX), self.now_ms).unwrap();
+            let terms = terms::list(rows, &record, "", usize::MAX, self.now_ms).unwrap();
             let (limits, updated_ms) = (record.limits, record.updated_ms);
             let terms = terms.into_iter().collect();
             ((namespace, type_), ModelPolicy { limits, updated_ms, plans, terms })

@@ -240,8 +240,10 @@ pub(crate) async fn list_terms(
 ) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
     let limit = query.limit.map_or(TERMS_LIMIT_MAX, |limit| limit.get() as usize);
-    let range = (query.cursor.as_deref().unwrap_or_default(), limit + 1);
-    let read = |view: &dyn View, policy| terms::list(view, &policy, range, api.cluster.now_ms());
+    let first = query.cursor.as_deref().unwrap_or_default();
+    let read = |view: &dyn View, policy| {
+        terms::list(view, &policy, first, limit + 1, api.cluster.now_ms())
+    };
     let mut rows = target.read(&api, read).await?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);
     let rows = rows.into_iter().filter(|(_, terms)| !terms.is_empty());

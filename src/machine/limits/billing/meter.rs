@@ -469,7 +469,8 @@ impl LoadedMeter<'_> {
 
         // The balance changes in the current period, even if the usage belongs to an earlier one.
         self.current_period()?.sums.credits.used += credits;
-        let period = self.record(at_ms, paid, 1, author)?;
+        let period =
+            self.add_to_sums(at_ms, paid.total().cast_signed(), overage.cast_signed(), author)?;
         period.paid.add(paid);
         Ok(())
     }
@@ -492,7 +493,7 @@ impl LoadedMeter<'_> {
         if returned.total() == 0 {
             return Ok(returned);
         }
-        self.record(at_ms, returned, -1, author)?;
+        self.add_to_sums(at_ms, -returned.total().cast_signed(), -overage.cast_signed(), author)?;
 
         // The balance changes in the current period, even if the usage belongs to an earlier one.
         self.meter.returned += credits;
@@ -509,22 +510,21 @@ impl LoadedMeter<'_> {
         Ok(returned)
     }
 
-    /// Adds a payment to the sums of the period of `at_ms`, or subtracts it if `sign` is -1. Returns the period.
-    fn record(
+    /// Adds changes of the total and of the overage to the period of `at_ms`, and returns that period. The changes are
+    /// negative for a refund.
+    fn add_to_sums(
         &mut self,
         at_ms: u64,
-        payment: Payment,
-        sign: i64,
+        total: i64,
+        overage: i64,
         author: Option<&str>,
     ) -> io::Result<&mut PeriodUsage> {
         let now_ms = self.now_ms;
         let period = self.period_at(at_ms)?;
         let day = calendar::local_day(period.time_zone.as_ref(), at_ms);
-        let total = payment.total().cast_signed();
-        let overage = payment.overage.cast_signed();
-        period.sums.add(day, sign * total, sign * overage);
+        period.sums.add(day, total, overage);
         // A change to a period that has ended is attributed to its token.
-        if period.end_ms <= now_ms && total > 0 {
+        if period.end_ms <= now_ms && total != 0 {
             period.sums.author = author.map(str::to_owned);
         }
         Ok(period)

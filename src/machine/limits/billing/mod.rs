@@ -553,7 +553,8 @@ pub(crate) fn detect_restore(
     if record.lost_ms.len() > RESTORES_MAX {
         // Merging the two oldest ranges bounds the record, and can only mark more statements as incomplete.
         let (from_ms, _) = record.lost_ms.remove(0);
-        record.lost_ms[0].0 = from_ms;
+        let (_, until_ms) = record.lost_ms[0];
+        record.lost_ms[0] = (from_ms, until_ms);
     }
     tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
     Ok(())

@@ -161,9 +161,11 @@ impl ReservedLevels {
         }
         if lows.len() > LOWS_MAX {
             // Merge the two closest marks. Keeping the lower level can only make refunds smaller.
-            let gap_before = |index: &usize| lows[*index].1.saturating_sub(lows[index - 1].1);
+            let levels: Vec<u128> = lows.iter().map(|(_, level)| *level).collect();
+            let gap_before = |index: &usize| levels[*index].saturating_sub(levels[index - 1]);
             let index = (1..lows.len()).min_by_key(gap_before).expect("there are several marks");
-            lows[index].1 = lows[index].1.min(lows[index - 1].1);
+            let (_, merged_level) = &mut lows[index];
+            *merged_level = levels[index].min(levels[index - 1]);
             lows.remove(index - 1);
         }
     }

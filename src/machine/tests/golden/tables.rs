@@ -242,7 +242,9 @@ impl Runner {
         let mut shown = String::new();
         for (key, value) in &self.rows.entries() {
             let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
-            if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
+            if let Some(entry) = entry
+                && self.shown_usage.insert(key.to_vec())
+            {
                 let mut text = entry.json_fields().replace('"', "");
                 if let Action::Terms { before, after, .. } = &entry.action {
                     for (field, terms) in [("before", before), ("after", after)] {

@@ -165,7 +165,8 @@ fn step(
         10 => (0..3usize, settlement).prop_map(|(back, settlement)| Step::Settle { back, settlement }),
         6 => (cost(), prop::option::weighted(0.4, span_ms()), prop::bool::weighted(0.8))
             .prop_map(|(amount, ago_ms, is_billed)| {
-                Step::Refund { amount, ago_ms: ago_ms.filter(|_| is_billed), is_billed }
+                let ago_ms = if is_billed { ago_ms } else { None };
+                Step::Refund { amount, ago_ms, is_billed }
             }),
         2 => prop::option::of(name()).prop_map(|limit| Step::Reset { limit }),
         3 => policy.prop_map(Step::Policy),
@@ -271,8 +272,8 @@ impl Oracle {
             Step::Anchor { ago_s, zone, confirm } => {
                 let anchor_time = ago_s.map(|ago_s| (now_ms / 1000 - ago_s) * 1000);
                 let time_zone = zone.map(|zone| zone.parse().unwrap());
-                let period = Some(BillingPeriod { anchor_time, time_zone });
-                let period = period.filter(|_| ago_s.is_some() || zone.is_some());
+                let is_set = ago_s.is_some() || zone.is_some();
+                let period = is_set.then_some(BillingPeriod { anchor_time, time_zone });
                 self.change_terms(Change::Anchor { period, confirm })?;
             }
             Step::Grant { id, limit, amount, duration_ms } => {
@@ -517,7 +518,8 @@ impl Oracle {
         }
         verify_summary(decision)?;
         prop_assert_eq!(decision.would_deny, would_deny);
-        for (limit, _) in consulted.iter().filter(|_| !is_blocked && !is_overridden) {
+        let comparable = if is_blocked || is_overridden { &[] } else { &consulted[..] };
+        for (limit, _) in comparable {
             let named = decision.limits.iter().find(|(name, _)| *name == limit.name);
             let reported = named.map_or(decision.limit_decision, |(_, decision)| *decision);
             let remaining = self.remaining(limit);
@@ -559,10 +561,8 @@ impl Oracle {
         }
         let ends_ms = Vec::from_iter(denial.limits.iter().map(|(_, decision)| decision.reset_ms));
         if retry_ms == LimitDecision::NEVER_MS {
-            return retry.verify_never_admitted(
-                &changes_ms,
-                ends_ms.into_iter().filter(|_| has_stable_terms),
-            );
+            let probes_ms = if has_stable_terms { ends_ms } else { Vec::new() };
+            return retry.verify_never_admitted(&changes_ms, probes_ms);
         }
         for at_ms in retry.list_times_ms(retry_ms) {
             // The retry time accounts for expiring credits only up to the end of the period that the request waits for.

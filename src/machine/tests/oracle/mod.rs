@@ -227,10 +227,10 @@ impl<'a> Retry<'a> {
     fn verify_never_admitted(
         &self,
         changes_ms: &[u64],
-        soon_ms: impl Iterator<Item = u64>,
+        soon_ms: Vec<u64>,
     ) -> TestResult {
         let last_ms = changes_ms.iter().copied().fold(self.server.now_ms, u64::max);
-        for at_ms in soon_ms.chain([last_ms + 367 * 24 * HOUR_MS]) {
+        for at_ms in soon_ms.into_iter().chain([last_ms + 367 * 24 * HOUR_MS]) {
             prop_assert_ne!(
                 self.is_admitted(at_ms),
                 Ok(true),
@@ -353,7 +353,10 @@ impl Oracle {
                     self.histories[usize::from(*identifier)].get_mut(&History::count_key(limit));
                 let is_released =
                     reservation.on_expiry == OnExpiry::Release || is_concurrent(limit);
-                if let Some(history) = history.filter(|_| is_released && *reserved > 0) {
+                if let Some(history) = history
+                    && is_released
+                    && *reserved > 0
+                {
                     *refunded = history.settle(now_ms, number, 0);
                     // The order of simultaneous expiries is unspecified, so the refund of each is known only within
                     // bounds.
@@ -372,7 +375,9 @@ impl Oracle {
                 for (identifier, limit, reserved, _) in std::mem::take(&mut reservation.holds) {
                     let history = self.histories[usize::from(identifier)]
                         .get_mut(&History::count_key(&limit));
-                    if let Some(history) = history.filter(|_| reserved > 0) {
+                    if let Some(history) = history
+                        && reserved > 0
+                    {
                         history.settle(now_ms, number, reserved);
                     }
                 }
@@ -559,7 +564,8 @@ impl Oracle {
             // The request has its best chance in the last whole second before each change.
             let last_ms =
                 changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
-            return retry.verify_never_admitted(&changes_ms, last_ms.filter(|_| is_earliest));
+            let probes_ms = if is_earliest { last_ms.collect() } else { Vec::new() };
+            return retry.verify_never_admitted(&changes_ms, probes_ms);
         }
         let is_mixed = |request: &Request| {
             requests.iter().any(|other| {
