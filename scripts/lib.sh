@@ -63,7 +63,8 @@ conda_install() {
 python_install() {
   local wanted
   python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "Python 3.11 or later is needed"
-  wanted=$(python3 --version && cat "$2")
+  # The environment refers to the support package of one checkout.
+  wanted=$(python3 --version && pwd && cat "$2")
   [ "$wanted" != "$(cat "$1/installed" 2>/dev/null)" ] || return 0
   say "Installing $2 into $1"
   python3 -m venv --clear "$1"

@@ -458,7 +458,7 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..seeded::config() })]
+    #![proptest_config(ProptestConfig { cases: 48, ..seeded::config() })]
 
     /// The result must not change if the machine is reloaded before every batch, or if every group has its own batch.
     #[test]
@@ -555,7 +555,7 @@ impl Node {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 8, failure_persistence: None, ..seeded::config() })]
+    #![proptest_config(ProptestConfig { cases: 8, ..seeded::config() })]
 
     #[test]
     fn state_on_disk_matches_memory_across_restarts_crashes_and_snapshots(

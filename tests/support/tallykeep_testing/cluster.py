@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from . import BINARY, ROOT, SNAPSHOT_LOG_BYTES
-from .http import get
+from .http import POLL_TIMEOUT_S, get
 from .ports import free_ports
 from .wait import wait_for
 
@@ -71,14 +71,14 @@ class Cluster:
     def wait_ready(self, id: int) -> None:
         """Waits until a node is ready."""
         try:
-            wait_for(f"node {id} is ready", lambda: self._is_ready(id))
+            wait_for(f"node {id} is ready", lambda: self._is_ready(id), retry_on=(OSError,))
         except AssertionError as error:
             raise AssertionError(self._file(id, "log").read_text()[-4000:]) from error
 
     def _is_ready(self, id: int) -> bool:
         code = self._processes[id].poll()
         assert code is None, f"node {id} exited with code {code}"
-        return get(f"http://{self._http[id]}/readyz").status == 200
+        return get(f"http://{self._http[id]}/readyz", POLL_TIMEOUT_S).status == 200
 
     def leader(self) -> int:
         """Waits until a running node is the leader, and returns its id."""
@@ -86,7 +86,7 @@ class Cluster:
 
     def _leader(self) -> int | None:
         for id in self._processes:
-            response = get(f"http://{self._http[id]}/admin/cluster")
+            response = get(f"http://{self._http[id]}/admin/cluster", POLL_TIMEOUT_S)
             nodes = json.loads(response.content)["nodes"]
             leader = [node["id"] for node in nodes if node["role"] == "leader"]
             if leader and leader[0] in self._processes:

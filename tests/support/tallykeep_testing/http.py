@@ -6,6 +6,8 @@ from http.client import HTTPConnection
 from typing import NamedTuple
 
 TIMEOUT_S = 300
+# A request that is repeated until a deadline must time out well before that deadline.
+POLL_TIMEOUT_S = 10
 
 
 class Response(NamedTuple):
@@ -13,17 +15,17 @@ class Response(NamedTuple):
     content: bytes
 
 
-def get(url: str) -> Response:
+def get(url: str, timeout_s: float = TIMEOUT_S) -> Response:
     """Sends a GET request. An error status does not raise an exception."""
-    return send("GET", url, None)
+    return send("GET", url, None, timeout_s)
 
 
-def send(method: str, url: str, body: object) -> Response:
+def send(method: str, url: str, body: object, timeout_s: float = TIMEOUT_S) -> Response:
     """Sends a request with `body` as JSON, or without a body if it is None."""
     address, _, path = url.removeprefix("http://").partition("/")
     content = None if body is None else json.dumps(body)
     headers = {} if body is None else {"Content-Type": "application/json"}
-    with closing(HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
+    with closing(HTTPConnection(address, timeout=timeout_s)) as connection:
         connection.request(method, f"/{path}", content, headers)
         response = connection.getresponse()
         return Response(response.status, response.read())
