@@ -657,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_nodes_are_rejected() {
+    fn conflicting_node_entries_in_the_config_are_rejected() {
         for (from, to, expected) in [
             ("id = 2\n        data", "id = 3\n        data", "id 3 is not listed in [[nodes]]"),
             ("id = 1", "id = 2", "two nodes have the id 2"),

@@ -318,7 +318,7 @@ mod tests {
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);
-        // clap does not wrap the lines of a template.
+        // clap does not wrap the lines of a help template, so check their width here.
         for line in build_parser().term_width(80).render_help().to_string().lines() {
             assert!(line.len() <= 80, "{line}");
         }
@@ -361,12 +361,13 @@ mod tests {
     }
 
     #[test]
-    fn an_option_is_unique_in_its_command_and_has_one_value_name_everywhere() {
+    fn cli_options_have_unique_names_and_consistent_value_placeholders() {
         let mut value_names = BTreeMap::new();
         for (path, command) in list_commands(&build_parser(), "tallykeep") {
             let mut names = BTreeSet::new();
             for argument in command.get_arguments() {
-                // clap detects duplicates only with debug assertions. Other builds silently use the first one.
+                // Check for duplicate options here, because clap detects them only in builds with
+                // debug assertions.
                 let name = argument.get_long().unwrap_or(argument.get_id().as_str());
                 assert!(names.insert(name), "{path} --{name}");
                 if !argument.is_positional() {

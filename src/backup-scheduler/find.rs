@@ -55,7 +55,7 @@ mod tests {
     use crate::name::Name;
 
     #[tokio::test]
-    async fn backups_are_grouped_by_incarnation_and_ordered_by_log_index() {
+    async fn backups_are_grouped_by_cluster_incarnation_and_ordered_by_raft_index() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         assert_eq!(find(&root).await.err().unwrap().kind(), ErrorKind::NotFound);

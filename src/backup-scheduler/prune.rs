@@ -112,7 +112,7 @@ mod tests {
 
     const OWN: (u128, u64) = (7, 1);
 
-    /// A backup directory. Backups and copies are identified by their times.
+    /// A backup directory in which backups and their shared files are identified by creation time.
     struct BackupDirectory {
         dir: TempDir,
         backups: Backups,
@@ -156,7 +156,8 @@ mod tests {
             fs::write(self.copy(time_ms), "copy").unwrap();
         }
 
-        /// Keeps two backups. Returns the remaining backups, the remaining copies, and the broken backups.
+        /// Prunes the directory down to two backups. Returns the times of the remaining backups,
+        /// the remaining shared files, and the broken backups.
         async fn prune(&self) -> [Vec<u64>; 3] {
             self.backups.prune(OWN, 2, None, &[]).await.unwrap();
             let broken = self.backups.status_report().broken.join(" ");
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_single_backup_is_removed_only_if_a_newer_one_is_intact() {
+    async fn pruning_removes_a_backup_only_if_a_newer_backup_is_intact() {
         let directory = BackupDirectory::new();
         (1..=5).for_each(|time_ms| directory.write(time_ms, time_ms, FORMAT));
         [1, 2, 5].into_iter().for_each(|time_ms| fs::remove_file(directory.copy(time_ms)).unwrap());
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pruning_removes_only_unused_files_of_its_own_incarnation() {
+    async fn pruning_removes_only_unused_files_of_its_own_cluster_incarnation() {
         let directory = BackupDirectory::new();
         let other = Name { incarnation: 8, ..name(1) };
         let writer = Name { node: 2, ..name(1) };

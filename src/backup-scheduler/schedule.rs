@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn each_interval_needs_a_backup_even_after_the_clock_is_set_back() {
+    fn a_backup_is_due_in_every_interval_even_after_the_clock_is_set_back() {
         let is_met = |made, now| {
             let own = Listing { verified: vec![name(made, 1)], partial: vec![name(now, 1)] };
             SCHEDULE.has_current_backup(&own, now * HOUR_MS)

@@ -91,7 +91,8 @@ mod tests {
             counts[mix.choose(&mut rng) as usize] += 1;
         }
         for (count, expected) in counts.into_iter().zip([80_000, 15_000, 5_000]) {
-            // The tolerance is just over five standard deviations, which are at most 632.
+            // The counts are random, so allow just over five standard deviations (at most 632 in
+            // total).
             assert!((count - expected).abs() < 650, "{counts:?}");
         }
     }

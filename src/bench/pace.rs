@@ -148,14 +148,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unsent_requests_are_reported() {
+    async fn the_pacer_counts_scheduled_requests_that_were_never_sent() {
         let plan = Plan {
             rate: NonZeroU64::new(1_000_000),
             warm_up: Duration::from_millis(1),
             end: End::After(Duration::from_millis(1)),
         };
         let pace = Pacer::start(plan, 1).unwrap();
-        // The only connection asks for a turn after the run has ended.
+        // Wait until the run is over before asking to send, so that every request stays unsent.
         while !pace.is_over() {
             tokio::task::yield_now().await;
         }

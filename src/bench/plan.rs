@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_benchmark_has_no_due_times() {
+    fn a_closed_loop_benchmark_does_not_schedule_send_times() {
         let plan = Plan { rate: None, warm_up: Duration::ZERO, end: End::Requests(3) };
         assert_eq!((plan.due_time(1), plan.due_count(Duration::from_secs(1))), (None, None));
         assert!(!plan.is_over(2, Duration::from_secs(9)) && plan.is_over(3, Duration::ZERO));

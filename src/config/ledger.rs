@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_witness_is_rejected() {
+    fn an_invalid_witness_setting_is_rejected() {
         let witness = |url: &str, key: String| WitnessSettings { url: url.to_owned(), key };
         let good =
             |name: &str, seed| witness("http://w/prefix/", key(name, seed, KeyKind::Cosigner));

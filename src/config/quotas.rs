@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn each_binding_has_a_quota_and_the_admin_log_is_exempt() {
+    fn storage_quotas_apply_to_every_binding_except_the_admin_audit_log() {
         let bindings = Bindings::default_for("test");
         let [limiter, audit] = [
             bindings.default_binding(Class::RateLimiter),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_of_one_class_in_one_script_have_one_quota() {
+    fn bindings_with_the_same_class_and_script_share_a_storage_quota() {
         let file = r#"
             name = "s"
             [[durable_objects.bindings]]

@@ -342,7 +342,8 @@ mod tests {
         let key = |environment| keys(&text, Some(environment))[0].1.clone();
         assert_eq!(key("staging"), "gate-staging-RateLimiter");
         assert_eq!(key("named"), "other-RateLimiter");
-        // As in wrangler, bindings are not inherited.
+        // As in wrangler, an environment does not inherit the top-level bindings, so an empty
+        // environment is rejected.
         let empty = rejection(&text, Some("empty"));
         assert!(empty.contains("env.empty.durable_objects.bindings"), "{empty}");
         let unknown = rejection(&text, Some("prod"));

@@ -187,7 +187,7 @@ async fn rejection(api: &Arc<Api>, method: &Method, path: &str, query: &str) -> 
 }
 
 #[tokio::test]
-async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecodable_ones() {
+async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters() {
     with_api(async |api| {
         let document =
             text(send_to(api.clone(), Method::GET, "/openapi.json", Body::empty()).await);
@@ -197,7 +197,8 @@ async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecoda
             let (path, _) = route.paths().remove(0);
             let operation = &document["paths"][&path][route.method.as_str().to_lowercase()];
             let mut parameters = operation["parameters"].as_array().unwrap().clone();
-            // For the routes of objects, the router reads `binding`.
+            // Skip `binding` on routes that address an object, because there the router parses it,
+            // not the handler.
             let has_own_binding = route.object_class().is_none();
             parameters
                 .retain(|it| it["in"] == "query" && (has_own_binding || it["name"] != "binding"));
@@ -213,7 +214,8 @@ async fn every_route_with_parameters_rejects_unknown_repeated_empty_and_undecoda
                     schema["type"].is_string() && !schema.to_string().contains("null"),
                     "{path} {parameter}"
                 );
-                // The filters of an export may be repeated, and need not be UTF-8.
+                // Array parameters, such as export filters, are exempt because they may be repeated
+                // and need not be UTF-8.
                 if schema["type"] == "array" {
                     continue;
                 }

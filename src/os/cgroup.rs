@@ -63,14 +63,14 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v2_memory_limit_is_the_lowest_of_the_group_and_its_ancestors() {
+    fn cgroup_v2_memory_limit_is_the_lowest_of_the_cgroup_and_its_ancestors() {
         let mut files = vec![("/cg/a/b/memory.max", "max\n"), ("/cg/other/memory.max", "1\n")];
         assert_eq!(limit("0::/a/b", V2, &files), None);
         files.push(("/cg/a/memory.max", "500\n"));
         assert_eq!(limit("0::/a/b", V2, &files), Some(500));
         files.push(("/cg/a/b/memory.high", "400\n"));
         assert_eq!(limit("0::/a/b", V2, &files), Some(400));
-        // In a cgroup namespace, the process's group appears as the root.
+        // In a cgroup namespace, the process's cgroup appears as the root.
         assert_eq!(limit("0::/", V2, &[("/cg/memory.max", "300\n")]), Some(300));
     }
 
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(limit(groups, V1, &files), None);
         files.push(("/cg/memory/a/memory.limit_in_bytes", "500\n"));
         assert_eq!(limit(groups, V1, &files), Some(500));
-        // Docker mounts only the container's own group.
+        // Docker mounts only the container's own cgroup, so the limit is at the root of the mount.
         let own = "32 24 0:28 /a/b /cg/memory ro - cgroup cgroup rw,memory";
         assert_eq!(limit(groups, own, &[("/cg/memory/memory.limit_in_bytes", "300\n")]), Some(300));
     }

@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_listen_backlog_queues_a_burst_of_connections() {
-        // The system may have a lower limit than our backlog.
+        // The kernel caps the listen backlog at `somaxconn`, so the burst must not exceed that
+        // value.
         let somaxconn = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
         let burst = somaxconn.trim().parse::<usize>().unwrap().min(512);
         let listener = listen("127.0.0.1:0").await.unwrap();

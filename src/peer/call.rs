@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "two calls have the kind 7")]
-    fn registering_two_calls_with_the_same_kind_panics() {
+    fn registering_two_rpc_handlers_for_the_same_message_kind_panics() {
         let mut router = Router::default();
         for name in ["ONE", "OTHER"] {
             router.register(Call::<(), ()>::new(name, 7), &(), async |(), _, ()| Ok(()));

@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_another_incarnation_is_rejected_and_a_new_one_is_not() {
+    fn handshake_rejects_a_peer_with_data_from_another_cluster_incarnation() {
         let old = Some(Incarnation::random());
         let new = Some(Incarnation::random());
         let node = Identity::new("c", 1, new);
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn learning_the_incarnation_invalidates_connections_to_other_incarnations() {
+    async fn learning_the_cluster_incarnation_disconnects_peers_of_other_incarnations() {
         let old = Some(Incarnation::random());
         let new = Some(Incarnation::random());
         let node = Identity::new("c", 1, None);
@@ -502,7 +502,8 @@ mod tests {
         let own = node.build_hello(2);
         assert_eq!(node.accept_hello(&greeting), Ok(node.process_start()));
 
-        // If a copy has the same count, the random tie breaker decides, and all nodes decide alike.
+        // If two processes have the same start count, a random tie breaker decides which is later,
+        // so that all nodes accept the same process.
         let copy = started(2, 7);
         let [first, second] = [&earlier, &copy].map(|process| process.process_start().unwrap());
         assert_eq!(node.accept_hello(&copy.build_hello(1)).is_ok(), second > first);
@@ -525,7 +526,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_removed_node_is_rejected_in_both_directions_and_learns_why() {
+    async fn connections_to_and_from_a_removed_node_are_rejected_with_a_reason() {
         let node = started(1, 1);
         let removed = started(2, 1);
         let hello = removed.build_hello(1);
@@ -548,14 +549,14 @@ mod tests {
         node.accept_welcome(&own, Err(false_rejection)).unwrap_err();
         assert!(!node.is_removed(1));
 
-        // After `recover`, the id is free again.
+        // `recover` clears the set of removed nodes, so the node id is accepted again.
         node.set_removed([].into());
         removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
         assert!(!removed.is_removed(2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reports_of_rejected_peers_expire_and_are_bounded() {
+    async fn records_of_rejected_peers_are_limited_in_age_and_number() {
         let node = Identity::new("c", 1, Some(1.into()));
         node.set_removed([2].into());
         let call = |cluster, id, incarnation: u128| {
@@ -587,7 +588,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replaced_process_is_presumed_dead_unless_it_reconnects() {
+    async fn the_old_process_of_a_restarted_peer_is_presumed_dead_unless_it_reconnects() {
         let node = started(1, 1);
         let earlier = started(2, 7);
         let later = started(2, 8);

@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_change_round_trips_through_text() {
+    fn a_limit_override_round_trips_through_text() {
         for text in
             ["a=5", "1h=soft", "a=0,hard,burst=3,alert=80%,alert-remaining=0", "a=no-alerts"]
         {
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_change_is_validated_against_the_limit_it_modifies() {
+    fn a_limit_override_is_validated_against_the_limit_it_modifies() {
         let limits = ["5/60s", "a=10/month,metered,alert=80%"].map(|text| text.parse().unwrap());
         let validate = |text| {
             let (key, change) = LimitChange::parse(text).unwrap();

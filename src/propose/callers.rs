@@ -139,7 +139,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a group with these timeouts in seconds, and the receivers of its results.
+    /// Returns the callers of one proposal, with the given timeouts in seconds, and a receiver for
+    /// each caller's result.
     fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Result<Outcome>>>) {
         let since = Instant::now();
         let pending = (0..).zip(seconds).map(|(version, seconds)| {
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_proposal_group_stops_waiting_at_the_last_deadline() {
+    async fn a_proposal_times_out_at_the_latest_deadline_of_its_callers() {
         let (mut callers, receivers) = group(&[1, 2, 3]);
         let began = Instant::now();
         let never =
@@ -184,9 +185,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn abandoned_commands_are_removed_from_the_proposal_group() {
+    async fn commands_whose_callers_stopped_waiting_are_removed_from_the_proposal() {
         let (mut callers, mut receivers) = group(&[2, 1, 2, 2]);
-        // This client has disconnected.
+        // Dropping the receiver simulates a client that has disconnected.
         drop(receivers.remove(3));
         let nothing_done = || Error::unavailable("no leader");
         callers

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_times_out_in_the_queue_while_a_group_is_in_flight() {
+    async fn a_queued_request_times_out_while_an_earlier_proposal_is_in_flight() {
         let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let since = Instant::now();
         let mut receivers = Vec::new();

@@ -197,8 +197,8 @@ mod tests {
         Namespace::new(namespace).object(name)
     }
 
-    /// There are more limiters than slots, and a few of them have many denials. These come first, and their true counts
-    /// are between the two bounds.
+    /// There are more limiters than the tracker has slots. The most denied limiters must still rank
+    /// first, with true counts within the estimated bounds.
     #[test]
     fn top_k_finds_the_most_denied_limiters() {
         let top = TopK::default();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn denial_counts_cover_the_current_and_previous_period() {
+    fn denial_counts_cover_only_the_last_two_time_intervals() {
         let top = TopK::default();
         let period = TOP_PERIOD_MS;
         let counts = |now_ms| {
@@ -245,7 +245,7 @@ mod tests {
         (0..2).for_each(|_| top.record_denial(&other, ("j", false), 2 * period));
         let pair = |name: &str, count| (name.to_owned(), count);
         assert_eq!(counts(2 * period), [pair("i", 3), pair("j", 2)]);
-        // A clock that is behind does not return to an earlier period.
+        // A denial with an old timestamp must not move the tracker back to an earlier interval.
         top.record_denial(&one, ("i", false), period);
         assert_eq!(counts(2 * period), [pair("i", 4), pair("j", 2)]);
         let (since_ms, of_one) = top.most_denied(Some(one.namespace), 9, 2 * period);

@@ -122,12 +122,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_short_round_trip_allows_one_proposal_in_flight() {
+    async fn a_low_latency_link_allows_only_one_proposal_in_flight() {
         assert_eq!(sent_ms(Duration::from_micros(1900), 50, 3).await, [0, 50, 100]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_round_trip_allows_a_bounded_number_of_evenly_paced_proposals() {
+    async fn a_high_latency_link_allows_a_bounded_number_of_evenly_paced_proposals() {
         assert_eq!(sent_ms(Duration::from_millis(2), 50, 6).await, [0, 1, 2, 3, 50, 51]);
         let in_flight_max = usize::from(IN_FLIGHT_MAX);
         let sent = sent_ms(Duration::from_millis(60), 1000, in_flight_max + 1).await;

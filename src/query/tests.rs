@@ -15,7 +15,8 @@ use super::audit::page::{Budget, page_with_budget};
 use super::*;
 use crate::bounds::{BYTES_PER_ROW, STEP_ROWS};
 
-/// The maximum number of bytes that one step returns, if no entry is larger than half of this.
+/// The maximum number of bytes that one query step returns, provided that no entry exceeds half of
+/// this size.
 const READ_BYTES_MAX: usize = 2 * STEP_ROWS * BYTES_PER_ROW;
 
 /// A budget that no test exceeds.
@@ -79,7 +80,8 @@ fn logs() -> impl Strategy<Value = Log> {
         texts(&[None, Some("u1"), Some("u2")]),
         texts(&[None, Some(""), Some("::1")]),
     );
-    // Some shards have a packed block between two unpacked ones.
+    // Make some shards long enough to have a packed block of entries between two unpacked blocks,
+    // so that queries read both layouts.
     let entries = prop_oneof![5 => prop::collection::vec(entry.clone(), 0..100), 1 => prop::collection::vec(entry, 500..560)];
     let shard = (entries, 0u64..40);
     prop::collection::vec(shard, 3).prop_map(|shards| {
@@ -138,7 +140,7 @@ proptest! {
     #![proptest_config(crate::seeded::config())]
 
     #[test]
-    fn paged_and_streamed_queries_match_the_model(
+    fn paged_and_streamed_queries_return_the_same_entries_as_a_full_scan(
         mut log in logs(),
         filter in filter(),
         day in prop::option::of(0u32..3),
@@ -152,7 +154,7 @@ proptest! {
     }
 
     #[test]
-    fn grouped_counts_match_the_model(
+    fn grouped_counts_match_a_full_scan(
         log in logs(),
         filter in filter(),
         interval_ms in 0u64..30,
@@ -273,7 +275,7 @@ fn queries_read_entries_of_any_size_in_bounded_chunks() {
     let large: &'static str = Box::leak(large.into_boxed_str());
     for number in 0..200u64 {
         let user = if number % 7 == 3 { large } else { "small" };
-        // Some entries are read one by one, some with their neighbours.
+        // Mix dense and sparse matches, so that entries are read both in ranges and individually.
         let type_ = if number < 30 || number % 5 == 0 { "t" } else { "u" };
         log.append(0, number, [Some(type_), None, Some(user), None]);
     }
@@ -318,13 +320,15 @@ fn a_cursor_resumes_after_expired_entries() {
         log.expire(0, 10);
         let rest = next_page(&log, &filter, 100, &first.cursor);
         let left = model(&log, None, &filter);
-        // The ten oldest entries have expired. The four that were read are among them, or are the newest.
+        // In ascending order, the four entries already read have expired. In descending order they
+        // remain, and must not be returned again.
         assert_eq!(rest.entries, left[already_read..]);
         assert_eq!(rest.cursor, None);
     }
 }
 
-/// A shard that was removed and created again starts again with the first sequence number.
+/// A recreated shard restarts its sequence numbers, so a cursor cannot rely on the sequence number
+/// alone.
 #[test]
 fn a_cursor_distinguishes_a_recreated_shard_from_the_removed_one() {
     for (order, expected) in [(Order::Asc, 4 + 5), (Order::Desc, 5)] {
@@ -340,9 +344,10 @@ fn a_cursor_distinguishes_a_recreated_shard_from_the_removed_one() {
     }
 }
 
-/// An entry that a client sends by name to yesterday's shard has today's time.
+/// A client can write to yesterday's shard by name. The entry then has today's timestamp, so
+/// queries cannot select shards by date alone.
 #[test]
-fn a_time_range_finds_entries_outside_their_shards_day() {
+fn a_time_range_query_finds_entries_stored_in_the_shard_of_another_day() {
     let mut log = days(2, 3);
     let late = log.append(0, 9_999, TEXTS);
     let filter = Filter { start_ms: Some(9_000), ..Filter::default() };
@@ -350,10 +355,11 @@ fn a_time_range_finds_entries_outside_their_shards_day() {
 }
 
 #[test]
-fn the_index_skips_blocks_without_losing_a_match() {
+fn an_indexed_query_skips_irrelevant_entries_without_missing_a_match() {
     let mut log = Log::default();
     for number in 0..3 * SEGMENT_ENTRIES + 300 {
-        // The second segment has no rare entry. The other full segments have one at each end, and two in between.
+        // Leave the second index segment without matches, so that it can be skipped. The other full
+        // segments have a match at each end and two in between.
         let is_rare =
             number / SEGMENT_ENTRIES != 1 && (number % SEGMENT_ENTRIES).is_multiple_of(5461);
         let action = if is_rare { "rare" } else { "common" };
@@ -368,7 +374,8 @@ fn the_index_skips_blocks_without_losing_a_match() {
         let expected = model(&log, None, &filter);
         assert_eq!(expected.len(), count);
         assert_eq!(pages(&mut log, &namespace(), &filter, 1, UNLIMITED, |_| {}), expected);
-        // The budget does not suffice to read every summary.
+        // The row budget is too small to read every block summary, so the query must use the index
+        // to skip blocks.
         let budget = Budget { rows: 2_000, ..UNLIMITED };
         assert_eq!(
             pages(&mut log, &namespace(), &filter, 100, budget, |_| panic!("a second page")),
@@ -455,7 +462,8 @@ proptest! {
     /// The expected entries are known from the generator, so the test shares no parser with the search.
     #[test]
     fn a_search_by_value_finds_every_matching_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
-        // The entries are far apart, so that one rarely makes the search read the block of another.
+        // Separate the entries with filler, so that a match in the same storage block cannot mask
+        // an entry that the index misses.
         let mut log = Log::default();
         let mut found_by = BTreeMap::<_, Vec<Vec<u8>>>::new();
         for (json, scalars) in &entries {
@@ -479,7 +487,8 @@ proptest! {
     }
 }
 
-/// Returns a log of two segments. Each entry has a unique order id, and every hundredth is too large for a block.
+/// Returns a log that fills two index segments. Each entry has a unique order id, and every
+/// hundredth entry is too large to be packed with others.
 fn orders() -> Log {
     let mut log = Log::default();
     for order in 0..SEGMENT_ENTRIES + 1_000 {
@@ -496,7 +505,8 @@ fn orders() -> Log {
 #[test]
 fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let mut log = orders();
-    // Two of these orders are in unpacked blocks, two in packed blocks, and one has an overflow row.
+    // These orders cover every storage layout: two are in unpacked blocks, two in packed blocks,
+    // and one in an overflow row.
     let wanted = [11, 300, 5_001, SEGMENT_ENTRIES + 1, SEGMENT_ENTRIES + 999];
     let values = wanted.iter().filter_map(|order| Scalar::parse(&order.to_string())).collect();
     let details = [(DetailsPath::parse("order.id").unwrap(), values)].into();
@@ -513,7 +523,7 @@ fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let scan =
         rows_read(&log, &Filter { contains: Some("absent".to_owned()), ..Filter::default() }, 0);
     assert!(rows_read(&log, &filter, wanted.len()) < scan / 5);
-    // Every entry has this value at another path.
+    // Every entry has the value 300 in another field, which must not force a full scan.
     assert!(rows_read(&log, &search("order.id", "300"), 1) < scan / 10);
     for order in [Order::Asc, Order::Desc] {
         let filter = Filter { order, ..filter.clone() };
@@ -547,7 +557,7 @@ fn a_changed_or_missing_value_filter_is_reported_as_corruption() {
 }
 
 #[test]
-fn a_histogram_reads_few_entries_and_a_search_for_a_substring_is_bounded() {
+fn histograms_and_substring_searches_read_a_bounded_number_of_rows() {
     let mut log = Log::default();
     (0..20_000).for_each(|at_ms| drop(log.append(0, at_ms, TEXTS)));
     let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None };
@@ -563,7 +573,7 @@ fn a_histogram_reads_few_entries_and_a_search_for_a_substring_is_bounded() {
 }
 
 #[test]
-fn the_rows_read_by_a_tenant_query_do_not_depend_on_values_of_other_tenants() {
+fn the_cost_of_a_tenant_query_does_not_depend_on_the_data_of_other_tenants() {
     let mut log = Log::default();
     (0..SEGMENT_ENTRIES + 300)
         .for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
@@ -577,9 +587,10 @@ fn the_rows_read_by_a_tenant_query_do_not_depend_on_values_of_other_tenants() {
     assert_eq!(rows_read("u", "1"), rows_read("nobody", "7"));
 }
 
-/// Each step of a selection restarts the search, and must still make progress if the filter has many values.
+/// Each step restarts the search, so looking up many filter values must not use up the step before
+/// it advances.
 #[test]
-fn a_selection_with_many_filter_values_makes_progress() {
+fn selecting_entries_makes_progress_even_with_many_filter_values() {
     let users = Vec::from_iter((0..100).map(|user| &*user.to_string().leak()));
     let mut log = Log::default();
     for user in users.iter().cycle().take(3_000) {

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_time_slews_to_small_clock_offsets_and_ignores_jumps() {
+    fn cluster_time_follows_small_wall_clock_offsets_gradually_but_ignores_jumps() {
         for sign in [1, -1] {
             assert_eq!(drift_ms(10, |_| sign * 60_000), sign * 500, "the correction is gradual");
             assert_eq!(drift_ms(2000, |_| sign * 60_000), sign * 60_000);
@@ -402,7 +402,8 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS + 600_000));
     }
 
-    /// A node that kept running while the others were down has counted the downtime, which the cluster time skips.
+    /// Cluster time skips an outage. A node that kept running has counted the outage, so its time
+    /// is ahead and must be ignored.
     #[test]
     fn peer_times_from_before_a_clock_adjustment_are_ignored() {
         let mut progress = Progress { steady_ms: NOW_MS - HOUR_MS, ..Progress::default() };
@@ -420,10 +421,10 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
     }
 
-    /// A batch that sets the clock is applied after three seconds. If a successor has committed it, the successor's own
-    /// batches are applied with it.
+    /// A batch that sets the clock takes three seconds to commit. If a new leader committed it,
+    /// that leader's batches already include the delay, which must not be added again.
     #[test]
-    fn the_time_that_a_batch_took_to_commit_is_counted_once() {
+    fn cluster_time_counts_the_commit_delay_of_a_batch_only_once() {
         let start_at_ms = Some(NOW_MS);
         let made_at = Duration::ZERO;
         let stamp = BatchTime { steady_ms: NOW_MS - 500, start_at_ms, term: 4, moves: 0, made_at };

@@ -58,7 +58,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn all_steps_of_a_request_have_one_deadline() {
+    async fn all_steps_of_a_request_share_one_deadline() {
         let request = async {
             pause_during(sleep(SECOND)).await;
             let deadline = current();

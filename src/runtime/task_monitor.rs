@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_optional_task_is_reported_only_if_it_panics() {
+    async fn the_monitor_ignores_the_exit_of_an_optional_task_unless_it_panics() {
         let essential = TaskMonitor::default();
         essential.watch_for_panic("link", async {}).await;
         assert!(essential.wait_for_exit().now_or_never().is_none());

@@ -152,7 +152,8 @@ pub(super) fn copy_as_if_crashed(dir: &Path) -> tempfile::TempDir {
                 fs::create_dir(&to).expect("a new name");
                 copy(&from, &to);
             } else if let Err(error) = fs::copy(&from, to) {
-                // RocksDB deletes obsolete files in the background.
+                // A listed file may have disappeared, because RocksDB deletes obsolete files in the
+                // background.
                 assert_eq!(error.kind(), io::ErrorKind::NotFound, "{}", from.display());
             }
         }
@@ -168,7 +169,7 @@ pub(super) fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
     let mut paths = list_names(dir).expect("a directory").into_iter().map(|name| dir.join(name));
     paths.any(|path| match path.is_dir() {
         true => any_file_contains(&path, bytes),
-        // RocksDB deletes obsolete files in the background.
+        // Ignore read errors, because RocksDB deletes obsolete files in the background.
         false => fs::read(&path).is_ok_and(|file| file.windows(bytes.len()).any(|at| at == bytes)),
     })
 }

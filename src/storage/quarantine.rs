@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_quarantine_move_resumes_into_one_complete_copy() {
+    fn an_interrupted_move_to_quarantine_is_completed_when_resumed() {
         for moved in 0..=PARTS.len() {
             let data = TempDir::new().unwrap();
             let fault = IntegrityFault::Diverged("why".to_owned());
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantined_copies_are_limited_by_count_and_space_and_never_replaced() {
+    fn quarantine_limits_its_copies_by_count_and_size_without_overwriting_any() {
         let data = TempDir::new().unwrap();
         for number in 1..=QUARANTINE_COPIES_MAX {
             let quarantine =

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn restore_rejects_existing_data_but_replaces_an_interrupted_restore() {
+    fn restore_overwrites_an_interrupted_restore_but_not_existing_data() {
         let dir = TempDir::new().unwrap();
         fs::create_dir_all(dir.path().join("state/1")).unwrap();
         fs::write(dir.path().join("REJOINING"), b"").unwrap();

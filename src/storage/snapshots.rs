@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_checkpoint_is_cleaned_up_and_keeps_the_newest_snapshot() {
+    fn a_temporary_checkpoint_is_deleted_without_affecting_the_newest_snapshot() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         let newest = build(&snapshots, "first");
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_removes_incomplete_corrupt_and_old_snapshots() {
+    fn opening_the_snapshot_store_removes_incomplete_corrupt_and_old_snapshots() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         let held = build(&snapshots, "first");

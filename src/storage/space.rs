@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_space_is_reported_for_a_directory_and_fails_for_a_missing_path() {
+    fn measuring_disk_space_succeeds_only_for_an_existing_path() {
         let dir = tempfile::TempDir::new().unwrap();
         let DiskSpace { free, size } = disk_space(dir.path()).unwrap();
         assert!(0 < free && free < size);

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_urgency_follows_the_earlier_of_certificate_and_ca() {
+    fn expiry_warnings_use_the_earlier_of_the_certificate_and_ca_expiry_dates() {
         let now_ms = 1_000 * DAY_MS;
         let urgency = |certificate_days: u64, ca_days: Option<u64>| {
             let expiry = Expiry {

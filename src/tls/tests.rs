@@ -57,7 +57,8 @@ fn node(id: u64, ca: &Issuer) -> PeerTls {
     PeerTls::load(files, "test", id).unwrap().0
 }
 
-/// Connects `caller` to `called` as node 2. Returns the result of each side.
+/// Connects `caller` to `called`, which it expects to be node 2. Returns the handshake results of
+/// both nodes.
 async fn handshake(
     caller: &PeerTls,
     called: &PeerTls,
@@ -91,7 +92,7 @@ async fn peers_with_the_same_ca_authenticate_each_other_by_name() {
 }
 
 #[tokio::test]
-async fn another_node_at_the_expected_address_is_rejected() {
+async fn tls_handshake_fails_if_a_different_node_answers_at_the_expected_address() {
     let ca = ca("one");
     let (_, connected) = handshake(&node(1, &ca), &node(3, &ca)).await;
     let error = connected.unwrap_err();
@@ -100,14 +101,14 @@ async fn another_node_at_the_expected_address_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
+async fn a_certificate_from_another_ca_is_rejected_by_both_client_and_server() {
     let one = ca("one");
     let other = ca("other");
     let (certified, connected) = handshake(&node(1, &one), &node(2, &other)).await;
     assert!(certified.is_err());
     assert!(connected.unwrap_err().to_string().contains("UnknownIssuer"));
 
-    // The caller trusts both CAs, so the other node must reject the connection.
+    // The caller trusts both CAs, so the rejection can only come from the called node.
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &other, &[&one, &other]);
     let (caller, _) = PeerTls::load(files, "test", 1).unwrap();
@@ -124,7 +125,7 @@ fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> St
 }
 
 #[test]
-fn a_certificate_that_peers_would_reject_is_not_used() {
+fn a_node_refuses_to_load_a_certificate_that_its_peers_would_reject() {
     let one = ca("one");
     let other = ca("other");
     let own = node_dns_name("test", 1);
@@ -172,7 +173,7 @@ fn a_tls_load_error_names_the_invalid_file() {
 }
 
 #[tokio::test]
-async fn a_ca_is_replaced_without_an_interruption() {
+async fn peers_can_connect_at_every_step_of_a_ca_rotation() {
     let old = ca("one");
     let new = ca("one");
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_certificate_is_reloaded_once_it_is_stable_and_valid() {
+    fn a_changed_certificate_file_is_reloaded_once_it_is_valid_and_stops_changing() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files {
             ca: None,

@@ -250,8 +250,8 @@ async fn the_span_exporter_honours_retry_after() {
     let end = || tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
     let received = || collector.received.lock().unwrap().len();
 
-    // The first `Retry-After` is longer than the backoff, the second one longer than a batch is
-    // retried.
+    // The first `Retry-After` exceeds the normal backoff. The second exceeds the total time for
+    // which a batch is retried.
     end();
     wait_until("the first batch fails", || received() == 2 && spans("failed") > failed).await;
     {

@@ -143,8 +143,8 @@ fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     let state = StateStore::open(&dir.join("state"), OPTIONS)?;
     let position = state.position();
     let mut expected = Vec::new();
-    // The log no longer has the entries up to `PURGED`: if the state lacked them, the node could
-    // not continue.
+    // The log no longer has the entries up to `PURGED`, so the state must include them or the node
+    // could not recover.
     assert!(position.index >= Some(PURGED), "{context}: the state lacks purged entries");
     if let Some(index) = position.index {
         assert!(index < ENTRIES, "{context}: {index}");

@@ -37,7 +37,8 @@ const OPTIONS: StateOptions = StateOptions {
     write_buffer_bytes: 1 << 20,
     limiter_cache_bytes: 1 << 20,
 };
-/// Sorts after every key: identifiers are UTF-8, which has no such byte.
+/// A key that sorts after every stored key, because identifiers are UTF-8, which never contains
+/// 0xff.
 const END: [u8; 64] = [0xff; 64];
 
 // --- batches ----------------------------------------------------------------------------------
@@ -460,9 +461,10 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..seeded::config() })]
 
-    /// The result must not change if the machine is reloaded before every batch, or if every group has its own batch.
+    /// The result must not change if the state machine is reloaded before every batch, or if every
+    /// group of commands gets its own batch.
     #[test]
-    fn arbitrary_batches_are_applied_deterministically(batches in batches()) {
+    fn the_state_machine_applies_arbitrary_batches_deterministically(batches in batches()) {
         assert_deterministic(&batches);
     }
 

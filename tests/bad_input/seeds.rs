@@ -61,7 +61,7 @@ fn write_seeds() {
 }
 
 #[test]
-fn fuzz_corpus_contains_the_current_seeds() {
+fn the_checked_in_fuzz_corpus_contains_up_to_date_seed_inputs() {
     for (target, name, bytes) in all_seeds() {
         let stored = fs::read(corpus::directory(target).join(name)).ok();
         assert_eq!(stored.as_ref(), Some(&bytes), "{target}/{name}: see the top of seeds.rs");
@@ -133,7 +133,8 @@ fn all_seeds() -> Vec<Seed> {
     [texts(), messages(), values(), manifests(), cursors(), archives()].concat()
 }
 
-/// A request body that sets all of a customer's terms. The plan and the override apply to the limit `tokens`.
+/// A request body that sets every per-customer setting. The plan and the override apply to the
+/// limit `tokens`.
 const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan":{"plan":null,"time":3000},
 "overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
 "billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;
@@ -614,7 +615,8 @@ fn reset() -> Operation {
     })
 }
 
-/// Returns operations that create a metered policy, a plan, terms and a grant, and then spend, refund and revoke credits.
+/// Returns operations that set up a metered customer with a plan and a credit grant, and then
+/// spend, refund and revoke credits.
 fn subscription() -> Vec<Operation> {
     let Check { object, identifier, .. } = check(1, 1);
     let (namespace, type_, author) = (object.namespace, "wix".to_owned(), Some("shop".to_owned()));
@@ -703,7 +705,8 @@ fn plain_batch() -> Batch {
     batch(1_000, vec![open, group(1, work)])
 }
 
-/// Builds a group with one command for each idempotency key. Each command has two checks and a log entry.
+/// Builds a command group with one command per idempotency key. Each command has two rate limit
+/// checks and an audit entry.
 fn idempotent_group(sequence: u64, keys: &[(u8, u8)]) -> Group {
     let commands = keys.iter().map(|(id, fingerprint)| {
         let (client, fingerprint) = ([id % 2; 16], [*fingerprint; 16]);

@@ -64,7 +64,7 @@ async fn bench_summary_accounts_for_every_request() {
     }
     let sum: u64 = operations.iter().filter_map(|operation| operation["requests"].as_u64()).sum();
     assert_eq!((sum, number(&mixed, "/requests"), number(&mixed, "/unsent")), (900, 900, 0));
-    // The last request was due 1,498 ms after the first.
+    // At 600 requests per second, the 900th request is due after 1,498 ms, so the run cannot be shorter.
     assert!(mixed["elapsed_ms"].as_f64() > Some(1498.0), "{mixed}");
 
     cluster.assert_equal_state().await;

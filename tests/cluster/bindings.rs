@@ -1,4 +1,4 @@
-//! Nodes that start with the bindings of a `wrangler.toml`.
+//! Tests nodes that read their Durable Object bindings from a `wrangler.toml`.
 
 use std::fs;
 use std::path::Path;
@@ -57,7 +57,7 @@ async fn wrangler_migration_that_deletes_a_class_keeps_its_objects() {
 
 /// A node with different bindings would keep separate counts and logs, so clients could use each limit twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_with_mismatched_bindings_rejects_requests() {
+async fn node_whose_bindings_differ_from_the_cluster_rejects_requests() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     write(&wrangler, &[LIMITS, LOG], &[MIGRATION_V1]);

@@ -84,7 +84,7 @@ async fn commands_skip_and_report_unreachable_nodes() {
     let leader = cluster.leader().await;
     cluster.kill(leader);
     let others: Vec<u64> = cluster.active();
-    // The client tries the stopped node first.
+    // List the stopped node first, so that the command has to fail over to another node.
     let nodes = [leader, others[0], others[1]];
     let check = ["check", "u", "--limit", "9/1h", "--json"];
     let log = ["log", "--type", "t", "--action", "a"];

@@ -25,7 +25,7 @@ const VOLATILE: &str =
     r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter(?:Ms)?":|retry-after: )\d+|elapsed .*"#;
 
 #[test]
-fn every_command_of_the_guide_works_as_shown() {
+fn every_command_in_the_user_guide_produces_the_documented_output() {
     let summary = fs::read_to_string(format!("{ROOT}/docs/SUMMARY.md")).unwrap();
     let mut shell = GuideShell::new();
     for page in Regex::new(r"guide/\S+\.md").unwrap().find_iter(&summary) {

@@ -1,5 +1,4 @@
-//! Inspection by operators: the list of objects, their contents, the state of limiters, and which limiters deny the
-//! most checks.
+//! Tests the endpoints and commands with which operators inspect limiters and audit logs.
 
 use std::collections::BTreeSet;
 
@@ -93,8 +92,7 @@ async fn objects_are_listed_by_prefix_page_by_page() {
     api.get(1, "/admin/objects?binding=NONE").await.problem(404, "not_found");
 }
 
-/// Reads objects by name and by id on every node. This covers counts that are only in memory, an object without a known
-/// name, an object with several identifiers, and a log shard.
+/// Inspects several kinds of limiters and an audit log, by name and by id, on every node.
 #[tokio::test]
 async fn object_inspection_returns_the_stored_contents() {
     let cluster = TestCluster::start().await;
@@ -108,7 +106,7 @@ async fn object_inspection_returns_the_stored_contents() {
     let row =
         |count| json!([{"key": "ratelimit:u", "value": {"count": count, "windowStart": start}}]);
     assert_eq!((&contents["storage"], &contents["cursor"]), (&row(1), &Value::Null));
-    // The next request to any node shows each admitted check.
+    // Every admitted check must be visible immediately when any node inspects the limiter.
     for count in 2..=5 {
         api.post(count % 3 + 1, "/check", typed_check_body("u", Some("wix"), 5))
             .await
@@ -149,7 +147,7 @@ async fn object_inspection_returns_the_stored_contents() {
         ("ratelimit:a ratelimit:b ratelimit:é".into(), String::new())
     );
 
-    // A shard shows its entries as they were logged.
+    // Inspecting an audit log object returns its entries as they were logged.
     let entry = api.log_at(2, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
     let contents = api.get_json(3, "/admin/objects/AUDIT_LOGGER/name/a").await;
     let stored = &contents["storage"][0];
@@ -203,7 +201,7 @@ async fn limiter_state_matches_check_responses() {
 
 /// Each node tracks its own denials, of both single and batched checks. The command adds them up.
 #[tokio::test]
-async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
+async fn top_command_sums_the_denial_counts_of_all_nodes() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     for node in api.ids() {
@@ -244,8 +242,7 @@ async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
     );
 }
 
-/// After a refund, the next check is admitted on every node. The window
-/// stays the same. With an idempotency key, a refund counts once. It cannot exceed the count.
+/// A refund lowers the count without moving the rate-limit window, so any node admits the next check.
 #[tokio::test]
 async fn refund_is_visible_to_the_next_check_on_every_node() {
     let cluster = TestCluster::start().await;
@@ -264,7 +261,7 @@ async fn refund_is_visible_to_the_next_check_on_every_node() {
         assert_eq!(check(node).await.assert_allowed(3, 0), reset_ms, "the window is unchanged");
     }
 
-    // A refund that is sent twice counts once.
+    // A refund that is sent twice with the same idempotency key is applied once.
     let refund = |node, amount| api.post_with_key(node, "/refund", "refund-1", body(amount));
     let first = refund(1, 2).await;
     assert_eq!((first.status, first.header("idempotency-replayed")), (200, ""));
@@ -290,8 +287,8 @@ async fn refund_is_visible_to_the_next_check_on_every_node() {
     let unknown = json!({"identifier": "nobody", "amount": 1}).to_string();
     assert_eq!(api.post(1, "/refund", unknown).await.text(), r#"{"refunded":0}"#);
 
-    // A refund for an unknown limit name is reported as unmatched. It is rejected once a policy defines the valid
-    // names.
+    // Without a policy, the response lists a misspelt limit name as unmatched. Once a policy defines the valid names,
+    // the refund is rejected.
     let misspelt = json!({"identifier": "u", "type": "chat", "amount": {"tokns": 1}}).to_string();
     let response = api.post(1, "/refund", misspelt.clone()).await;
     assert_eq!(response.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);

@@ -52,7 +52,7 @@ fn config_error(path: &Path, text: &str) -> String {
 }
 
 #[test]
-fn config_check_prints_effective_settings_as_an_equivalent_file() {
+fn config_check_prints_effective_settings_as_a_reusable_configuration_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.toml");
     fs::write(&path, FILE).unwrap();
@@ -100,7 +100,7 @@ fn invalid_settings_are_reported_with_their_location() {
 }
 
 #[test]
-fn the_environment_overrides_the_file_and_options_override_both() {
+fn command_line_options_override_environment_variables_which_override_the_config_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.toml");
     fs::write(&path, format!("{FILE}[raft]\nheartbeat_ms = 10\nelection_max_ms = 900\n")).unwrap();
@@ -198,7 +198,7 @@ fn every_command_that_reads_the_configuration_applies_overrides() {
 }
 
 #[test]
-fn settings_page_matches_the_output_of_config_settings() {
+fn settings_reference_page_matches_the_output_of_the_config_settings_command() {
     let output = tallykeep(&["config", "settings"], &[]);
     assert_eq!(output.status.code(), Some(0));
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");

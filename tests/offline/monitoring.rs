@@ -60,7 +60,7 @@ fn every_alert_is_tested_and_documented() {
     for name in &alerts {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} is not tested");
         let has_runbook = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
-        // An alert for a finding links to that finding's section instead.
+        // An alert for a health finding uses that finding's runbook, so the page only has to mention the alert's name.
         assert!(has_runbook || page.contains(&format!("`{name}`")), "{name} has no runbook");
     }
     for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {

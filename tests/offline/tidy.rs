@@ -128,7 +128,7 @@ fn http_layers_depend_only_on_lower_layers() {
 }
 
 #[test]
-fn the_wall_clock_is_read_in_one_file_of_each_program() {
+fn each_program_reads_the_wall_clock_in_only_one_source_file() {
     let src = root().join("src");
     let readers: Vec<PathBuf> = list_sources(&src)
         .into_iter()
@@ -189,7 +189,7 @@ fn dependencies(package: &str) -> BTreeSet<String> {
 
 /// Auditors build the verifier, and should need neither libclang nor a C++ compiler.
 #[test]
-fn pure_crates_and_verifier_do_not_depend_on_a_runtime_or_database() {
+fn io_free_crates_and_verifier_do_not_depend_on_an_async_runtime_or_database() {
     for name in ["primitives", "tlog", "machine", "query", "verify"] {
         let all = dependencies(&format!("tallykeep-{name}"));
         let is_impure = |line: &&String| {

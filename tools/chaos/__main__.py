@@ -159,7 +159,7 @@ async def _run(options, seed, machine_info, cluster, unavailable):
     for name, reason in skipped.items():
         say(f"Skipped: {name}: {reason}")
     runnable = [name for name in chosen if name not in skipped]
-    # The first four arguments are the paths that tools/chaos.sh adds.
+    # Omit the first four arguments, because tools/chaos.sh adds them itself.
     repeat_command = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
     say(f"seed {seed}; to repeat: {repeat_command}")
     rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())

@@ -39,7 +39,7 @@ def check(connection, caller):
 
 
 def put(connection, caller):
-    body = {"key": f"{caller:04}", "value": "MQ=="}  # Both are Base64.
+    body = {"key": f"{caller:04}", "value": "MQ=="}  # etcd requires Base64.
     return connection.post("/v3/kv/put", json.dumps(body).encode())
 
 

@@ -9,7 +9,7 @@ from load import BENCH_PREFIX, BENCH_WINDOW_MS
 from reading import Connection
 from tallykeep_testing import Failure
 
-# Types of entries, as `tallykeep bench` names and numbers them.
+# The number of audit entry types and their name format, which match `tallykeep bench`.
 TYPES, TYPE = 20, "bench-{}"
 BATCH = 500
 CONNECTIONS = 6

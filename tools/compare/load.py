@@ -91,7 +91,7 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
     A single node also gets three threads, so that the generator is the same for all systems."""
 
     def run(seconds, verify, callers):
-        # A thread has a third of the connections, rounded down.
+        # wrk divides the connections among its three threads, rounding down.
         command = ["wrk", "--threads=3", f"--connections={callers}", f"--duration={seconds}s"]
         command += [f"--timeout={WRK_TIMEOUT_S}s", f"--script={WRK_SCRIPT}", f"http://{nodes[0]}"]
         environment = {
@@ -213,7 +213,7 @@ def _measure(load, seconds):
         "rate": (report["requests"] - report.get("late", 0)) / report["seconds"],
         "servers_cpu_us": servers_s * 1e6 / report["requests"],
         "load_cpu_us": generator_s * 1e6 / report["requests"],
-        # The share of all cores' time that other processes used or the host stole.
+        # The share of total CPU time that went to unrelated processes or to the hypervisor.
         "others_share": max(0, machine_s - servers_s - generator_s) / available_s,
     }
 

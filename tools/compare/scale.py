@@ -31,15 +31,16 @@ HOUR_S, DAY_S = 3600, 86_400
 CONNECTIONS = 256
 PAGE = 100
 QUERIES = 1_000
-# The target number of entries per hour, which is two pages of each type. Smaller data sets fill
-# fewer hours of each day.
+# The number of entries per simulated hour, chosen to fill two query pages for each entry type.
+# Smaller data sets fill fewer hours of each day.
 HOUR_ENTRIES = 2 * PAGE * TYPES
 # The number of active identifiers in the control workload, which is the same at every size.
 HOT_KEYS = 10_000
 SETTINGS = {
     # No entry may expire until the expiry measurement shortens the retention.
     "retention": "60d",
-    # The counts must fit into half of the cache, with a margin because its partitions fill unevenly.
+    # The cache is large, because all rate limit counters must fit into half of it, even if its
+    # partitions fill unevenly.
     "storage__limiter_cache_bytes": 5 * 1024**3,
 }
 LOAD_TIMEOUT_S = 900
@@ -48,8 +49,7 @@ REBUILD_TIMEOUT_S = 1_800
 SNAPSHOT_LOG_BYTES_SMALL = 4 * 1024 * 1024
 # The checks per second that are sent while a node rejoins or a day of entries expires.
 MODERATE_RATE = 2_000
-# Constant-rate load is measured in samples of this length. Their number is fixed per round, unless
-# they accompany an operation of unknown duration.
+# The duration in seconds of one measurement of constant-rate load.
 SAMPLE_S = 2
 SAMPLES_PER_ROUND = 6
 EXPIRY_TIMEOUT_S = 120
@@ -156,7 +156,8 @@ class ScaleRun:
         rate = self.count / (time.monotonic() - began)
         self._record("identifiers created per second, in batches", rate)
         self._stop_when_quiet()
-        # With few identifiers, compaction may free more space than the new rows use.
+        # Record the growth only if it is positive, because compaction may free more space than a
+        # few identifiers use.
         if (grown := self.nodes.rows_bytes() - before) > 0:
             self._record("table files, bytes per identifier", grown / self.count)
         self._record("data directory, MiB", max(map(self.nodes.disk_bytes, NODES)) / MIB)
@@ -193,7 +194,7 @@ class ScaleRun:
         self._record("check at half load, p99 ms", median(samples, "p99_ms"))
 
     def _measure_queries(self):
-        """Queries random pages from the nodes in turn, and then proves an entry of each page."""
+        """Times queries for random pages, and an inclusion proof for one entry of each page."""
         connections = [Connection(address) for address in self.nodes.http.values()]
         rng, ids, queries_ms = random.Random(self.count), [], []
         for number in range(QUERIES):
@@ -207,7 +208,8 @@ class ScaleRun:
                     raise Failure(f"asked for {kind} in the hour from {start_ms}, got {entry}")
             ids.extend(entry["id"] for entry in entries[:1])
             queries_ms.append(ms)
-        # The nodes sign each day's tree at its first proof, and again only if it has grown.
+        # Only the first proof for each day includes the time to sign its Merkle tree, because the
+        # signature is reused until the tree grows.
         proofs_ms = [
             connections[number % len(NODES)].get(f"/proof?id={id}")[0] * 1000
             for number, id in enumerate(ids)

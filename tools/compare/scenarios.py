@@ -21,9 +21,9 @@ CALLERS = (1, 16, 256)
 # The number of concurrent batch requests.
 BATCHES = 24
 APART_CALLERS = 48
-# The credits of each customer, and those that a request of application.mjs spends.
+# GRANT is each customer's initial credits. PRICE is what one request of application.mjs spends.
 GRANT, PRICE = 10**10, 7
-# The loads that README.md refers to.
+# The names of the workloads that appear in the benchmark table of README.md.
 OURS = "tallykeep"
 OURS_ASYNCIO = "tallykeep, asyncio"
 IOREDIS = "ioredis"
@@ -45,7 +45,7 @@ class Testbed:
 
     def servers(self, name):
         servers = Servers(self.directory / name)
-        # A killed PostgreSQL would leave its shared memory behind.
+        # Stop the servers with SIGTERM, because a killed PostgreSQL would leak its shared memory.
         self.stack.callback(servers.terminate)
         return servers
 
@@ -131,7 +131,7 @@ def credits(testbed):
         applications_by_system["PostgreSQL"].append(
             theirs := testbed.node(f"postgres-{client}", [postgres.url])
         )
-        # The requests of one customer compete for one balance.
+        # The single-customer case measures contention, because all its requests update one balance.
         for count, callers in ((IDENTIFIERS, 256), (1, 256), (IDENTIFIERS, 1)):
             customers = "one customer" if count == 1 else "many customers"
             for servers, application in ((nodes, ours), (postgres.servers, theirs)):

@@ -55,7 +55,7 @@ end
 
 -- All requests are built in advance, so that sending one costs almost no CPU time.
 local plain, full = {}, {}
--- The part of a keyed request before the key's sequence number. `plain` contains the rest.
+-- The request text up to the idempotency key's sequence number. `plain` contains the rest.
 local before_key
 
 function init()

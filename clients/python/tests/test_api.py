@@ -96,7 +96,7 @@ def test_a_check_may_have_several_limits_and_a_cost() -> None:
     assert encode_check("i", "login", None, None, None, 0) == by_policy
 
 
-def test_calendar_and_concurrency_limits_are_encoded() -> None:
+def test_check_request_encodes_calendar_and_concurrency_limits() -> None:
     berlin = Limit(9, period="month", time_zone="Europe/Berlin", name="month")
     limits = [berlin, Limit(3, period="day"), Limit(2, algorithm="concurrency")]
     assert encode_check("i", None, None, None, limits)["config"] == [
@@ -106,7 +106,7 @@ def test_calendar_and_concurrency_limits_are_encoded() -> None:
     ]
 
 
-def test_limits_may_differ_only_in_their_anchor_day() -> None:
+def test_check_accepts_two_calendar_limits_with_different_anchor_days() -> None:
     limits = [Limit(1, period="week"), Limit(1, period="week", anchor_day=7)]
     assert encode_check("i", None, None, None, limits)["config"] == [
         {"requests": 1, "period": "week"},
@@ -324,7 +324,7 @@ def test_reservation_can_contain_one_or_several_checks() -> None:
     assert isinstance(invalid, ProtocolError)
 
 
-def test_a_reservation_is_settled_by_its_id() -> None:
+def test_commit_and_release_requests_identify_the_reservation_by_id() -> None:
     commits = [_api.settle('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
     batch = _api.settle_batch([*commits, _api.settle("r", "release")], None)
     commit = {"reservation": 'r"1', "action": "commit"}
@@ -477,7 +477,7 @@ def test_log_and_reset_responses_are_parsed_and_validated() -> None:
         reset.read(make_response({}))
 
 
-def test_entries_are_read_with_exact_integers_and_all_fields() -> None:
+def test_parsed_audit_entries_keep_all_fields_and_exact_integers() -> None:
     long = "9" * 5_000
     text = (
         '{"entries":[{"id":"i","timestamp":5,"type":"t","action":"a","userId":"u","ip":"1",'

@@ -133,8 +133,8 @@ def test_audit_log_raises_on_an_invalid_argument(nodes: Nodes) -> None:
     assert node.requests == []
 
 
-def test_a_batch_is_resent_with_its_key_and_token(nodes: Nodes) -> None:
-    # The Retry-After ends each series of attempts at once.
+def test_resent_audit_batch_keeps_its_original_idempotency_key_and_token(nodes: Nodes) -> None:
+    # Retry-After exceeds the client's timeout, so each call fails at once and AuditLog must resend.
     (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "60"}))
     with Client([node.endpoint], token="old") as client, AuditLog(client) as audit:
         first = audit.log("t", "a")
@@ -149,7 +149,7 @@ def test_a_batch_is_resent_with_its_key_and_token(nodes: Nodes) -> None:
     assert (token, last[1]) == ("Bearer old", "Bearer new")
 
 
-def test_expired_entries_are_each_logged_but_the_reason_only_once(
+def test_delivery_timeout_is_logged_once_followed_by_each_undelivered_entry(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_reports, "RESEND_S", 0.05)
@@ -162,7 +162,7 @@ def test_expired_entries_are_each_logged_but_the_reason_only_once(
     assert [json.loads(entry)["action"] for entry in entries] == ["a", "b", "c"]
 
 
-def test_an_entry_goes_to_the_logger_if_no_thread_can_start(
+def test_entry_is_written_to_the_error_log_if_the_sender_thread_cannot_start(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _loop.start()
@@ -172,7 +172,7 @@ def test_an_entry_goes_to_the_logger_if_no_thread_can_start(
     assert len(list_error_messages(caplog)) == 3
 
 
-def test_a_flush_in_an_outage_waits_for_one_batch_only(
+def test_flush_during_an_outage_gives_up_after_the_first_failed_batch(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.hang())
@@ -271,7 +271,7 @@ def test_queued_entries_are_sent_at_process_exit(nodes: Nodes, tmp_path: Path, h
     assert sum(list_batch_sizes(node.requests)) == 2
 
 
-def test_process_exit_during_an_outage_waits_for_only_one_batch(
+def test_process_exit_during_an_outage_gives_up_after_the_first_failed_batch(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.hang())
@@ -295,7 +295,7 @@ def test_audit_log_rejects_a_queue_size_of_zero() -> None:
         AuditLog(client, queue_max_bytes=0)
 
 
-def test_a_batch_that_the_token_does_not_allow_is_not_resent(
+def test_audit_batch_rejected_for_missing_permission_is_not_resent(
     cluster: InstalledCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(cluster.url, token=cluster.create_token("check")) as client:

@@ -106,7 +106,7 @@ def test_grants_charges_and_refunds_are_reflected_in_balances_and_usage(
     assert [*client.query_usage(name, plan)["periods"][0]["days"].values()] == [-22, 30]
 
 
-def test_a_billing_token_follows_the_usage_log(
+def test_token_with_billing_scope_can_read_the_usage_log_feed(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
     client, type = connect(url, timeout_s=30, log_binding="tallykeep.usage"), unique_name()
@@ -121,7 +121,7 @@ def test_a_billing_token_follows_the_usage_log(
         cursor = page.cursor
 
 
-def test_a_long_poll_outlasts_the_timeout_and_is_not_hedged(
+def test_long_poll_may_exceed_the_request_timeout_without_a_duplicate_request(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_nodes, "HEDGE_READ_S", 0.01)
@@ -136,7 +136,7 @@ def test_a_long_poll_outlasts_the_timeout_and_is_not_hedged(
     assert client.read_feed(wait_ms=30_000).cursor == "c"
 
 
-def test_a_billing_token_changes_terms_and_reads_the_usage_log(
+def test_token_with_billing_scope_can_change_a_customers_plan_and_billing_period(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
     client, type, name = (
@@ -165,7 +165,7 @@ def test_a_billing_token_changes_terms_and_reads_the_usage_log(
     assert newest.details["after"]["billingPeriod"] == period
 
 
-def test_a_delayed_attempt_does_not_undo_a_later_change_of_terms(
+def test_delayed_request_does_not_undo_a_later_change_of_a_customers_plan(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_policy(cluster, type := unique_name(), {"limits": [RATE]})
@@ -187,7 +187,7 @@ def test_a_delayed_attempt_does_not_undo_a_later_change_of_terms(
     asyncio.run(run())
 
 
-def test_fallback_applies_cached_plans_and_bills_soft_limits(
+def test_usage_allowed_during_an_outage_is_billed_under_the_customers_plan(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_: object) -> None:
@@ -235,7 +235,9 @@ def fast_resend(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nodes) -> None:
+def test_metered_usage_during_an_outage_is_summed_and_charged_after_recovery(
+    connect: Connect, nodes: Nodes
+) -> None:
     (node,) = nodes(serve)
     client = connect([node.endpoint])
     client.check("x", "pro")
@@ -262,7 +264,9 @@ def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nod
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Nodes) -> None:
+def test_commit_during_an_outage_bills_only_the_limits_that_were_reserved(
+    connect: Connect, nodes: Nodes
+) -> None:
     (node,) = nodes(serve)
     client = connect([node.endpoint])
     client.check("x", "pro")
@@ -292,7 +296,7 @@ def test_a_local_commit_bills_only_reserved_limits(connect: Connect, nodes: Node
 @pytest.mark.usefixtures("fast_resend")
 @pytest.mark.parametrize("fault", ["broken", "proxy", "unknown_outcome", "no_leader"])
 @pytest.mark.parametrize("next_fault", ["overloaded", "disk"])
-def test_fallback_does_not_report_usage_that_may_already_be_billed(
+def test_client_does_not_charge_outage_usage_that_the_cluster_may_already_have_billed(
     nodes: Nodes, fault: str, next_fault: str
 ) -> None:
     (node,) = nodes(serve)
@@ -317,7 +321,9 @@ def test_fallback_does_not_report_usage_that_may_already_be_billed(
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_a_batch_keeps_its_key_once_it_may_have_been_applied(nodes: Nodes) -> None:
+def test_resent_charges_keep_their_idempotency_key_if_they_may_have_been_applied(
+    nodes: Nodes,
+) -> None:
     handlers = [FAULTS[fault] for fault in ("disk", "broken", "overloaded", "overloaded")] + [serve]
     (node,) = nodes(FAULTS["disk"])
     with Client([node.endpoint], fallback="allow") as client:
@@ -332,7 +338,7 @@ def test_a_batch_keeps_its_key_once_it_may_have_been_applied(nodes: Nodes) -> No
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_unreported_usage_is_logged_when_the_buffer_fills_or_the_client_closes(
+def test_usage_not_sent_to_the_cluster_is_logged_on_buffer_overflow_or_close(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def list_logged() -> list[tuple[str, int]]:
@@ -350,7 +356,7 @@ def test_unreported_usage_is_logged_when_the_buffer_fills_or_the_client_closes(
     assert list_logged() == [("y", 1), ("x", 2)]
 
 
-def test_pending_usage_reports_do_not_block_process_exit() -> None:
+def test_usage_waiting_to_be_sent_to_the_cluster_does_not_block_process_exit() -> None:
     code = (
         f"import tallykeep; tallykeep.Client([{dead_endpoint()!r}], fallback='allow').check(1, 't')"
     )
@@ -358,7 +364,9 @@ def test_pending_usage_reports_do_not_block_process_exit() -> None:
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_the_first_settlement_of_a_reservation_is_resent(connect: Connect, nodes: Nodes) -> None:
+def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_outage(
+    connect: Connect, nodes: Nodes
+) -> None:
     (node,) = nodes(FAULTS["overloaded"])
     client = connect([node.endpoint])
     settled: set[tuple[str, str]] = set()
@@ -423,7 +431,8 @@ class Customer:
         async with asyncio.TaskGroup() as settlements:
             while self.is_running:
                 await asyncio.sleep(0.15)
-                # With large random costs, an unanswered check is unlikely to hide an error.
+                # Use large random costs, so that a billing error is unlikely to equal the cost of a
+                # check whose outcome is unknown.
                 cost, since_ms, held = random.randint(1_000, 9_999), now_ms(), None
                 arguments: Any = {
                     "identifier": self.name,
@@ -455,7 +464,7 @@ class Customer:
                     self.event_counts["next month"] += months == {1}
 
     async def administer_account(self) -> None:
-        """Grants, replays, revokes, resets, refunds, and charges late usage."""
+        """Changes the customer's account while it is in use, for example by grants and refunds."""
 
         async def call(method: Any, **arguments: object) -> Any:
             return await retry_during_outage(partial(method, self.name, self.plan, **arguments))
@@ -466,7 +475,7 @@ class Customer:
             for id in (step, random.randint(0, step)):
                 await call(client.grant, limit="tokens", id=str(id), amount=15_000)
             self.granted += 15_000
-            # Revoking credits that an open reservation holds turns its commit into overage.
+            # Skip strict customers, because revoking reserved credits would cause overage.
             if step % 4 == 3 and not self.is_strict:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
@@ -584,7 +593,8 @@ def test_statements_match_served_usage_despite_node_failures(
     fallbacks: list[Any] = ["deny", "local", "allow"]
     clients = {fallback: AsyncClient(url, fallback=fallback) for fallback in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
-        # A month ends every three seconds, so that some end during each kind of fault.
+        # The customers' billing months end three seconds apart, so that some end during each kind
+        # of fault.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
         customer = Customer(
             clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny"
@@ -610,7 +620,8 @@ def test_statements_match_served_usage_despite_node_failures(
     with asyncio.Runner() as runner, Client(url, timeout_s=30) as reader:
         try:
             for customer in customers:
-                # Even if the machine is too slow to start in time, the first month has a statement.
+                # Backdate a charge, so that the first month has a statement even if the test starts
+                # late.
                 reader.charge(customer.name, plan, time_ms=customer.end_ms - DAY_MS)
                 customer.admitted.append((1, {0}))
             runner.run(run())

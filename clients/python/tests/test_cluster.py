@@ -41,7 +41,9 @@ def unique_name() -> str:
     return uuid.uuid4().hex
 
 
-def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: InstalledCluster) -> None:
+def test_rate_limit_is_enforced_exactly_across_all_nodes(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
     client, name = connect(cluster.url), unique_name()
     before_ms = time.time_ns() // 10**6
     decisions = [client.check(name, "login", requests=5, window_ms=HOUR_MS) for _ in range(7)]
@@ -100,7 +102,7 @@ def test_check_all_counts_every_check_or_none(connect: Connect, cluster: Install
     assert client.check(name, "organisation", requests=9, window_ms=HOUR_MS).remaining == 4
 
 
-def test_a_reservation_counts_at_once_and_is_settled_once(
+def test_reserved_cost_counts_immediately_and_can_be_settled_only_once(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, name = connect(cluster.url), unique_name()
@@ -371,7 +373,7 @@ def test_no_call_fails_while_the_leader_is_killed_or_paused(
     assert min(load.remaining) == 10**6 - len(load.remaining)
 
 
-def test_client_enforces_cached_policy_and_buffers_entries_during_quorum_loss(
+def test_client_keeps_rate_limiting_and_buffering_entries_during_quorum_loss(
     cluster: InstalledCluster, stop: Stop, caplog: pytest.LogCaptureFixture
 ) -> None:
     type = unique_name()
@@ -444,7 +446,7 @@ def test_certificates_pass_the_strict_checks_of_python_3_13(cluster: InstalledCl
         assert client.check(unique_name(), requests=1, window_ms=1).counted
 
 
-def test_bindings_have_separate_limiters_and_logs(
+def test_each_durable_object_binding_has_its_own_limiters_or_log(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     name, limit = unique_name(), {"requests": 1, "window_ms": HOUR_MS}

@@ -73,7 +73,7 @@ def test_fallback_enforces_the_limit_in_every_kind_of_outage(
 
 
 @pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 12), ("deny", 0)])
-def test_checks_and_reservations_share_the_fallback_count(
+def test_checks_and_reservations_share_one_local_counter_during_an_outage(
     connect: Connect, fallback: str, allowed_count: int
 ) -> None:
     client, check = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
@@ -113,7 +113,7 @@ def test_fallback_does_not_hide_invalid_requests_or_authentication_errors(
     assert wait_for("the error is raised", get_error_code) == "unauthenticated"
 
 
-def test_client_sends_one_probe_during_an_outage_and_recovers_when_it_succeeds(
+def test_client_detects_the_end_of_an_outage_with_a_single_probe_request(
     connect: Connect,
     nodes: Nodes,
     monkeypatch: pytest.MonkeyPatch,
@@ -143,7 +143,7 @@ def test_client_sends_one_probe_during_an_outage_and_recovers_when_it_succeeds(
     assert len(caplog.records) < 10
 
 
-def test_a_task_that_checks_in_a_loop_sees_the_end_of_an_outage(nodes: Nodes) -> None:
+def test_tight_async_check_loop_does_not_prevent_recovery_from_an_outage(nodes: Nodes) -> None:
     (node,) = nodes(FAULTS["overloaded"])
 
     async def run() -> None:
@@ -156,7 +156,7 @@ def test_a_task_that_checks_in_a_loop_sees_the_end_of_an_outage(nodes: Nodes) ->
     asyncio.run(run())
 
 
-def test_full_quota_uses_the_fallback_only_for_new_identifiers(
+def test_only_new_identifiers_are_limited_locally_when_the_server_quota_is_full(
     connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(
@@ -171,7 +171,7 @@ def test_fallback_count_persists_across_event_loops() -> None:
     assert sum(asyncio.run(client.check("a", **LIMIT)).allowed for _ in range(5)) == 3
 
 
-def test_fallback_limits_calls_that_overflow_the_queue_or_time_out(
+def test_checks_that_overflow_the_request_queue_or_time_out_are_limited_locally(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_batches, "WAITING_MAX", 2)
@@ -247,7 +247,8 @@ def test_cost_for_an_unknown_limit_name_is_denied(connect: Connect, nodes: Nodes
                 assert {
                     (decision.allowed, decision.counted) for decision in (checked, reserved)
                 } == {(False, False)}
-    # The server has other codes for invalid names, so they must not be sent.
+    # The client must not send malformed limit names, because the server would reject them with a
+    # different error code.
     assert all(
         b'"cost":{"x":1}' in request.body or b'"cost":0' in request.body
         for request in node.requests
@@ -259,7 +260,7 @@ def test_cost_for_an_unknown_limit_name_is_denied(connect: Connect, nodes: Nodes
         ]
 
 
-def test_fallback_applies_cached_policies_plans_and_terms(
+def test_local_fallback_enforces_the_cached_limits_of_each_plan_and_customer(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def limits(requests: int, **fields: object) -> list[dict[str, Any]]:
@@ -319,7 +320,7 @@ def test_fallback_does_not_enforce_soft_limits(connect: Connect) -> None:
     assert client.check("a", limits=soft, cost=2).remaining == 2**53 - 1
 
 
-def test_fallback_counts_all_atomic_checks_or_none(connect: Connect) -> None:
+def test_local_fallback_counts_an_atomic_batch_entirely_or_not_at_all(connect: Connect) -> None:
     client = connect([dead_endpoint()])
     user, organisation = Check("a", "user", 1, HOUR_MS), Check("a", "organisation", 9, HOUR_MS)
     assert not client.check_all([user, user]).allowed
@@ -332,7 +333,7 @@ def test_fallback_counts_all_atomic_checks_or_none(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["fixed-window", "token-bucket"])
-def test_settlement_and_reset_adjust_the_fallback_count(
+def test_commit_release_and_reset_adjust_the_local_fallback_counter(
     connect: Connect, clock: list[int], algorithm: Any
 ) -> None:
     client = connect([dead_endpoint()], timeout_s=60)
@@ -400,7 +401,7 @@ def test_fallback_can_release_the_oldest_of_many_reservations(clock: list[int]) 
     asyncio.run(run())
 
 
-def test_identifier_flood_uses_bounded_memory_and_evicts_no_live_count(
+def test_local_fallback_bounds_its_memory_without_evicting_active_counters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, value in (("OWN_MAX", 100), ("SHARED_PER_LIMIT", 16), ("SHARED_MAX", 40)):
@@ -427,7 +428,7 @@ def test_identifier_flood_uses_bounded_memory_and_evicts_no_live_count(
     assert sum(count_allowed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
 
 
-def test_reservation_that_expires_before_its_retry_falls_back_without_an_outage(
+def test_reservation_that_expires_while_being_retried_is_decided_locally(
     connect: Connect, nodes: Nodes
 ) -> None:
     expired = {"results": [{"status": 409, "code": "reservation_expired"}]}
@@ -438,14 +439,15 @@ def test_reservation_that_expires_before_its_retry_falls_back_without_an_outage(
     assert (decision.allowed, decision.counted) == (True, False)
     assert client.check("a", **LIMIT).counted
 
-    # A caller that repeats its own key may have used the reservation.
+    # With a caller-supplied idempotency key, the expiry is raised as an error, because the caller
+    # may already have used the reservation.
     handlers.append(lambda reply, _: reply.json(200, expired))
     with pytest.raises(RequestError) as raised:
         client.reserve("a", **LIMIT, idempotency_key="k")
     assert raised.value.code == "reservation_expired"
 
 
-def test_fallback_moves_to_the_next_cached_terms_when_terms_expire(
+def test_local_fallback_stops_applying_a_customers_override_or_plan_when_it_expires(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def policy(requests: int, **more: object) -> dict[str, Any]:
@@ -472,7 +474,7 @@ def test_fallback_moves_to_the_next_cached_terms_when_terms_expire(
 
 
 @pytest.mark.parametrize("fallback", ["local", "deny"])
-def test_fallback_denial_has_a_one_second_retry_time_unless_it_is_permanent(
+def test_temporary_denial_during_an_outage_tells_the_caller_to_retry_in_one_second(
     connect: Connect, nodes: Nodes, clock: list[int], fallback: str
 ) -> None:
     tokens = {"name": "tokens", "requests": 0, "period": "month", "metered": True}
@@ -495,7 +497,8 @@ def test_fallback_denial_has_a_one_second_retry_time_unless_it_is_permanent(
         client.check_all([Check("a", "api"), Check("b", None, 1, HOUR_MS)]),
         client.check("a", **LIMIT),
         client.check("paused", "api"),
-        # The real policy may have a higher limit, or a limit of that name.
+        # These denials are temporary, because the type's policy is not cached and might allow the
+        # checks.
         client.check("a", "unknown", cost=2),
         client.check("a", "unknown", cost={"tokens": 1}),
     ]
@@ -516,7 +519,7 @@ def test_fallback_denial_has_a_one_second_retry_time_unless_it_is_permanent(
     ] * 5
 
 
-def test_fallback_denial_reports_the_exact_retry_time_below_one_second(
+def test_denial_during_an_outage_keeps_a_retry_delay_shorter_than_one_second(
     connect: Connect, clock: list[int]
 ) -> None:
     client = connect([dead_endpoint()])

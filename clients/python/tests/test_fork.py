@@ -230,7 +230,7 @@ def test_async_client_reconnects_in_a_forked_child(nodes: Nodes, tmp_path: Path)
     assert (len(node.requests), node.connection_count) == (4, 4)
 
 
-def test_discovered_members_are_kept_across_forks_and_event_loops(
+def test_discovered_cluster_nodes_are_remembered_across_forks_and_event_loops(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     program = """

@@ -61,7 +61,7 @@ def test_django_under_gunicorn_counts_and_logs_each_request_once(
 
     log = capfd.readouterr().err
     assert "Traceback" not in log, log
-    # The exiting worker stops resending, and reports the entry.
+    # At exit, the worker gives up resending, and writes the undelivered entry to its error log.
     assert log.count('"action":"undelivered"') == 1, log
     with Client(cluster.url, timeout_s=60) as client:
         logged = sorted(int(entry.action) for entry in client.query(type=type).entries)
@@ -126,7 +126,9 @@ print(Client(timeout_s=60).check(sys.argv[1], limits=limits, cost=0).remaining)
 """
 
 
-def test_killed_greenlet_commits_its_recorded_cost(cluster: InstalledCluster) -> None:
+def test_killed_greenlet_commits_the_cost_recorded_on_its_reservation(
+    cluster: InstalledCluster,
+) -> None:
     result = subprocess.run(
         [sys.executable, "-c", KILL_WHILE_STREAMING, unique_name()],
         env=os.environ | {"TALLYKEEP_URL": cluster.url},

@@ -67,7 +67,7 @@ def limiter(request: pytest.FixtureRequest, cluster: InstalledCluster) -> Iterat
         yield limiter
 
 
-def test_limits_fixed_window_supports_hit_test_stats_and_clear(limiter: Any) -> None:
+def test_limits_package_fixed_window_limiter_works_on_tallykeep_storage(limiter: Any) -> None:
     limit, user = parse("10 per 2 hours"), unique_name()
     assert limiter.get_window_stats(limit, user).remaining == 10
     assert abs(limiter.get_window_stats(limit, user).reset_time - time.time()) < 60
@@ -140,7 +140,7 @@ def test_limits_storage_uses_the_fallback_during_an_outage(
     with storage.client:
         limiter = strategies.FixedWindowRateLimiter(storage)
         assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == allowed_count
-        # The libraries turn this time into `Retry-After`.
+        # The reset time must be near, because web frameworks derive `Retry-After` from it.
         assert limiter.get_window_stats(parse("3/hour"), "a").reset_time <= time.time() + 1
 
 

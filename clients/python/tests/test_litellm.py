@@ -103,7 +103,9 @@ def test_parallel_calls_never_overspend_while_the_leader_dies(
     asyncio.run(main())
 
 
-def test_a_stream_is_settled_at_its_end(cluster: InstalledCluster) -> None:
+def test_streamed_model_call_is_charged_its_actual_tokens_when_the_stream_ends(
+    cluster: InstalledCluster,
+) -> None:
     async def main() -> None:
         async with open_user(cluster, llm=1_000) as user:
             stream = await user.call_model(
@@ -202,7 +204,7 @@ def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledClus
     type, name = unique_name(), unique_name()
     setup = (ROOT / "examples/model_api/setup.sh").read_text()
     for command in re.findall(r"^tallykeep (.*) >", setup, re.MULTILINE):
-        # A minute could end during the test.
+        # Lengthen per-minute limits to an hour, so that no window resets during the test.
         cluster.run(*shlex.split(command.replace("models", type).replace("/1m", "/1h")))
     url = cluster.create_token("check", "billing", options=["--connection-string"])
 
@@ -218,7 +220,7 @@ def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledClus
     async def main() -> None:
         async with AsyncClient(url, timeout_s=30) as client:
             litellm.callbacks = [TokenBudget(client, type)]
-            # Without a plan, the customer has no allowance in any period.
+            # Without a plan, the customer has no tokens in any month, so the denial is permanent.
             with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
                 await call_model()
             await client.change_terms(name, type, plan="free")
@@ -249,7 +251,9 @@ def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledClus
     asyncio.run(main())
 
 
-def test_only_the_named_limits_count_tokens(cluster: InstalledCluster) -> None:
+def test_model_tokens_are_counted_only_against_limits_listed_in_token_limits(
+    cluster: InstalledCluster,
+) -> None:
     name = unique_name()
     limits = [Limit(1_000, HOUR_MS, name=limit_name) for limit_name in ("short", "long", "calls")]
 
@@ -266,7 +270,7 @@ def test_only_the_named_limits_count_tokens(cluster: InstalledCluster) -> None:
     asyncio.run(main())
 
 
-def test_payer_is_the_api_key_if_present_and_otherwise_the_user() -> None:
+def test_model_call_is_billed_to_the_api_key_if_present_and_otherwise_to_the_user() -> None:
     assert identify_payer({"user": "u"}) == "u"
     # A user of the proxy cannot choose another payer.
     assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"

@@ -34,7 +34,7 @@ from tallykeep_testing.wait import wait_for
 EXAMPLE = ROOT / "examples/model_api"
 SECRET = b"the provider's secret"
 ANSWER_TOKENS = 10
-# The length of the second period. Two calls must fit into it.
+# The length of the second billing period, which must be long enough for two model calls.
 PERIOD_S = 6
 
 
@@ -169,7 +169,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     assert acme.send("payment", b"guess", payment="forged", tokens=5000) == 401
     assert acme.balance() == (6000, 5000)
 
-    # Five streams hold 5 * (90 + 1,010) = 5,500, which leaves 500. The leader dies meanwhile.
+    # Five streams reserve 5 * (90 + 1,010) = 5,500 tokens, which leaves 500. The leader is killed
+    # while the streams are open.
     pause = directory / "pause"
     pause.touch()
     with ExitStack() as stack:
@@ -178,7 +179,7 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         stop(cluster.leader(), signal.SIGKILL)
         pause.unlink()
         assert [len(stream.read().split()) for stream in streams] == [ANSWER_TOKENS] * 5
-    # They have used 5 * (90 + 10) = 500 of the allowance, and no credits.
+    # The streams used 5 * (90 + 10) = 500 tokens of the monthly allowance, and no credits.
     assert acme.balance() == (5500, 5000)
 
     # A customer who disconnects pays for the prompt and the one token so far: 99 + 1 = 100.
@@ -192,18 +193,20 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         stream.read()
     assert acme.balance() == (5400, 5000)
 
-    # 5,250 = the last 400 of the allowance + 4,850 credits. The remaining 150 are a low balance.
+    # This call uses the last 400 tokens of the allowance and 4,850 credits. Only 150 credits
+    # remain, which triggers a low-balance notice.
     acme.spend(5250)
     assert acme.balance() == (150, 150)
     assert wait_for("a notice is queued", acme.notices) == [150]
     assert acme.call(151).status_code == 402
 
-    # After a top-up, 1,000 = the last 150 of the first payment + 850 of the second.
+    # After a top-up, a 1,000-token call uses the last 150 credits of the first payment and 850 of
+    # the second.
     acme.deliver("payment", payment="second", tokens=3000)
     bad_job = acme.spend(1000)
     assert acme.balance() == (2150, 2150)
 
-    # An upgrade keeps the usage and the credits: 10,000 - 1,000 + 2,150 = 11,150.
+    # A plan upgrade keeps the usage and the credits, so the balance is 10,000 - 1,000 + 2,150.
     acme.deliver("subscription", version=1, plan="pro")
     assert acme.balance() == (11_150, 2150)
     acme.spend(2000)
@@ -219,7 +222,7 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     assert f"{acme.id} has used 850 tokens of second" in (directory / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
     assert acme.balance() == (8000, 1000)
-    # The provider must resend a chargeback that has overtaken its payment.
+    # A chargeback that arrives before its payment is rejected, so that the provider resends it.
     assert acme.send("chargeback", payment="third") == 409
 
     # Pay as you go: 9,000 = the last 7,000 of the allowance + 1,000 credits + 1,000 of overage.
@@ -228,7 +231,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     acme.spend(9000)
     assert acme.balance() == (0, 0)
 
-    # A cancellation waits for the subscription's end, and a stale event does not withdraw it.
+    # A cancellation takes effect when the subscription ends. An outdated webhook event must not
+    # undo the cancellation.
     (period,) = acme.get("/statements")["periods"]
     acme.deliver("subscription", version=3, plan="pay-as-you-go", end_time_ms=period["endTime"])
     acme.deliver("subscription", version=1, plan="pro")
@@ -242,8 +246,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     late.deliver("subscription", version=2, plan="pro", end_time_ms=int(time.time() - 3600) * 1000)
     assert (late.get("/account")["plan"], late.balance()) == ("free", (1000, 0))
 
-    # The test cannot wait for a month, so the billing date and the subscription's end are moved.
-    # That ends the first period, and begins a short one, in which the customer keeps the plan.
+    # The test cannot wait for a month, so it moves the billing date and the subscription's end.
+    # This closes the first billing period, and starts a short second period on the same plan.
     end_ms = (int(time.time()) + PERIOD_S + 1) * 1000
     cluster.run("terms", "billing-period", "models", acme.id, "--anchor", end_ms, "--yes")
     assert acme.send("subscription", version=4, plan="pay-as-you-go", end_time_ms=end_ms) == 204
@@ -262,7 +266,7 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     third, second, first = acme.get("/statements")["periods"]
     assert select_amounts(first) == {
         "allowance": 10_000,
-        # 5 * 100 + 100 + 5,250 + 1,000 + 2,000 + 9,000
+        # All model calls add up to 5 * 100 + 100 + 5,250 + 1,000 + 2,000 + 9,000 tokens.
         "admitted": 17_850,
         "refunded": 1000,
         "corrections": 0,
@@ -271,25 +275,25 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         "overage": 1000,
         "credits": {
             "opening": 0,
-            # 5,000 + 3,000
+            # The two payments bought 5,000 and 3,000 credits.
             "granted": 8000,
             "returned": 1000,
-            # 4,850 + 1,000 + 1,000
+            # Three calls spent 4,850, 1,000 and 1,000 credits.
             "used": 6850,
             "expired": 0,
             "revoked": 2150,
-            # 8,000 + 1,000 - 6,850 - 2,150
+            # 8,000 granted + 1,000 refunded - 6,850 used - 2,150 revoked leaves no credits.
             "closing": 0,
         },
     }
     assert select_amounts(second) == {
         "allowance": 10_000,
-        # 10,300 + 400
+        # The two calls used 10,300 and 400 tokens.
         "admitted": 10_700,
         "refunded": 0,
         "corrections": 0,
         "total": 10_700,
-        # 10,700 - 10,000
+        # The 10,700 tokens exceed the plan's allowance of 10,000.
         "overage": 700,
     }
     assert (second["startTime"], second["endTime"]) == (first["endTime"], end_ms)
@@ -302,13 +306,14 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         "overage": 0,
     }
 
-    # A late refund corrects only the job's own period: 10,700 - 400, and 700 - 400 of overage.
+    # A late refund corrects only the billing period in which the job ran, reducing its total and
+    # its overage by 400.
     acme.deliver("refund", job=late_job)
     corrected = {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
     expected = [select_amounts(third), select_amounts(second) | corrected, select_amounts(first)]
     assert [select_amounts(period) for period in acme.get("/statements")["periods"]] == expected
 
-    # The balance fell to 150, to 0 after the top-up, and to 0 in the second period.
+    # Expect three notices, because the balance ran low three times: at 150, and twice at 0.
     wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
     assert acme.notices() == [150, 0, 0]
     # Each event is in the history once, and each change names its token.
@@ -316,7 +321,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     authors = [event["details"].get("author") for event in events]
     (operator,) = [name for name in authors if name and name.startswith("operator-")]
     assert Counter(zip([event["action"] for event in events], authors, strict=True)) == {
-        # The sign-up, the upgrade, pay as you go, the cancellation, and its new time.
+        # The subscription changed five times: at sign-up, on upgrading, on switching to pay as you
+        # go, on cancelling, and on moving the cancellation date.
         ("terms", "model-api"): 5,
         ("terms", operator): 1,
         ("grant", "model-api"): 2,
@@ -382,7 +388,7 @@ def test_denial_has_retry_after_only_if_waiting_helps(
 ) -> None:
     acme = Customer(api)
     acme.spend(600)
-    # The next period's allowance covers 1,000 tokens, but not 1,001.
+    # Next month's allowance is 1,000 tokens, so waiting helps a call of 1,000 but not of 1,001.
     status, wait_s = read_denial(acme.call(1000))
     (period,) = acme.get("/statements")["periods"]
     assert (status, wait_s) == (402, pytest.approx(period["endTime"] / 1000 - time.time(), abs=30))

@@ -60,7 +60,8 @@ def load(node: InstalledCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lo
     with ExitStack() as stack:
 
         def connect(**options: Any) -> Client:
-            # On a busy machine, the default timeout could leave a decision to the fallback.
+            # Use a long timeout, so that a busy machine does not trigger the client's local
+            # fallback.
             return stack.enter_context(Client(timeout_s=30, **options))
 
         def load_recipe(name: str, url: str | None = None) -> Any:
@@ -143,7 +144,7 @@ def test_parallel_password_guesses_are_limited_to_five(load: Load) -> None:
     assert find_lockout_s(logins[0], name) == pytest.approx(30 * 60, abs=60)
 
 
-def test_a_login_waits_for_another_one_of_the_same_account(load: Load) -> None:
+def test_login_waits_for_a_concurrent_login_to_the_same_account(load: Load) -> None:
     login, name = load("login"), unique_name()
     login.WAIT_S = 60
     with ThreadPoolExecutor(2) as pool:
@@ -162,14 +163,14 @@ def test_login_lockout_is_timed_from_the_last_failure(load: Load) -> None:
     assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
     login.LIMITS[1] = Limit(1, 1000, name="lock")
     assert not login.log_in(name, "wrong", fail_slowly)
-    # Without the failures, whose window lasts for minutes, only the lock denies the login.
+    # Reset the failure counter, so that only the lockout can deny the next login.
     login.client.reset(name, "login", limit="failures")
     login.WAIT_S = 60
     assert login.log_in(name, "right", verify)
     assert time.time() - times_s[0] > 0.95
 
 
-def test_a_guess_still_counts_after_its_reservation_has_expired(load: Load) -> None:
+def test_password_guess_counts_as_a_failure_after_its_reservation_expires(load: Load) -> None:
     login, name = load("login"), unique_name()
     assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
     # While the fifth guess hangs, as if its process had died, a sixth keeps trying.
@@ -199,7 +200,7 @@ def test_nested_network_limits_cap_an_attacker_with_many_addresses(load: Load) -
             return sum(decision.allowed for decision in pool.map(networks.check_address, addresses))
 
     assert count_allowed([f"2001:db8:1::{host:x}" for host in range(40)]) == 10
-    # The 30 denied requests have not used up the /56 or the /48.
+    # The 30 denied requests did not count against the limits of the enclosing /56 and /48 networks.
     assert count_allowed([f"2001:db8:1:{subnet:x}::1" for subnet in range(1, 41)]) == 20
     assert count_allowed([f"2001:db8:1:{subnet:x}00::1" for subnet in range(1, 101)]) == 70
     assert count_allowed(["2001:db8:2::1"]) == 1
@@ -208,7 +209,7 @@ def test_nested_network_limits_cap_an_attacker_with_many_addresses(load: Load) -
     assert count_allowed([None, *(f"forged {number}" for number in range(20))]) == 10
 
 
-def test_members_exceed_neither_their_caps_nor_the_wallet(
+def test_team_members_cannot_exceed_their_spending_caps_or_the_team_balance(
     load: Load, node: InstalledCluster
 ) -> None:
     wallet = load("team_wallet")
@@ -263,7 +264,7 @@ def test_job_usage_is_charged_to_both_the_team_and_the_member(load: Load) -> Non
     assert list_remaining() == [4500, 500]
 
 
-def test_all_products_are_paid_from_one_wallet(load: Load) -> None:
+def test_all_products_are_paid_from_one_credit_balance(load: Load) -> None:
     prices, name = load("prices"), unique_name()
     for _ in range(2):
         prices.top_up(name, "payment-1", 100)
@@ -284,7 +285,7 @@ def test_all_products_are_paid_from_one_wallet(load: Load) -> None:
     with reservation:
         reservation.record(prices.compute_cost(tokens=500))
 
-    # The remaining 874,000 pay for 21 images.
+    # The remaining 874,000 credits pay for 21 images.
     with ThreadPoolExecutor(20) as pool:
         assert sum(pool.map(lambda _: prices.buy(name, images=1).allowed, range(40))) == 21
     totals = {"credits": 3 * 2000 + 40_000 * 24, "tokens": 2000, "images": 24}
@@ -362,7 +363,7 @@ def test_the_webhook_gets_every_entry_despite_failures(
         wait_for("the entry after the outage is delivered", lambda: len(accepted) >= 6)
     assert list_cents()[4:] == [4, 5]
 
-    # A cursor from another cluster is rejected like one from before a restore.
+    # Simulate a restore with a cursor from another cluster, which is rejected in the same way.
     cursor.write_text(read_usage_log(cluster, None).cursor)
     with forwarding():
         wait_for("all entries are repeated", lambda: len(accepted) >= 11)

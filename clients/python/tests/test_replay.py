@@ -21,7 +21,7 @@ LIMIT = 20
 DAY_MS = 24 * 60 * 60 * 1000
 
 
-def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_killed(
+def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leader(
     cluster: InstalledCluster, stop: Stop
 ) -> None:
     lines = ACCESS_LOG.read_text().splitlines(keepends=True)
@@ -38,7 +38,8 @@ def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_kille
         ) as replay:
             assert replay.stdin is not None
             leader, half = cluster.leader(), len(lines) // 2
-            # The example gets the second half only after the kill, so it cannot finish before.
+            # Send half of the input only after the leader is killed, so that the replay cannot
+            # finish before the failover.
             replay.stdin.writelines(lines[:half])
             replay.stdin.flush()
             wait_for("an entry is logged", lambda: client.query(type="visits", limit=1).entries)

@@ -85,7 +85,7 @@ def test_reservation_context_commits_the_recorded_cost(
     assert list_settled(node) == [(id, "commit", cost) for id, cost in costs]
 
 
-def test_failed_reservation_context_commits_zero_for_every_named_limit(
+def test_exception_in_a_reservation_context_commits_a_cost_of_zero(
     connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(grant)
@@ -109,7 +109,7 @@ def test_reservation_context_does_not_repeat_an_explicit_settlement(
     assert list_settled(node) == [("a", "commit", 5), ("b", "release", None)]
 
 
-def test_a_rejected_cost_still_ends_the_reservation(
+def test_reservation_context_commits_zero_after_the_server_rejects_an_explicit_commit(
     connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     def respond(reply: Reply, request: ReceivedRequest) -> None:
@@ -133,7 +133,9 @@ def test_a_rejected_cost_still_ends_the_reservation(
 
 
 @pytest.mark.parametrize("is_explicit", [True, False])
-def test_a_commit_survives_a_cancel_scope(nodes: Nodes, is_explicit: bool) -> None:
+def test_reservation_is_committed_even_inside_a_cancelled_anyio_scope(
+    nodes: Nodes, is_explicit: bool
+) -> None:
     (node,) = nodes(grant)
 
     async def main() -> None:
@@ -184,7 +186,7 @@ async def cancel_until_done(task: asyncio.Task[Any]) -> None:
         await asyncio.sleep(0)
 
 
-def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) -> None:
+def test_reservation_is_settled_exactly_once_whenever_its_task_is_cancelled(nodes: Nodes) -> None:
     def respond(reply: Reply, request: ReceivedRequest) -> None:
         grant(reply, request)
         responses.release()
@@ -205,7 +207,8 @@ def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) 
                 task = asyncio.create_task(call(str(steps)))
                 for _ in range(steps):
                     await asyncio.sleep(0)
-                    # Blocking lets each response arrive within a few steps.
+                    # Block the event loop briefly, so that each response arrives within a few loop
+                    # iterations.
                     responses.acquire(timeout=0.005)
                 if task.done():
                     return task.result()
@@ -219,7 +222,7 @@ def test_a_call_is_settled_once_at_whichever_step_it_is_cancelled(nodes: Nodes) 
     assert sorted(list_settled(node)) == sorted(expected)
 
 
-def test_a_reservation_is_released_if_it_is_ready_when_its_task_is_cancelled(
+def test_reservation_granted_just_as_its_task_is_cancelled_is_released(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (node,) = nodes(grant)
@@ -244,7 +247,7 @@ def test_a_reservation_is_released_if_it_is_ready_when_its_task_is_cancelled(
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_cancelled_reserve_call_is_released_unless_it_has_an_idempotency_key(
+def test_cancelling_reserve_releases_the_reservation_only_without_an_idempotency_key(
     nodes: Nodes, key: str | None
 ) -> None:
     unblock = threading.Event()
@@ -328,7 +331,7 @@ def test_close_commits_the_recorded_cost_of_an_open_reservation_context(nodes: N
     assert list_settled(node) == [("a", "commit", {"tokens": 2, "images": 0})]
 
 
-def test_reservation_context_exits_normally_during_an_outage_and_resends_its_commit(
+def test_reservation_context_resends_its_commit_after_an_outage_instead_of_raising(
     nodes: Nodes,
 ) -> None:
     has_recovered = threading.Event()
@@ -344,7 +347,9 @@ def test_reservation_context_exits_normally_during_an_outage_and_resends_its_com
     assert set(list_settled(node)) == {("a", "commit", 5)}
 
 
-def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path) -> None:
+def test_reservations_are_still_committed_or_released_after_ctrl_c(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     program = """
     import concurrent.futures, contextlib
     from tallykeep import _loop
@@ -358,7 +363,7 @@ def test_ctrl_c_loses_no_commit_and_no_reservation(nodes: Nodes, tmp_path: Path)
                 wait(future)
             raise KeyboardInterrupt
         concurrent.futures.Future.result = interrupt
-        # An early interrupt comes before the call has started.
+        # To test an early interrupt, block the event loop so that the call cannot start.
         resume = threading.Event()
         if not is_late:
             _loop.start().call_soon_threadsafe(resume.wait)

@@ -101,7 +101,8 @@ class Caller:
 
     def _lose_leader(self, steps: list[dict[str, Any]], callers: int, rounds: int) -> None:
         leader = self._cluster.leader()
-        # A shell would need so long to send the signal that the callers might finish first.
+        # Signal the leader directly, because a shell is so slow to start that the callers might
+        # finish first.
         pid = int((self._cluster.folder / f"{leader}/lib/tallykeep.pid").read_text())
         first_round = threading.Barrier(callers + 1, timeout=120)
 

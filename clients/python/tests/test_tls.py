@@ -43,7 +43,7 @@ def test_client_trusts_a_custom_ca_and_reuses_the_tls_connection(
     assert node.connection_count == 1
 
 
-def test_tls_client_ignores_announced_plaintext_members(
+def test_tls_client_ignores_discovered_nodes_with_plain_http_urls(
     connect: Connect, nodes: Nodes, certificates: Path, server_context: ssl.SSLContext
 ) -> None:
     (plain,) = nodes(allow)

@@ -109,7 +109,7 @@ def test_client_prefers_the_leader_once_it_is_known(connect: Connect, nodes: Nod
     assert [len(node.requests) for node in members] == [1, 10, 9]
 
 
-def test_client_fails_over_to_an_announced_member_until_it_is_removed(
+def test_client_fails_over_to_a_discovered_node_only_while_it_is_a_cluster_member(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_nodes, "AVOID_S", 600)
@@ -163,7 +163,7 @@ def test_slow_response_is_accepted_after_hedged_requests_were_sent(
     assert len(first.requests) == 1
 
 
-def test_a_dead_cluster_is_reported_at_once(connect: Connect) -> None:
+def test_call_fails_immediately_if_all_nodes_refuse_connections(connect: Connect) -> None:
     client = connect([dead_endpoint(), dead_endpoint()], timeout_s=60)
     start_s = time.monotonic()
     with pytest.raises(NoResponseError, match="cannot be reached") as caught:
@@ -239,7 +239,9 @@ def test_503_is_retried_after_the_retry_after_delay(connect: Connect, nodes: Nod
     assert len({request.key for request in node.requests}) == 1
 
 
-def test_rate_limited_token_fails_over_to_another_node(connect: Connect, nodes: Nodes) -> None:
+def test_client_tries_another_node_when_its_api_token_is_rate_limited(
+    connect: Connect, nodes: Nodes
+) -> None:
     headers = {"Retry-After": "600"}
     rate_limited, healthy = nodes(
         lambda reply, _: reply.problem(429, "token_rate_limited", headers),
@@ -309,7 +311,7 @@ def test_proxy_environment_variables_are_ignored(
     assert proxy.requests == []
 
 
-def test_an_endpoint_may_have_a_path(connect: Connect, nodes: Nodes) -> None:
+def test_endpoint_url_may_include_a_path_prefix(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(allow)
     connect([f"{node.endpoint}/base/"]).check("a", **LIMIT)
     assert node.requests[0].path == "/base/check/batch"
@@ -397,7 +399,7 @@ def test_large_query_page_is_read_completely(connect: Connect, nodes: Nodes) -> 
     assert [len(entry.details["x"]) for entry in page.entries] == [10**6] * 5
 
 
-def test_a_commit_is_repeated_on_every_node_until_it_gets_a_response(
+def test_reservation_commit_is_retried_across_nodes_until_one_responds(
     connect: Connect, nodes: Nodes
 ) -> None:
     def internal(reply: Reply, _: ReceivedRequest) -> None:
@@ -485,7 +487,9 @@ def test_close_aborts_calls_in_flight(nodes: Nodes, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_close_aborts_an_async_call_at_any_step(nodes: Nodes, steps: int) -> None:
+def test_close_aborts_an_async_call_however_far_the_call_has_progressed(
+    nodes: Nodes, steps: int
+) -> None:
     (node,) = nodes(hang)
 
     async def run() -> None:
@@ -598,7 +602,7 @@ def test_a_response_may_be_chunked_or_end_with_its_connection(
         assert [client.refund("a", amount=2)["refunded"] for _ in range(2)] == [2, 2]
 
 
-def test_a_host_name_is_resolved(connect: Connect, nodes: Nodes) -> None:
+def test_client_connects_to_an_endpoint_given_by_host_name(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(allow)
     client = connect([node.endpoint.replace("127.0.0.1", "localhost")])
     assert [client.check("a", **LIMIT) for _ in range(3)] == [ALLOWED_DECISION] * 3

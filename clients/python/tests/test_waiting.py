@@ -52,7 +52,9 @@ def deny(*waits_ms: int | None) -> Callable[[Reply, ReceivedRequest], None]:
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_denial_is_retried_with_a_new_key(connect: Connect, nodes: Nodes, call: str) -> None:
+def test_waiting_check_retries_a_denial_with_a_new_idempotency_key(
+    connect: Connect, nodes: Nodes, call: str
+) -> None:
     (node,) = nodes(deny(30, 20))
     client, start_s = connect([node.endpoint], timeout_s=60), time.monotonic()
     assert CALLS[call](client, wait_s=60).allowed
@@ -71,7 +73,7 @@ def test_denial_is_returned_immediately_if_waiting_cannot_succeed_in_time(
     assert time.monotonic() - start_s < 30
 
 
-def test_waiting_check_retries_fallback_denials(connect: Connect) -> None:
+def test_waiting_check_retries_denials_made_locally_during_an_outage(connect: Connect) -> None:
     client = connect([dead_endpoint()])
     assert all(client.check("a", requests=1, window_ms=50, wait_s=60).allowed for _ in range(3))
 
@@ -95,7 +97,7 @@ def test_cancellation_stops_a_reserve_call_that_waits_for_capacity(nodes: Nodes)
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_an_invalid_wait_is_rejected(connect: Connect, call: str) -> None:
+def test_invalid_wait_duration_is_rejected(connect: Connect, call: str) -> None:
     client = connect([dead_endpoint()])
     with pytest.raises(ValueError, match="wait_s cannot be combined with idempotency_key"):
         CALLS[call](client, wait_s=1, idempotency_key="k")

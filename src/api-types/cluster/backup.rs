@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_or_a_later_format_is_distinguished_from_a_corrupt_backup() {
+    fn a_non_backup_file_or_newer_backup_format_is_not_reported_as_corruption() {
         let message = error_message(&[b'x'; 4096]);
         assert!(message.contains("not a tallykeep backup"), "{message}");
         let error =

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redacted_entry_keeps_its_payload_hash_only_if_unmodified() {
+    fn editing_a_redacted_entry_changes_its_payload_hash() {
         let payload_before =
             payload_hash(&[5; SALT_BYTES], br#"{"id":"a","timestamp":7,"type":"payment"}"#);
         let text = redacted_text("a", 7, 17, &payload_before);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_round_trips_through_text() {
+    fn a_merkle_leaf_round_trips_through_text() {
         for imported_ms in [None, Some(9)] {
             let leaf = Leaf { id: "a".to_owned(), at_ms: 7, payload: [1; 32], imported_ms };
             assert_eq!(Leaf::parse(&leaf.to_text()).as_ref(), Some(&leaf));

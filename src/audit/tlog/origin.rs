@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origin_parsing_reserves_the_ledger_name_and_rejects_malformed_origins() {
+    fn checkpoint_origins_that_are_malformed_or_misuse_the_ledger_name_are_rejected() {
         let day = Origin::parse("prod/5f1c/2026-12-21/7").unwrap();
         assert_eq!(day.ledger_origin().to_string(), "prod/5f1c/ledger/0");
         assert!(day.is_node(&Origin::node_name("prod", 3)) && !day.is_node("prod/nodes.example"));

@@ -376,7 +376,8 @@ mod tests {
                 let added = usize::try_from(size - old).unwrap();
                 let reference_proof = expected.prove_consistency(added);
                 prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
-                // A leaf would not do as the wrong hash, because the root of a tree of size 1 is its leaf.
+                // The wrong hash must not be a leaf hash, because a leaf hash is the correct root
+                // of a tree of size 1.
                 prop_assert!(!verify_consistency((old, &root), (size, &root), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_multi_level_tree_has_the_same_root_as_its_frontier() {
+    fn the_root_computed_from_a_frontier_matches_the_root_of_the_full_merkle_tree() {
         let stored = tree_of(70_000);
         assert_eq!(
             [1, 2].map(|level| stored.level(level).len()),

@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn top_limiters_sum_the_denials_of_all_nodes() {
+    fn the_most_denied_limiters_list_sums_the_denials_of_all_nodes() {
         let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
         let tops = vec![
             top(vec![denied("a", "u", 5, 4), denied("b", "u", 6, 6)]),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn top_limiters_list_soft_limit_denials_separately() {
+    fn the_most_denied_limiters_list_shows_soft_limits_separately() {
         let soft = TopLimiter { would_deny: true, ..denied("a", "u", 2, 2) };
         let limiters = vec![soft, denied("a", "u", 1, 1)];
         let top = TopLimiters { node: Some(1), since_time: 0, limiters };

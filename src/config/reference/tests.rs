@@ -70,7 +70,8 @@ fn settings_are_validated_against_their_documented_bounds() {
         let is_rejected = |size: f64| {
             let mut file: Value = toml::from_str(FULL).unwrap();
             *value(&mut file, &name) = of_size(size as u64);
-            // A value within the bounds may still break a rule between settings.
+            // A value within its bounds may still conflict with another setting, so not every error
+            // counts as a bounds violation.
             parse(&toml::to_string(&file).unwrap()).is_err_and(|error| {
                 error.replace("[0]", "").starts_with(&format!("{name} must"))
                     && error.ends_with(&setting.describe_bounds().unwrap())
@@ -108,7 +109,8 @@ fn effective_settings_round_trip_through_toml() {
         let file = settings.to_toml().unwrap();
         let again = parse(&file).unwrap_or_else(|error| panic!("{error}\n{file}"));
         assert_eq!(again.to_toml().unwrap(), file);
-        // The file has the listen addresses even if they came from `nodes`.
+        // `to_toml` writes the listen addresses even if they were derived from `nodes`, so exclude
+        // them from the comparison.
         let expected = Settings {
             http_listen: again.http_listen.clone(),
             peer_listen: again.peer_listen.clone(),
@@ -126,7 +128,7 @@ fn the_settings_reference_matches_the_schema() {
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (documented, after) = rest.split_once(END).unwrap();
-    // This variable also updates the golden scripts.
+    // With `UPDATE_GOLDENFILES` set, regenerate the reference page.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
         fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", render_reference())).unwrap();
         return;
@@ -139,7 +141,7 @@ fn the_settings_reference_matches_the_schema() {
 }
 
 #[test]
-fn bytes_are_shown_in_their_largest_unit() {
+fn byte_sizes_are_formatted_in_the_largest_fitting_unit() {
     assert_eq!(format_size(1 << 26).as_deref(), Some("64 MiB"));
     assert_eq!(format_size(1000), None);
 }

@@ -281,7 +281,8 @@ mod tests {
         assert_ne!(Client::from_token([0; 8]), Client::from_token([1; 8]));
     }
 
-    /// Claims one unit at a time for `client` until a claim is rejected, and returns the claims.
+    /// Acquires one unit of the budget at a time for `client` until that fails, and returns the
+    /// permits.
     fn acquire_all(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Permit>> {
         std::iter::from_fn(|| budget.try_acquire(client, 1).ok()).collect()
     }
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_grows_only_up_to_the_share_of_its_client() {
+    fn a_client_cannot_grow_a_permit_beyond_its_share_of_the_budget() {
         let budget = Budget::new("bytes", 100);
         let claim = budget.try_acquire(client(1), 30).unwrap();
         claim.grow(20).unwrap();
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiters_acquire_units_as_soon_as_their_share_allows() {
+    async fn a_waiting_request_proceeds_once_its_client_is_within_its_budget_share() {
         let budget = Budget::new("tests", 2);
         let first = budget.acquire(client(1)).await.unwrap();
         let mut second = Box::pin(budget.acquire(client(1)));
@@ -328,7 +329,7 @@ mod tests {
         assert!(third.as_mut().now_or_never().is_none());
         // Another client does not have to wait behind the first client's requests.
         let other = budget.acquire(client(2)).now_or_never().unwrap().unwrap();
-        // A cancelled request is skipped.
+        // Cancel the second request, which must not block the requests queued behind it.
         drop(second);
         drop(first);
         let third = third.await.unwrap();
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_times_out_and_one_client_cannot_fill_the_queue() {
+    async fn waiting_for_budget_is_limited_in_time_and_in_queued_requests_per_client() {
         let budget = Budget::new("tests", 1);
         let _held = budget.acquire(client(1)).await.unwrap();
         assert_eq!(budget.acquire(client(2)).await.err().unwrap().code.as_str(), "overloaded");
@@ -364,7 +365,8 @@ mod tests {
                 end.notified().await;
                 Ok(())
             };
-            // Only this future holds the claim, like the future of a request.
+            // Move the permit into the future, so that dropping the future simulates a cancelled
+            // request.
             let claim = claim;
             claim.run(work).await
         });

@@ -168,14 +168,15 @@ mod tests {
         let piece = pieces.next().await.unwrap().unwrap();
         assert!(pieces.next().await.is_none());
         drop(pieces);
-        // One piece is still waiting to be sent, as with a slow HTTP/2 client.
+        // One chunk of the response is still unsent, as with a slow HTTP/2 client, so its memory
+        // must stay reserved.
         assert!(memory.try_acquire(client, 1).is_err());
         drop(piece);
         assert!(memory.try_acquire(client, BUDGET_BYTES / 2).is_ok());
     }
 
     #[tokio::test]
-    async fn a_large_response_is_rejected_only_if_nothing_was_changed() {
+    async fn a_response_over_the_memory_budget_is_rejected_only_if_the_request_changed_nothing() {
         let memory = Budget::new("bytes", BUDGET_BYTES);
         let client = Client::from_address([10, 0, 0, 1].into());
         let reserve = |bytes, may_reject| {

@@ -167,7 +167,7 @@ async fn shutdown_finishes_active_requests_and_closes_idle_connections() {
 }
 
 #[tokio::test]
-async fn the_listener_closes_before_clients_receive_connection_close() {
+async fn shutdown_stops_listening_before_it_tells_clients_to_close_their_connections() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
@@ -182,7 +182,7 @@ async fn the_listener_closes_before_clients_receive_connection_close() {
 }
 
 #[tokio::test]
-async fn a_drain_keeps_an_idle_connection_for_its_next_request() {
+async fn a_draining_server_still_serves_the_next_request_on_an_idle_connection() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(LONG).unwrap();
@@ -204,7 +204,8 @@ async fn a_request_that_races_with_shutdown_sees_a_clean_close() {
     assert_eq!(read_to_end(&mut client).await, "");
     client.write_all(REQUEST).await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "");
-    // The server now waits only for the client.
+    // The server is waiting only for this client to close, so dropping the client completes the
+    // shutdown.
     drop(client);
     running.server.await.unwrap();
 }
@@ -217,17 +218,18 @@ async fn an_aborted_response_body_never_looks_complete() {
     let response = read_until(&mut client, "some\r\n").await;
     assert!(response.contains("transfer-encoding: chunked"), "{response}");
     running.release.notify_one();
-    // The connection closes without the last, empty chunk.
+    // The terminating empty chunk must be missing, so that the client can tell that the body is
+    // incomplete.
     assert_eq!(read_to_end(&mut client).await, "");
 }
 
 #[tokio::test]
-async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close() {
+async fn rejecting_a_request_before_reading_its_body_never_closes_the_connection_silently() {
     let running = start(10, LONG).await;
     for (path, status) in [("/nothing", "404 Not Found"), ("/now", "405 Method Not Allowed")] {
         let head = |headers: &str| format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n");
         let rejected = format!("HTTP/1.1 {status}\r\n");
-        // The body follows the head in a separate write, as many clients send it.
+        // Send the headers and the body in separate writes, as many clients do.
         let mut client = TcpStream::connect(running.address).await.unwrap();
         for _ in 0..3 {
             client.write_all(head("content-length: 4\r\n").as_bytes()).await.unwrap();
@@ -237,7 +239,8 @@ async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close()
             assert!(responses.starts_with(&rejected), "{responses}");
             assert!(!responses.contains("connection: close"), "{responses}");
         }
-        // The body does not arrive, is too long to wait for, or waits for `100 Continue`.
+        // The server must announce that it closes the connection if the body never arrives, is too
+        // long to drain, or awaits `100 Continue`.
         let long = vec![b'x'; CLIENT_UNREAD_BYTES_MAX + 1];
         for (headers, body) in [
             ("content-length: 4\r\n".to_owned(), &b"bo"[..]),
@@ -255,7 +258,7 @@ async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close()
 }
 
 #[tokio::test]
-async fn an_excess_connection_gets_503_until_a_slot_is_free() {
+async fn a_connection_over_the_limit_gets_503_until_another_closes() {
     let running = start(1, LONG).await;
     let first = served_client(&running).await;
     let mut second = TcpStream::connect(running.address).await.unwrap();
@@ -314,7 +317,8 @@ async fn a_client_that_stops_reading_is_disconnected() {
     let running = start_with(ServerOptions { stall, ..options(1) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    // The client holds the only connection until the server gives up.
+    // The stalled client occupies the only connection slot, so a probe succeeds only after the
+    // server disconnects that client.
     while probe_status(&running).await.as_deref() != Some("HTTP/1.1 200") {}
     let mut received = Vec::new();
     let _ = client.read_to_end(&mut received).await;
@@ -331,7 +335,7 @@ async fn oversized_request_headers_are_rejected_with_431() {
     let request_status = async |headers: String| {
         let mut client = TcpStream::connect(running.address).await.unwrap();
         let head = format!("GET /now HTTP/1.1\r\nhost: x\r\n{headers}connection: close\r\n\r\n");
-        // The server may close before it has read the whole request.
+        // Ignore write errors, because the server may close before it has read the whole request.
         let _ = client.write_all(head.as_bytes()).await;
         let mut status = [0; 12];
         client.read_exact(&mut status).await.unwrap();
@@ -340,7 +344,7 @@ async fn oversized_request_headers_are_rejected_with_431() {
     let max = CLIENT_HEAD_BYTES_MAX as usize;
     assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max - 1024))).await, "HTTP/1.1 200");
     assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max))).await, "HTTP/1.1 431");
-    // hyper allows 100 headers, and the request has two others.
+    // hyper allows 100 headers and the request already has two, so 98 more is the maximum.
     assert_eq!(request_status("x: x\r\n".repeat(98)).await, "HTTP/1.1 200");
     assert_eq!(request_status("x: x\r\n".repeat(99)).await, "HTTP/1.1 431");
 }
@@ -349,7 +353,8 @@ async fn oversized_request_headers_are_rejected_with_431() {
 async fn a_client_that_sends_no_request_is_disconnected() {
     let running = start(10, Duration::from_millis(1)).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    // This byte could start either an HTTP/1 request or the HTTP/2 preface.
+    // This byte could start either an HTTP/1 request or the HTTP/2 preface, so the server is left
+    // waiting to detect the protocol.
     client.write_all(b"P").await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "");
 }
@@ -429,7 +434,7 @@ async fn shutdown_does_not_wait_for_a_tls_handshake() {
 }
 
 #[tokio::test]
-async fn an_excess_tls_connection_is_closed_until_a_slot_is_free() {
+async fn a_tls_connection_over_the_limit_is_closed_until_a_slot_is_free() {
     let (options, clients, trust) = over_tls(LONG);
     let connections = ConnectionLimits { max: 1, max_per_address: None };
     let running = start_with(ServerOptions { connections, ..options }, clients).await;

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_idempotency_id_covers_the_scope_and_the_fingerprint_covers_the_request() {
+    fn idempotency_keys_distinguish_different_scopes_and_different_request_contents() {
         let one = Namespace::new("a-RateLimiter");
         let other = Namespace::new("b-RateLimiter");
         let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);

@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_result_equals_the_single_response_plus_its_status() {
+    fn a_batch_item_result_is_the_unbatched_response_with_a_status_field() {
         let limit_decision = LimitDecision {
             allowed: true,
             limit: 2,

@@ -175,7 +175,8 @@ mod tests {
         }
     }
 
-    /// The page's own files never turn text into markup, and name no other host.
+    /// The UI must not insert text as HTML, which would allow script injection, or load anything
+    /// from another host.
     #[test]
     fn ui_files_use_no_html_injection_sinks_or_external_urls() {
         let own = FILES.iter().filter(|(name, _)| !name.starts_with("vendor/"));
@@ -185,7 +186,7 @@ mod tests {
                 ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "://"]
             {
                 let found = text.lines().find(|line| line.contains(word));
-                // An XML namespace is only a name. No browser fetches it.
+                // Allow XML namespace URLs, because browsers never fetch them.
                 let found = found.filter(|line| !line.contains("http://www.w3.org/2000/svg"));
                 assert_eq!(found, None, "{word} in {name}");
             }

@@ -223,7 +223,7 @@ mod tests {
     use crate::routes::ROUTER;
 
     #[test]
-    fn requests_are_published_only_while_a_client_is_subscribed() {
+    fn requests_are_published_to_the_tail_stream_only_while_it_has_a_subscriber() {
         let tail = Tail::new(7, || 1_000);
         let capture_path = |path: &str| {
             let request = Request::post(path).body(()).unwrap();

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn traceparent_must_appear_exactly_once() {
+    fn a_traceparent_header_is_used_only_if_it_appears_exactly_once() {
         let value = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let parse_headers = |values: &[&str]| {
             let mut headers = HeaderMap::new();
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn admin_endpoints_have_specific_names_in_logs() {
+    fn request_logs_identify_each_admin_endpoint_by_name() {
         let traffic = traffic();
         for (path, expected) in [
             ("/admin/members", "/admin/members"),

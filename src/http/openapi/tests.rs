@@ -116,7 +116,7 @@ async fn every_openapi_operation_documents_its_required_scopes() {
     let cluster = &document["paths"]["/admin/cluster"]["get"]["security"];
     assert_eq!(*cluster, serde_json::json!([{"token": ["read"]}, {"token": ["admin"]}]));
     assert_eq!(document["components"]["securitySchemes"]["token"]["scheme"], "bearer");
-    // A token is optional if the node needs none.
+    // With authentication disabled, the document marks the token as optional.
     let open =
         read(&build_document(documented_routes(), &Bindings::default_for("script"), false)).await;
     let check = &open["paths"]["/check"]["post"]["security"];
@@ -306,7 +306,7 @@ fn the_api_reference_lists_every_route_and_error_code() {
     let current = fs::read_to_string(&path).unwrap();
     let page = with_table(&current, "| route | what it does | scope |", &routes);
     let page = with_table(&page, "| status | `code` | what happened |", &codes);
-    // The same variable updates the golden scripts.
+    // With `UPDATE_GOLDENFILES` set, regenerate the reference page.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
         fs::write(&path, page).unwrap();
         return;

@@ -314,7 +314,8 @@ mod tests {
             assert!(post(path).is_none() && get(path).is_none(), "{path}");
             assert!(ROUTER.find(&Method::POST, path).any_route_for_path().is_none(), "{path}");
         }
-        // An unsupported method needs the same access as the path's routes.
+        // A request with an unsupported method needs the same permission as the supported methods
+        // of that path.
         let patch = ROUTER.find(&Method::PATCH, "/check");
         assert!(patch.route().is_none());
         assert_eq!(patch.any_route_for_path().unwrap().access, Access::Scopes(Scopes::CHECK));

@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_entries_stay_readable_while_older_entries_expire() {
+    fn entries_packed_into_blocks_stay_readable_while_older_entries_expire() {
         let (mut rows, mut shard) = fill(SEGMENT_ENTRIES + 300);
         assert_eq!(rows.table(Table::Entry).count(), 300 - 256);
         for first in [1, 255, 256, 301, SEGMENT_ENTRIES - 1, SEGMENT_ENTRIES + 299] {
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_entry_is_removed_from_rows_filters_and_index() {
+    fn a_replaced_audit_entry_leaves_no_trace_in_storage_or_search_indexes() {
         let (mut rows, shard) = fill(SEGMENT_ENTRIES + 20);
         let targets = [200, 201, 999, SEGMENT_ENTRIES + 16];
         let new = sample(99_999);

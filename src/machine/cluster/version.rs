@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_with_unsupported_version_is_rejected() {
+    fn raft_batch_with_an_unsupported_cluster_version_is_rejected() {
         let bytes = codec::encode_versioned(3, &raise(3));
         assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
         let error = Batch::decode(&bytes, 2).unwrap_err().to_string();

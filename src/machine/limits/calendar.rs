@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn period_starts_on_its_anchor_day_or_the_last_day_of_a_shorter_month() {
+    fn monthly_period_starts_on_its_anchor_day_or_the_last_day_of_a_shorter_month() {
         for (text, now, start, end) in [
             ("1/month,anchor=31", "2027-02-27", "2027-01-31", "2027-02-28"),
             ("1/month,anchor=31", "2027-02-28", "2027-02-28", "2027-03-31"),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_begins_at_the_local_time_of_its_anchor() {
+    fn calendar_period_begins_at_the_local_time_of_day_of_its_anchor() {
         let limit = "1/month,anchor=2027-01-31T10:30:07Z,timezone=Europe/Berlin".parse().unwrap();
         let [february, march, april] =
             ["2027-02-28T10:30:07Z", "2027-03-31T09:30:07Z", "2027-04-30T09:30:07Z"]
@@ -167,10 +167,10 @@ mod tests {
 
     /// The expected times were computed with Python's `zoneinfo`.
     #[test]
-    fn period_bounds_follow_local_time() {
+    fn calendar_period_boundaries_follow_the_local_time_zone() {
         for (text, now_ms, expected) in [
             ("1/day", 1_774_000_000_000, (1_773_964_800_000, 1_774_051_200_000)),
-            // 2026-03-29 has 23 hours in Berlin.
+            // 2026-03-29 has only 23 hours in Berlin, because daylight saving time begins.
             (
                 "1/day,timezone=Europe/Berlin",
                 1_774_780_000_000,

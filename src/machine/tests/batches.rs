@@ -35,13 +35,13 @@ enum Clock {
 
 #[derive(Clone, Debug)]
 enum GroupDraft {
-    /// A command that is sent unchanged.
+    /// A command that is sent as it is, outside any session.
     Outside(Command),
     Operations {
         /// 0 is the newest session, 1 the one before it. If that session does not exist, the next one is used.
         back: u64,
         number: SequenceDraft,
-        /// The number of newest groups that are unacknowledged, if the group reports it.
+        /// How many of the session's newest command groups stay unacknowledged. `None` acknowledges nothing.
         unacked: Option<u64>,
         commands: Vec<CommandDraft>,
     },
@@ -52,10 +52,10 @@ enum GroupDraft {
 #[derive(Clone, Debug)]
 enum SequenceDraft {
     Next,
-    /// Skips this many groups, which may follow later.
+    /// Skips this many sequence numbers, so that command groups arrive out of order.
     Ahead(u64),
-    /// Reuses the sequence number that is this far below the next one. If that group was sent, its commands are
-    /// repeated.
+    /// Reuses the sequence number that is this far below the next unused number. If a command group was already sent
+    /// with that number, its commands are repeated.
     Retry(u64),
 }
 
@@ -69,7 +69,7 @@ enum CommandDraft {
 pub(super) enum OperationDraft {
     /// An operation that is sent unchanged.
     Literal(Operation),
-    /// An operation on an account. Its times are relative to the newest batch.
+    /// An operation on a billing account. Its times are relative to the time of the newest batch.
     Billed(Operation),
     Log {
         shard: ShardRef,
@@ -95,14 +95,15 @@ pub(super) enum OperationDraft {
 #[derive(Clone, Debug)]
 pub(super) struct EntryDraft {
     shard: u8,
-    /// The age in ms relative to the newest time; 0 is in the future.
+    /// The entry's age in ms, relative to the newest batch. The special value 0 produces a timestamp in the future.
     ago_ms: u64,
     id: char,
     text: u8,
     terms: Terms,
 }
 
-/// An idempotency key. There are few, so that they repeat. The same key and fingerprint always have the same request.
+/// An idempotency key, drawn from a small set so that keys repeat. A given key and fingerprint always carry the same
+/// request.
 #[derive(Clone, Debug)]
 struct KeyDraft {
     key: u8,
@@ -131,7 +132,8 @@ pub(super) fn drafts(longest_step_ms: u64) -> impl Strategy<Value = Vec<BatchDra
     })
 }
 
-/// Returns more unacknowledged groups than a session can store, which random generation would rarely produce.
+/// Returns a batch with more unacknowledged command groups than a session can store. Random generation would rarely
+/// produce this case.
 fn full_session() -> BatchDraft {
     let unacknowledged = || GroupDraft::Operations {
         back: 0,
@@ -177,7 +179,7 @@ fn group() -> impl Strategy<Value = GroupDraft> {
 
 fn settings() -> impl Strategy<Value = Settings> {
     let keys = prop::sample::select(vec![1, 20, 100, 5000]);
-    // A capacity small enough that some keys are rejected.
+    // Keep the capacity small, so that some idempotency keys are rejected.
     let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, responses_max: 8 });
     // The quotas are small, so that they are reached. One shard is sometimes exempt.
     let bytes = prop::sample::select(vec![69, 140, 260, 500, 5000]);
@@ -227,7 +229,8 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
     let by_name = prop::option::weighted(0.3, 0..3u64);
     let refund =
         (0..4u8, 0..2u8, amount, by_name).prop_map(|(limiter, identifier, requests, by_name)| {
-            let (object, identifier) = (limiter_named(limiter), name(identifier));
+            let object = limiter_named(limiter);
+            let identifier = name(identifier);
             let by_name = by_name.map(|amount| ("day".to_owned(), amount)).into_iter().collect();
             Operation::Refund(Refund {
                 scope: RefundScope::All(None),
@@ -270,9 +273,11 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
 /// The type and the identifier of all operations on metered limits.
 pub(super) const BILLED: &str = "billed";
 
-/// Generates operations on one account. Billing anchors make its daily periods end within the first seconds.
+/// Generates operations on one billing account. Its daily billing periods are anchored to end within the test's first
+/// seconds.
 fn billed() -> impl Strategy<Value = OperationDraft> {
-    let (space, object) = (namespace().id(), || namespace().object(BILLED));
+    let space = namespace().id();
+    let object = || namespace().object(BILLED);
     let texts = [
         "a=0/day,metered,alert-remaining=0,alert-remaining=3",
         "a=3/day,metered,alert=50%,alert-remaining=1",
@@ -281,7 +286,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         "a=3/25ms",
         "b=2/day,metered",
     ];
-    // Sometimes add a token bucket, because the row of expired terms is then kept longer.
+    // Sometimes add a token bucket, to cover the case in which expired customer terms stay stored for longer.
     let limits =
         (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
             let metered = Limit { metered: true, ..text.parse().unwrap() };
@@ -381,7 +386,7 @@ fn changes(texts: &'static [&'static str]) -> impl Strategy<Value = LimitChanges
         .prop_map(|texts| texts.into_iter().map(|text| LimitChange::parse(text).unwrap()).collect())
 }
 
-/// Generates a change of terms that has no expiry or scheduled time.
+/// Generates a change of customer terms that takes effect at once and never expires.
 fn terms_change(
     type_: String,
     identifier: String,
@@ -390,7 +395,8 @@ fn terms_change(
     let all = vec![Term::Plan, Term::PendingPlan, Term::Block, Term::BillingPeriod];
     let removed = prop::sample::subsequence(all, 0..=4);
     let keys = prop::sample::subsequence(vec!["a", "b", "rate", "minute", "hour", "day"], 0..=6);
-    let (plan, is_blocked) = (prop::option::weighted(0.4, 0..2u8), prop::bool::weighted(0.15));
+    let plan = prop::option::weighted(0.4, 0..2u8);
+    let is_blocked = prop::bool::weighted(0.15);
     (plan, overrides, is_blocked, removed, keys).prop_map(
         move |(plan, overrides, is_blocked, remove, keys)| TermsChange {
             plan: plan.map(|plan| name(plan).parse().unwrap()),
@@ -424,12 +430,14 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
         Some(day) => Operation::RecordTokenUses(vec![(TokenId([id; 8]), day)]),
         None => Operation::RevokeToken(TokenId([id; 8])),
     });
-    let (key, replaced) = (|| (0..2u8).prop_map(|byte| [byte; 32]), prop::option::of(0..2u8));
+    let key = || (0..2u8).prop_map(|byte| [byte; 32]);
+    let replaced = prop::option::of(0..2u8);
     let enroll = (0..3u64, key(), key(), replaced).prop_map(|(node, key, log, replaced)| {
-        let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
+        let replaces = replaced.map(|byte| [byte; 32]);
+        let incarnation = u128::from(node / 2);
         Operation::Enroll(Enroll { node, key, log, replaces, incarnation })
     });
-    // Generate more witness names than the state can store.
+    // Generate more witness names than the state machine can store, so that some are evicted.
     let notes = prop::collection::btree_map("[a-z]", "[ab]", 0..20);
     let witnessed = (0..2u128, 0..3u64, notes).prop_map(|(incarnation, size, notes)| {
         Operation::Witnessed(CosignedNotes { incarnation, size, notes })
@@ -443,7 +451,8 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
             times.map(|(start_ms, ms)| LegalHold { start_ms, end_ms: start_ms + ms, reason });
         Operation::SetLegalHold(SetLegalHold { name: name(name_), hold })
     });
-    // Only the ids of imported entries are known beforehand. The first entry is the likeliest to exist.
+    // Redact imported entries, because only their ids are known in advance. Prefer index 0, which is the likeliest to
+    // exist.
     let index = prop_oneof![3 => Just(0u64), 1 => 0..4u64];
     let entry = (index, prop::sample::select(vec!['a', 'b', 'c']))
         .prop_map(|(index, id)| tallykeep_tlog::RedactedEntry { index, id: id.into() });
@@ -474,19 +483,22 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     })
 }
 
-/// Generates a change of a plan or of terms. The terms never expire, because the model does not support that.
+/// Generates a change of a plan or of customer terms. The terms never expire, because the reference model does not
+/// support expiry.
 fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
     let changes = || changes(&["minute=0", "minute=5", "hour=soft", "hour=1,hard", "day=2,soft"]);
     let plan = (0..2u8, 0..2u8, prop::option::weighted(0.7, changes()));
     let plan = plan.prop_map(|(type_, plan, limits)| {
-        let (namespace, type_) = (namespace().id(), name(type_));
+        let namespace = namespace().id();
+        let type_ = name(type_);
         Operation::SetPlan(SetPlan { namespace, type_, name: name(plan), limits })
     });
     let change = (0..2u8, 0..2u8).prop_flat_map(move |(type_, identifier)| {
         terms_change(name(type_), name(identifier), changes())
     });
     let terms = change.prop_map(|change| {
-        let (namespace, author) = (namespace().id(), Some("operator".to_owned()));
+        let namespace = namespace().id();
+        let author = Some("operator".to_owned());
         Operation::SetTerms(Box::new(SetTerms { namespace, change, author }))
     });
     prop_oneof![plan, terms]
@@ -532,10 +544,11 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
                     CheckLimits::Policy(_) => true,
                 });
             }
-            // The oracle tests requests that contain the same identifier twice.
+            // Remove repeated identifiers, because the tests in `oracle` cover that case.
             checks.dedup_by_key(|check| (check.object.id, check.identifier.clone()));
             if checks.is_empty() {
-                let (object, identifier) = (limiter_named(2), name(0));
+                let object = limiter_named(2);
+                let identifier = name(0);
                 let limits = CheckLimits::Own(Limit::new(1, 10).into());
                 checks.push(Check { object, identifier, cost: Cost::default(), limits });
             }
@@ -592,7 +605,8 @@ fn check() -> impl Strategy<Value = Check> {
                 Some(limit) => (Cost::new(1), CheckLimits::Own(limit.into())),
                 None => (Cost { requests, by_name }, limits),
             };
-            let (object, identifier) = (limiter_named(limiter), name(identifier));
+            let object = limiter_named(limiter);
+            let identifier = name(identifier);
             Check { object, identifier, cost, limits }
         },
     )
@@ -602,7 +616,7 @@ fn import() -> impl Strategy<Value = OperationDraft> {
     let ago_ms = prop_oneof![6 => 1..8u64, 3 => 8..200u64, 1 => Just(0u64)];
     let id = prop::sample::select(vec!['a', 'b', 'c']);
     let text = prop_oneof![12 => Just(0u8), 1 => Just(1)];
-    // Log operations append to the first of these shards too.
+    // The shard numbers overlap those of log operations, so that some shards receive both imports and appends.
     let entry = (1..5u8, ago_ms, id, text, terms())
         .prop_map(|(shard, ago_ms, id, text, terms)| EntryDraft { shard, ago_ms, id, text, terms });
     (any::<bool>(), prop::collection::vec(entry, 0..6))
@@ -641,7 +655,7 @@ fn fixed_limit(limiter: u8) -> Option<Limit> {
     [Limit::new(2, 50), Limit::new(1, 10)].get(usize::from(limiter)).cloned()
 }
 
-/// Turns drafts into batches. It remembers what was sent, to send it again.
+/// Turns batch templates into batches. It remembers the commands that were sent, so that it can generate retries.
 #[derive(Default)]
 pub(super) struct Sender {
     newest_ms: u64,
@@ -687,7 +701,8 @@ impl Sender {
                 Group::outside_session(vec![command.clone()])
             }
             GroupDraft::Misplaced { outside: true } => {
-                let (object, identifier) = (limiter_named(0), name(0));
+                let object = limiter_named(0);
+                let identifier = name(0);
                 let reset =
                     Operation::Reset(Reset { object, identifier, type_: None, limit: None });
                 Group::outside_session(vec![Command::One(reset)])
@@ -732,7 +747,9 @@ impl Sender {
                 let key = key.as_ref().map(|KeyDraft { key, fingerprint, ttl_ms }| {
                     let request = (*key, *fingerprint);
                     operations = self.requests.entry(request).or_insert(operations.clone()).clone();
-                    let (id, fingerprint, ttl_ms) = ([*key; 16], [*fingerprint; 16], *ttl_ms);
+                    let id = [*key; 16];
+                    let fingerprint = [*fingerprint; 16];
+                    let ttl_ms = *ttl_ms;
                     // There are two clients, and either may use a key that the other has used.
                     let client = [(*key + fingerprint[0]) % 2; 16];
                     IdempotencyKey { id, client, fingerprint, ttl_ms }
@@ -746,8 +763,8 @@ impl Sender {
         match draft {
             OperationDraft::Literal(operation) => operation.clone(),
             OperationDraft::Billed(operation) => {
-                let (mut operation, now_ms) =
-                    (operation.clone(), self.newest_ms.saturating_add_signed(self.offset_ms));
+                let mut operation = operation.clone();
+                let now_ms = self.newest_ms.saturating_add_signed(self.offset_ms);
                 match &mut operation {
                     Operation::Charge(Charge { at_ms: Some(ms), .. })
                     | Operation::Refund(Refund {
@@ -784,7 +801,8 @@ impl Sender {
             }
             OperationDraft::Settle { back, object, settlement } => {
                 let id = self.reserved.iter().rev().nth(*back).copied().unwrap_or_default();
-                let (object, settlement) = (*object, settlement.clone());
+                let object = *object;
+                let settlement = settlement.clone();
                 let namespace = namespace().id();
                 Operation::Settle(Settle { namespace, object, id, settlement, author: None })
             }
@@ -799,7 +817,8 @@ impl Sender {
                         body: format!(r#"{{"id":"{id}","text":{text}}}"#).into(),
                     }
                 });
-                let (keep_expired, entries) = (*keep_expired, entries.collect());
+                let keep_expired = *keep_expired;
+                let entries = entries.collect();
                 Operation::Import(Import { keep_expired, entries })
             }
         }

@@ -36,7 +36,8 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
         // How much of each day's allowance the customer has used.
         let mut used = BTreeMap::<u64, u64>::new();
         for step in steps {
-            let (mut expected, credits) = (customer.read_totals(), customer.count_credits());
+            let mut expected = customer.read_totals();
+            let credits = customer.count_credits();
             let today = customer.server.now_ms / DAY_MS;
             let effect = customer.perform(&step, None);
             if let Effect::Billed { day, cost } = effect {
@@ -122,7 +123,7 @@ fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
 }
 
 #[test]
-fn changing_one_customer_term_leaves_the_others_unchanged() {
+fn changing_one_customer_setting_leaves_all_other_settings_unchanged() {
     run_cases(10_000, vec(term_step().no_shrink(), 1..60), |steps| {
         let mut server = server_with_plans(10, false);
         for step in steps {
@@ -150,7 +151,8 @@ fn changing_one_customer_term_leaves_the_others_unchanged() {
                     let expected = &mut expected[usize::from(identifier)];
                     expected.remove(term);
                     expected.extend(after.get(term).map(|value| (term.to_owned(), value.clone())));
-                    // A plan that is scheduled for the end of the period moves with the billing period.
+                    // A plan change that is scheduled for the end of the billing period is rescheduled when that period
+                    // changes.
                     if let Some(pending) = expected.get_mut("pendingPlan")
                         && term == "billingPeriod"
                         && pending["atPeriodEnd"] == true
@@ -173,7 +175,7 @@ fn changing_one_customer_term_leaves_the_others_unchanged() {
                 }
             }
             for (identifier, mut expected) in (0..).zip(expected) {
-                // As time passes, only the terms with an expiry or a scheduled time may change.
+                // As time passes, only customer terms with an expiry or a scheduled time may change.
                 let is_due = |time: &Value| time.as_u64().is_some_and(|ms| ms <= server.now_ms);
                 expected.retain(|_, value| !is_due(&value["expiresTime"]));
                 if expected.get("pendingPlan").is_some_and(|pending| is_due(&pending["time"])) {
@@ -189,11 +191,12 @@ fn changing_one_customer_term_leaves_the_others_unchanged() {
 }
 
 #[test]
-fn usage_log_records_the_author_of_every_billing_or_terms_change() {
+fn usage_log_records_the_author_of_every_change_to_a_bill_or_to_customer_terms() {
     run_cases(10_000, customer_scenario(), |(allowance, is_soft, steps)| {
         let mut customer = Customer::new(allowance, is_soft);
         for (number, step) in steps.iter().enumerate() {
-            let (token, today) = (format!("token-{number}"), customer.server.now_ms / DAY_MS);
+            let token = format!("token-{number}");
+            let today = customer.server.now_ms / DAY_MS;
             let terms = read_terms(&customer.server, 0);
             let mut expected = match customer.perform(step, Some(token.clone())) {
                 Effect::Billed { day, .. } if day < today => vec!["correction"],
@@ -212,7 +215,8 @@ fn usage_log_records_the_author_of_every_billing_or_terms_change() {
                     Action::Statement(statement) if is_wait && statement.author.is_none() => {
                         continue;
                     }
-                    // Late usage in a period without a statement is a correction too.
+                    // Late usage in a billing period that had no statement logs a new statement, so treat that as a
+                    // correction too.
                     Action::Statement(statement) | Action::Correction(statement) => {
                         ("correction", &statement.author)
                     }
@@ -269,7 +273,7 @@ enum Step {
     Override {
         allowance: u64,
     },
-    /// Sets or removes a term that does not affect the allowance.
+    /// Sets or removes a customer term that does not affect the allowance.
     Set {
         term: &'static str,
         value: Option<Value>,
@@ -277,7 +281,7 @@ enum Step {
     Reset,
 }
 
-/// Returns an allowance, whether it is soft, and steps.
+/// Generates a daily allowance, a flag that makes the limit soft, and a list of random steps.
 fn customer_scenario() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
     let allowance = || select(&[0, 5, 20][..]);
     let span_ms = || select(&[1, HOUR_MS, 8 * HOUR_MS, 16 * HOUR_MS, DAY_MS][..]);
@@ -314,7 +318,7 @@ enum Effect {
         day: u64,
         cost: u64,
     },
-    /// `returned` is the allowance, the credits and the overage.
+    /// `returned` contains the amounts refunded from the allowance, the credits and the overage, in that order.
     Refunded {
         day: u64,
         returned: [u64; 3],
@@ -389,7 +393,8 @@ impl Customer {
     }
 
     fn send(&mut self, step: &Step, author: Option<String>) -> Option<Effect> {
-        let (now_ms, (object, identifier)) = (self.server.now_ms, locate(0));
+        let now_ms = self.server.now_ms;
+        let (object, identifier) = locate(0);
         let to_time = |ago_ms: Option<u64>| ago_ms.map(|ms| now_ms - ms);
         let to_day = |ago_ms| to_time(ago_ms).unwrap_or(now_ms) / DAY_MS;
         let is_allowed = |outcome| matches!(outcome, Outcome::Checked(decision) if decision.limit_decision.allowed);
@@ -456,7 +461,7 @@ impl Customer {
         None
     }
 
-    /// Returns the id of the reservation, unless it is denied.
+    /// Reserves `estimate`, and returns the reservation's id, or `None` if the request is denied.
     fn reserve(&mut self, estimate: u64, ttl_ms: u64, on_expiry: OnExpiry) -> Option<[u8; 16]> {
         let reserve = Some(Reserve { client: [0; 16], ttl_ms, on_expiry });
         let all = CheckAll { checks: vec![check(0, estimate)], reserve };
@@ -466,7 +471,7 @@ impl Customer {
         }
     }
 
-    /// Returns false if it is too late to commit.
+    /// Commits a reservation. Returns false if it is too late to commit.
     fn commit(&mut self, id: [u8; 16], cost: u64, author: Option<String>) -> bool {
         match self.server.settle(id, Settlement::Commit { cost: Some(cost_of(cost)) }, author) {
             Outcome::Settled(_) => true,
@@ -490,7 +495,7 @@ impl Customer {
         returned + grants.iter().filter(is_valid).map(|grant| grant.balance).sum::<u64>()
     }
 
-    /// Returns the total and the overage of each day that has any, including today.
+    /// Returns the total usage and the overage of each day with usage, including today.
     fn read_totals(&self) -> BTreeMap<u64, (i64, i64)> {
         let record = BillingRecord::default();
         let open = self.read_meter().into_iter().flat_map(|meter| meter.into_statements(&record));
@@ -505,7 +510,7 @@ impl Customer {
     }
 }
 
-/// An event that may affect the terms of two customers.
+/// An event that may affect the terms (plan, overrides and so on) of either of two customers.
 #[derive(Clone, Debug)]
 enum TermStep {
     Wait {
@@ -520,8 +525,8 @@ enum TermStep {
     Charge {
         identifier: u8,
     },
-    /// Sets a term to a value in the API's format, or removes it. For an override, `term` is the name of the limit.
-    /// Times are relative to the current time.
+    /// Sets a customer term to a value in the API's format, or removes the term. For an override, `term` is the name of
+    /// the limit. Times are relative to the current time.
     Set {
         identifier: u8,
         term: &'static str,
@@ -556,7 +561,7 @@ fn term_step() -> impl Strategy<Value = TermStep> {
     ]
 }
 
-/// Adds `now_ms` to the times in a term.
+/// Converts the relative times in `value` to absolute times by adding `now_ms`.
 fn to_absolute(value: &Value, now_ms: u64) -> Value {
     let mut value = value.clone();
     for field in ["time", "expiresTime", "anchorTime"] {
@@ -567,7 +572,7 @@ fn to_absolute(value: &Value, now_ms: u64) -> Value {
     value
 }
 
-/// Returns the request that sets or removes one term.
+/// Returns the request that sets or removes one customer term, such as the plan.
 fn change_term(identifier: u8, term: &str, value: Option<Value>) -> TermsChange {
     let mut request = json!({"type": TYPE, "identifier": locate(identifier).1, "confirm": true});
     match (value, matches!(term, "tokens" | "minute")) {
@@ -579,7 +584,7 @@ fn change_term(identifier: u8, term: &str, value: Option<Value>) -> TermsChange 
     serde_json::from_value(request).unwrap()
 }
 
-/// Returns true if a stored term has all the fields that were requested, or if both are absent.
+/// Returns true if the stored value has all the fields of the requested value, or if both values are absent.
 fn is_stored(requested: Option<&Value>, stored: Option<&Value>) -> bool {
     match (requested, stored) {
         (Some(Value::Object(fields)), Some(stored)) => {
@@ -598,7 +603,7 @@ fn read_limits(server: &Server, identifier: u8) -> Vec<Limit> {
     load_rule(server, identifier).limits.into_owned()
 }
 
-/// Returns the terms that a customer has, by the names of [`TermStep::Set`].
+/// Returns a customer's stored terms, keyed by the names that [`TermStep::Set`] uses.
 fn read_terms(server: &Server, identifier: u8) -> BTreeMap<String, Value> {
     let to_map = |value| serde_json::from_value::<BTreeMap<String, Value>>(value).unwrap();
     let mut terms = to_map(json!(load_rule(server, identifier).terms));

@@ -1,4 +1,4 @@
-//! Invariants of the tables. The machine's tests check them after every batch.
+//! Invariants of the tables. The state machine's tests check them after every batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::limits::schedule::Task;
 use crate::limits::terms::TermsRecord;
 use crate::*;
 
-/// Panics unless the tables satisfy all invariants, and contain everything that the machine keeps in memory.
+/// Panics unless the tables satisfy all invariants, and contain everything that the state machine keeps in memory.
 pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the loaded machine must be identical");
     let (limiters, shards) = objects(rows);
@@ -50,7 +50,8 @@ type Limiters = BTreeMap<Vec<u8>, LimiterSize>;
 type Shards = BTreeMap<Vec<u8>, Shard>;
 
 fn objects(rows: &Memory) -> (Limiters, Shards) {
-    let (mut limiters, mut shards) = (Limiters::new(), Shards::new());
+    let mut limiters = Limiters::new();
+    let mut shards = Shards::new();
     for (key, value) in rows.table(Table::Object) {
         match codec::decode::<ObjectRecord>(value).unwrap().state {
             ObjectState::Limiter(usage) => drop(limiters.insert(key.to_vec(), usage)),
@@ -60,7 +61,8 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
     (limiters, shards)
 }
 
-/// Each cell has one alarm, and each alarm one cell. A limiter has a row while it has cells, with their total size.
+/// Asserts that each cell (the counts of one identifier) has exactly one expiry alarm. A limiter must have a row only
+/// while it has cells, and that row must store their total size.
 fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut counted = Limiters::new();
     let mut expected = BTreeSet::new();
@@ -85,8 +87,8 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     assert_eq!(counted, *limiters, "the stored limiter sizes must match the cells");
 }
 
-/// Each shard has consecutively numbered entries in sorted runs. Its row, its alarm, the index and the day table match
-/// the entries.
+/// Asserts that each audit shard's entries are numbered consecutively, and that the shard's metadata and indexes match
+/// those entries.
 fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
     let stored = rows.entries();
@@ -95,14 +97,17 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
         let entry = (keys::parse_sequence(key).unwrap(), EntryRecord::decode(value).unwrap());
         entries.entry(shard).or_default().push(entry);
     }
-    let (mut oldest, mut index, mut days) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+    let mut oldest = BTreeMap::new();
+    let mut index = BTreeSet::new();
+    let mut days = BTreeMap::new();
     for (object, shard) in shards {
         let entries = entries.remove(&shard.number).expect("a shard must have entries");
         let sequences: Vec<u64> = entries.iter().map(|(sequence, _)| *sequence).collect();
         let consecutive: Vec<u64> = (shard.first_sequence..shard.next_sequence).collect();
         assert_eq!(sequences, consecutive, "sequence numbers must be consecutive");
         let runs = entries.chunk_by(|(_, entry), (_, next)| entry.at_ms <= next.at_ms).map(|run| {
-            let ((first_sequence, first), (last_sequence, last)) = (run[0], run[run.len() - 1]);
+            let (first_sequence, first) = run[0];
+            let (last_sequence, last) = run[run.len() - 1];
             let next_sequence = last_sequence + 1;
             Run { first_sequence, next_sequence, first_ms: first.at_ms, last_ms: last.at_ms }
         });
@@ -147,10 +152,11 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert_eq!(found, days, "the day table must match the shards");
 }
 
-/// The extents of a shard cover its entries, and none has only expired entries. No offset is used twice.
-/// Returns the keys of the rows that the feeds may have.
+/// Asserts that every audit entry has a unique offset in its namespace's feed. Returns the keys of the index rows that
+/// the feeds may have.
 fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
-    let (mut keys, mut offsets) = (Vec::new(), BTreeSet::new());
+    let mut keys = Vec::new();
+    let mut offsets = BTreeSet::new();
     for (object, shard) in shards {
         let namespace = keys::split_object(object).unwrap().namespace;
         let tip = feed::load_last_extent(rows, namespace).unwrap();
@@ -169,18 +175,20 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             from = extent.next_sequence();
         }
     }
-    // A feed's last extent and its record of expiries remain after all shards are removed.
+    // Allow the rows that record a feed's end and its expired entries, because they outlive all of the feed's shards.
     let bytes = keys::last_extent_key(NamespaceId([0; 8])).len();
     let own = rows.table(Table::Index).map(|(key, _)| key.to_vec());
     keys.extend(own.filter(|key| key.starts_with(&[u8::MAX; 8]) && key.len() == bytes));
     keys
 }
 
-/// The tree of a shard has a leaf for every entry that was ever added, also for those that have expired.
-/// Each of its heads in the ledger has a row and the right root. The last one is current, unless the shard has an alarm.
+/// Asserts that each shard's Merkle tree covers every entry that was ever added, including expired entries. Each tree
+/// head in the audit ledger must match that tree. If the newest head is not recorded yet, an alarm must be pending to
+/// record it.
 fn assert_trees(rows: &Memory, shards: &Shards) {
     let (from, to) = keys::entry_range(ledger::NUMBER);
-    let (mut heads, entries) = (BTreeMap::new(), rows.entries());
+    let mut heads = BTreeMap::new();
+    let entries = rows.entries();
     for (event, (_, value)) in (0..).zip(entries.range(from..to)) {
         let (at_ms, parsed) =
             tallykeep_tlog::Event::parse(EntryRecord::decode(value).unwrap().body).unwrap();
@@ -189,7 +197,8 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
             heads.insert((head.shard, head.size), (*head, recorded));
         }
     }
-    let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
+    let mut expected = BTreeMap::new();
+    let mut changed = BTreeSet::new();
     for (object, shard) in shards {
         let last = heads.get(&(shard.number, shard.next_sequence));
         let is_current = last.is_some_and(|(head, _)| head.expired == shard.first_sequence);
@@ -225,8 +234,8 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
     assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the trees must match the entries");
 }
 
-/// Each idempotency key has an alarm and a stored outcome. A client has a usage row only while an alarm refers to that
-/// client. The usage of all clients adds up to the stored total.
+/// Asserts that each idempotency key has an expiry alarm and a stored outcome, and that the capacity used by each
+/// client is accounted for correctly.
 fn assert_keys(machine: &Machine, rows: &Memory) {
     let found = alarms(rows, Alarm::Key);
     let now_ms = machine.steady_ms();
@@ -234,7 +243,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
         assert!(!record.outcomes.is_empty(), "a key must have a stored outcome");
-        // The denial of a reservation can be stored too.
+        // Accept any `CheckedAll` outcome, because a denied reservation can be stored under an idempotency key too.
         let may_be_stored =
             |it: &Outcome| it.must_be_stored() || matches!(it, Outcome::CheckedAll { .. });
         assert!(record.outcomes.values().all(may_be_stored), "no other denial is stored");
@@ -271,7 +280,8 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     );
 }
 
-/// The stored counts of policies and terms are correct, and each policy has a unique revision.
+/// Asserts that the stored numbers of policies and customer terms are correct, and that each policy has a unique
+/// revision.
 fn assert_policies(rows: &Memory) {
     let PolicyTotals { policies, identifiers, changes } = policy::load_totals(rows).unwrap();
     let stored = policy::list(rows).unwrap();
@@ -298,7 +308,8 @@ fn assert_policies(rows: &Memory) {
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
 }
 
-/// Each plan belongs to a policy, and counts the identifiers whose terms refer to it. No terms refer to a missing plan.
+/// Asserts that each plan belongs to a policy and stores the correct number of customers, and that no customer is on a
+/// missing plan.
 fn assert_plans(rows: &Memory) {
     let policies = policy::list(rows).unwrap();
     let numbers: BTreeSet<_> = policies.iter().map(|policy| policy.record.number).collect();
@@ -322,7 +333,7 @@ fn assert_plans(rows: &Memory) {
     assert!(plans.values().all(|plans| *plans <= PLANS_MAX), "a policy has too many plans");
 }
 
-/// The number of tokens is right, and unexpired tokens have different names.
+/// Asserts that the stored number of access tokens is correct, and that unexpired tokens have unique names.
 fn assert_tokens(machine: &Machine, rows: &Memory) {
     let TokenTotals { tokens, changes, .. } = machine.tokens;
     let stored = token::list(rows).unwrap();
@@ -335,7 +346,7 @@ fn assert_tokens(machine: &Machine, rows: &Memory) {
     assert_eq!(distinct.len(), names.len(), "token names must be unique");
 }
 
-/// The stored size of each namespace equals the sum over its objects.
+/// Asserts that the stored size of each namespace equals the total size of its objects.
 fn assert_usage(rows: &Memory) {
     let mut counted: BTreeMap<NamespaceId, NamespaceSize> = BTreeMap::new();
     for (key, value) in rows.table(Table::Object) {
@@ -353,10 +364,11 @@ fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
     keys.filter(|key| key[0] == kind as u8).collect()
 }
 
-/// Ticks visit each reservation, by its id or by one alarm row. The total and per-client counts are correct.
+/// Asserts that ticks can find every reservation to expire it, and that the stored numbers of reservations are correct.
 fn assert_reservations(rows: &Memory) {
     let totals = reservation::load_totals(rows).unwrap();
-    let (mut expected, mut clients) = (BTreeSet::new(), BTreeMap::<_, u64>::new());
+    let mut expected = BTreeSet::new();
+    let mut clients = BTreeMap::<_, u64>::new();
     let mut reservations = 0;
     for (id, value) in rows.table(Table::Reservation) {
         let record: ReservationRecord = codec::decode(value).unwrap();
@@ -399,7 +411,8 @@ fn assert_reservations(rows: &Memory) {
     );
 }
 
-/// Accounts are counted, and their meters are valid. A meter's holds are the sum over the stored reservations.
+/// Asserts that the billing accounts are consistent. In particular, each meter's reserved amount must equal the sum of
+/// its stored reservations.
 fn assert_accounts(rows: &Memory) {
     let mut held = BTreeMap::<_, u128>::new();
     for (_, value) in rows.table(Table::Reservation) {
@@ -444,7 +457,7 @@ fn assert_accounts(rows: &Memory) {
     assert_eq!(counted.collect::<BTreeMap<_, _>>(), periods, "wrong number of open periods");
 }
 
-/// Every statement, correction and refund adds up. Only a correction can be negative.
+/// Asserts that the amounts in each billing statement, correction and refund add up. Only a correction may be negative.
 fn assert_statements(rows: &Memory) {
     for value in rows.entries().values() {
         let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
@@ -475,7 +488,8 @@ fn assert_statements(rows: &Memory) {
     }
 }
 
-/// Each row that must be updated or removed has a task that ticks find, and there are no other tasks.
+/// Asserts that a task is scheduled for each row that a tick must later update or remove, and that no other tasks
+/// exist.
 fn assert_tasks(rows: &Memory) {
     let mut tasks = alarms(rows, Alarm::Task);
     let from = rows.get(Table::Register, keys::SCHEDULE).unwrap();
@@ -484,7 +498,8 @@ fn assert_tasks(rows: &Memory) {
         let found = tasks.extract_if(.., |alarm| Task::parse(alarm).unwrap().0 == kind);
         found.map(|alarm| Task::parse(&alarm).unwrap().1.to_vec()).collect()
     };
-    let (mut grants, orphans) = (take_rows(Task::RemoveGrant), take_rows(Task::RemoveOrphans));
+    let mut grants = take_rows(Task::RemoveGrant);
+    let orphans = take_rows(Task::RemoveOrphans);
     let mut expected = BTreeSet::new();
     for (key, value) in
         rows.table(Table::Cell).filter(|(key, _)| keys::split_account(key).is_some())
@@ -513,7 +528,8 @@ fn assert_tasks(rows: &Memory) {
         let is_swept = orphans.range(keys::terms_key(number, "")..=key.to_vec()).next().is_some();
         assert_ne!(is_swept, policies.iter().any(|policy| policy.record.number == number));
     }
-    // After the clock was set back, a period can close twice with different ends. Its second removal does nothing.
+    // Ignore leftover removal tasks. After the clock is set back, a billing period can close twice, which leaves a
+    // harmless second task.
     tasks.retain(|alarm| Task::parse(alarm).unwrap().0 != Task::RemovePeriod);
     assert_eq!(tasks, expected);
 }

@@ -1,5 +1,10 @@
-//! Tests of the machine: golden scripts, an oracle for the documented guarantees of limits, properties that customers
-//! expect of their bills, a model of the stored state, and invariants of the tables that are checked after every batch.
+//! Tests of the state machine.
+//!
+//! - `golden` runs scripts and compares their output with the expected output.
+//! - `oracle` checks random requests against the documented guarantees of limits.
+//! - `expectations` checks properties that customers expect of their bills.
+//! - `properties` compares the state machine with the reference model in `model`.
+//! - `invariants` checks the consistency of the tables after every batch.
 
 mod batches;
 mod expectations;

@@ -1,8 +1,8 @@
-//! A reference model of the machine. It is kept simple, so that it is unlikely to share the machine's bugs.
+//! A reference model of the state machine. It is kept simple, so that it is unlikely to share the state machine's bugs.
 //!
-//! The model keeps whole histories where the machine keeps counters and alarms, and shares no code with the machine. It
-//! implements limits only as far as sessions, keys, quotas and ticks need them, plus the unnamed fixed window.
-//! [`super::oracle`] tests the guarantees of limits, including atomic checks and reservations.
+//! The model keeps whole histories where the state machine keeps counters and alarms, and shares no code with the state
+//! machine. It implements limits only as far as sessions, keys, quotas and ticks need them, plus the unnamed fixed
+//! window. [`super::oracle`] tests the guarantees of limits, including atomic checks and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ use crate::format::WITNESS_NOTES_MAX;
 use crate::limits::limiter::{Cell, CountMode};
 use crate::*;
 
-/// The expected state of the machine, in the simplest form.
+/// The expected state of the state machine, in the simplest form.
 #[derive(Default)]
 pub(super) struct Model {
     now_ms: u64,
@@ -41,27 +41,27 @@ pub(super) struct Model {
     pub(super) sessions_created: u64,
     shards_created: u64,
     sessions: BTreeMap<u64, SessionRecord>,
-    /// The outcomes of every group that was ever applied, by session and sequence number.
+    /// The outcomes of every command group that was ever applied, by session and sequence number.
     applied: BTreeMap<(u64, u64), Vec<Outcome>>,
     cells: BTreeMap<(ObjectId, String), ModelCell>,
     shards: BTreeMap<ObjectId, ModelShard>,
-    /// The last record of every key that was ever used, even if it has expired.
+    /// The last record of every idempotency key that was ever used, including expired keys.
     keys: BTreeMap<[u8; 16], KeyRecord>,
     /// The capacity used by stored outcomes: the client, when the capacity is freed, and the number of outcomes.
     key_usage: Vec<([u8; 16], u64, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
-    /// The number of deleted policies whose terms no tick has removed yet.
+    /// The number of deleted policies whose customer terms still await removal by a tick.
     orphaned: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
     tokens: BTreeMap<TokenId, TokenRecord>,
     token_changes: u64,
     signers: SignersRecord,
-    /// The cluster's incarnation, and the latest note that each witness has cosigned.
+    /// The id of the cluster's incarnation, and the latest checkpoint that each witness has cosigned.
     witnessed: (u128, BTreeMap<String, WitnessedNote>),
     holds: LegalHolds,
-    /// The number of entries in the ledger.
+    /// The number of entries in the audit ledger.
     ledger: u64,
 }
 
@@ -70,7 +70,7 @@ struct ModelPolicy {
     limits: Limits,
     updated_ms: u64,
     plans: BTreeMap<String, LimitChanges>,
-    /// The terms that are not empty, by identifier.
+    /// The customer terms of each identifier that has any.
     terms: BTreeMap<String, IdentifierTerms>,
 }
 
@@ -90,7 +90,7 @@ impl ModelPolicy {
     }
 }
 
-/// The limits of one identifier, and when a tick checks them next.
+/// The counts of one identifier's limits, and the time at which a tick next checks them for expiry.
 #[derive(Clone, Default)]
 struct ModelCell {
     alarm_ms: u64,
@@ -102,7 +102,7 @@ struct ModelCell {
 struct History {
     /// The cost of each request. A refund is negative.
     counted: Vec<i64>,
-    /// The window's start, and the latest end that an outcome has reported.
+    /// The window's start time, and the latest end time that was returned to a client.
     window_ms: Option<(u64, u64)>,
 }
 
@@ -179,15 +179,16 @@ struct ModelShard {
     /// The number of removed entries.
     removed: usize,
     is_sealed: bool,
-    /// The time of the first change since the ledger last recorded the shard's tree head.
+    /// The time of the shard's first change since the audit ledger last recorded its Merkle tree head.
     changed_ms: Option<u64>,
-    /// The time of the shard's alarm, if an import of expired entries or a legal hold has postponed it.
+    /// The time of the shard's next expiry check, if an import of expired entries or a legal hold has postponed that
+    /// check.
     postponed_ms: Option<u64>,
     /// The time, the indexed fields and the body of each entry.
     entries: Vec<(u64, Terms, Bytes)>,
 }
 
-/// The first days since the Unix epoch, as many as the random batches reach.
+/// The dates of the first days after the Unix epoch. The random batches never reach a later day.
 const DAYS: [&str; 6] =
     ["1970-01-01", "1970-01-02", "1970-01-03", "1970-01-04", "1970-01-05", "1970-01-06"];
 
@@ -360,7 +361,7 @@ impl Model {
                     all.extend(before);
                 }
                 all.extend(new);
-                // The last note of each name is kept.
+                // Sort by tree size, so that collecting into a map keeps each witness's largest checkpoint.
                 all.sort_by_key(|(_, note)| note.size);
                 let mut all = Vec::from_iter(BTreeMap::from_iter(all));
                 all.sort_by_key(|(_, note)| (note.size, note.at_ms));
@@ -371,7 +372,8 @@ impl Model {
             Operation::Enroll(Enroll { node, key, log, replaces, incarnation }) => {
                 let existing = &mut self.signers;
                 if existing.incarnation != *incarnation {
-                    let (incarnation, needs_recovery_key) = (*incarnation, existing.log.is_some());
+                    let incarnation = *incarnation;
+                    let needs_recovery_key = existing.log.is_some();
                     *existing =
                         SignersRecord { incarnation, needs_recovery_key, ..Default::default() };
                     self.ledger += 1;
@@ -387,7 +389,8 @@ impl Model {
     }
 
     fn apply_idempotent(&mut self, key: &IdempotencyKey, operations: &[Operation]) -> Outcome {
-        let (now_ms, settings) = (self.now_ms, self.settings.idempotency);
+        let now_ms = self.now_ms;
+        let settings = self.settings.idempotency;
         let live = |record: &KeyRecord| now_ms < record.expires_ms;
         let existing = self.keys.get(&key.id).filter(|record| live(record)).cloned();
         let mut record = match existing {
@@ -416,7 +419,7 @@ impl Model {
         };
         let before = record.outcomes.len();
         let needed = used_capacity(true) + operations.len() - before;
-        // A client may use half of the space that the others leave, rounded up.
+        // A client may use half of the capacity that other clients have left free, rounded up.
         let left = settings.responses_max.saturating_sub(used_capacity(false) as u64);
         if before < operations.len() && needed as u64 > left - left / 2 {
             return Outcome::Rejected(Rejection::KeysFull);
@@ -531,9 +534,10 @@ impl Model {
     }
 
     fn refund(&mut self, refund: &Refund) -> Outcome {
-        let (now_ms, id) = (self.now_ms, (refund.object.id, refund.identifier.clone()));
+        let now_ms = self.now_ms;
+        let id = (refund.object.id, refund.identifier.clone());
         if matches!(refund.scope, RefundScope::Billed { at_ms: Some(_), .. }) {
-            // The model is given no policy with a metered limit.
+            // The model never receives a policy with a metered limit, so this refund cannot match a policy.
             return Outcome::Rejected(Rejection::NoPolicy);
         }
         let mut cell = self.cells.get(&id).cloned().unwrap_or_default();
@@ -592,7 +596,8 @@ impl Model {
                 }
             }
         };
-        let (Cost { requests: cost, by_name }, now_ms) = (&check.cost, self.now_ms);
+        let Cost { requests: cost, by_name } = &check.cost;
+        let now_ms = self.now_ms;
         if by_name.keys().any(|name| limits.iter().all(|limit| limit.name.as_ref() != Some(name))) {
             return Outcome::Rejected(Rejection::UnknownLimit);
         }
@@ -672,7 +677,8 @@ impl Model {
         let mut cell = before.clone().unwrap_or_default();
         cell.remove_ended(now_ms);
         cell.limits.extend(changed);
-        let (object, identifier) = (&check.object, &check.identifier);
+        let object = &check.object;
+        let identifier = &check.identifier;
         if let Some(rejection) = self.check_cell_quota(object, identifier, before.as_ref(), &cell) {
             return Outcome::Rejected(rejection);
         }
@@ -682,7 +688,7 @@ impl Model {
         Outcome::Checked(decision)
     }
 
-    /// Returns the rejection if the cell grows beyond a quota.
+    /// Returns a rejection if storing the identifier's new counts would exceed a quota.
     fn check_cell_quota(
         &self,
         object: &ObjectRef,
@@ -690,8 +696,8 @@ impl Model {
         before: Option<&ModelCell>,
         after: &ModelCell,
     ) -> Option<Rejection> {
-        let (bytes, bytes_before) =
-            (after.bytes(identifier), before.map(|before| before.bytes(identifier)));
+        let bytes = after.bytes(identifier);
+        let bytes_before = before.map(|before| before.bytes(identifier));
         if bytes_before.is_some_and(|before| bytes <= before) {
             return None;
         }
@@ -756,7 +762,8 @@ impl Model {
                 self.ledger += 1;
             }
         }
-        let (created, ledger) = (&mut self.shards_created, &mut self.ledger);
+        let created = &mut self.shards_created;
+        let ledger = &mut self.ledger;
         let shard = self.shards.entry(object.id).or_insert_with(|| {
             *created += 1;
             *ledger += 1;
@@ -778,14 +785,16 @@ impl Model {
 
     /// Returns the id and the body of a new entry.
     fn new_entry(&mut self, fields: &str) -> (u128, Bytes) {
-        let (now_ms, id) = (self.now_ms, self.next_id());
+        let now_ms = self.now_ms;
+        let id = self.next_id();
         let digits = format!("{id:032x}");
         let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]);
         (id, format!(r#"{{"id":"{}","timestamp":{now_ms},{fields}}}"#, parts.join("-")).into())
     }
 
     fn log_usage(&mut self, entry: &UsageEntry) {
-        let (now_ms, (_, body)) = (self.now_ms, self.new_entry(&entry.json_fields()));
+        let now_ms = self.now_ms;
+        let (_, body) = self.new_entry(&entry.json_fields());
         let [type_, action, user] =
             [&*entry.r#type, "terms", &*entry.user_id].map(|it| Some(it.into()));
         let today = now_ms / 86_400_000;
@@ -795,8 +804,8 @@ impl Model {
     }
 
     fn log(&mut self, entry: &NewEntry) -> Outcome {
-        let (now_ms, (id, body)) =
-            (self.now_ms, self.new_entry(&String::from_utf8_lossy(&entry.fields)));
+        let now_ms = self.now_ms;
+        let (id, body) = self.new_entry(&String::from_utf8_lossy(&entry.fields));
         let today = (now_ms / 86_400_000) as usize;
         let object = match &entry.shard {
             ShardRef::Day { .. } => super::batches::namespace().object(DAYS[today]),
@@ -834,8 +843,8 @@ impl Model {
         Outcome::Imported(status)
     }
 
-    /// Imports one entry. `full` maps the objects whose quotas have already rejected an entry of this import to that
-    /// rejection.
+    /// Imports one entry. `full` contains the quota rejection of each object that has already rejected an entry of this
+    /// import.
     fn import_entry(
         &mut self,
         entry: &ImportedEntry,
@@ -917,7 +926,8 @@ impl Model {
         if self.holds.values().any(|hold| (hold.start_ms..=hold.end_ms).contains(at_ms)) {
             return RedactStatus::Rejected(Rejection::UnderLegalHold);
         }
-        let (id, payload) = (&entry.id, "x".repeat(44));
+        let id = &entry.id;
+        let payload = "x".repeat(44);
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let fields = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{fields}}}"#).into();
@@ -953,7 +963,8 @@ impl Model {
                 return true;
             }
             let due = shard.entries.iter().filter(|entry| is_due(entry.0)).count();
-            let (first_ms, last_ms) = (shard.entries[0].0, shard.entries.last().unwrap().0);
+            let first_ms = shard.entries[0].0;
+            let last_ms = shard.entries.last().unwrap().0;
             let is_held = |hold: &LegalHold| hold.start_ms <= last_ms && hold.end_ms >= first_ms;
             if due > 0 && self.holds.values().any(is_held) {
                 shard.postponed_ms = Some(now_ms - retention_ms + 60 * 60 * 1000);
@@ -976,7 +987,7 @@ impl Model {
         Outcome::Ticked(done)
     }
 
-    /// Panics unless the machine's tables match the model.
+    /// Panics unless the state machine's tables match the model.
     pub(super) fn assert_equal(&self, machine: &Machine, rows: &Memory) {
         assert_eq!(machine.now_ms(), self.now_ms);
         assert_eq!(machine.version(), self.version.max(VERSION_MIN));
@@ -1053,7 +1064,8 @@ impl Model {
             let plans = plan::list(rows, record.number).unwrap().into_iter();
             let plans = plans.map(|(name, plan)| (name, plan.limits)).collect();
             let terms = terms::list(rows, &record, "", usize::MAX, self.now_ms).unwrap();
-            let (limits, updated_ms) = (record.limits, record.updated_ms);
+            let limits = record.limits;
+            let updated_ms = record.updated_ms;
             let terms = terms.into_iter().collect();
             ((namespace, type_), ModelPolicy { limits, updated_ms, plans, terms })
         });

@@ -1,4 +1,4 @@
-//! Properties of the machine that hold for every input. `.ci/full long` tries many more cases.
+//! Properties of the state machine that hold for every input. `.ci/full long` tries many more cases.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use super::memory::Memory;
 use super::model::Model;
 use crate::*;
 
-/// A machine with its tables.
+/// A state machine with its tables.
 struct Replica {
     machine: Machine,
     rows: Memory,
@@ -31,10 +31,11 @@ impl Replica {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..super::seeded::config() })]
 
-    /// The machine's outcomes and tables equal the model's.
+    /// The state machine's outcomes and tables equal the model's.
     #[test]
-    fn machine_matches_the_reference_model(drafts in drafts(2 * TTL_MS)) {
-        let (mut model, mut sender) = (Model::default(), Sender::default());
+    fn state_machine_matches_the_reference_model(drafts in drafts(2 * TTL_MS)) {
+        let mut model = Model::default();
+        let mut sender = Sender::default();
         let mut replica = Replica::new();
         for draft in &drafts {
             let mut batch = sender.batch(draft, model.sessions_created);
@@ -47,18 +48,20 @@ proptest! {
     /// The invariants of the tables also hold while reservations are made, settled and expired.
     #[test]
     fn random_batches_preserve_table_invariants(drafts in drafts(2 * TTL_MS)) {
-        let (mut replica, mut sender) = (Replica::new(), Sender::default());
+        let mut replica = Replica::new();
+        let mut sender = Sender::default();
         for draft in &drafts {
             let batch = sender.batch(draft, replica.machine.registers.sessions);
             sender.record_reservations(&replica.apply(&batch));
         }
     }
 
-    /// Ticks change no outcome except that of an import or a redaction, which shows whether an entry still exists. This
-    /// holds while no session expires, and without quotas, because ticks free storage.
+    /// Ticks only clean up, so they must not change outcomes. The test excludes the known exceptions: imports,
+    /// redactions, expired sessions and quotas all depend on what ticks have removed.
     #[test]
-    fn outcomes_are_the_same_with_and_without_ticks(drafts in drafts(1_000)) {
-        let (mut ticked, mut sender) = (Replica::new(), Sender::default());
+    fn request_outcomes_are_the_same_with_and_without_cleanup_ticks(drafts in drafts(1_000)) {
+        let mut ticked = Replica::new();
+        let mut sender = Sender::default();
         let mut unticked = Replica::new();
         for draft in &drafts {
             let mut batch = sender.batch(draft, ticked.machine.registers.sessions);
@@ -98,9 +101,11 @@ proptest! {
         moves in prop::collection::vec(prop::option::of(-300..300i64), 1..20),
         scale_ms in prop::sample::select(&[1i64, 100_000][..]),
     ) {
-        let (mut replica, mut sender) = (Replica::new(), Sender::default());
+        let mut replica = Replica::new();
+        let mut sender = Sender::default();
         let apply_outside_session = |replica: &mut Replica, command| {
-            let (at_ms, groups) = (replica.machine.steady_ms(), vec![Group::outside_session(vec![command])]);
+            let at_ms = replica.machine.steady_ms();
+            let groups = vec![Group::outside_session(vec![command])];
             replica.apply(&Batch { at_ms, random: [0; RANDOM_BYTES], groups });
         };
         // Start with a large jump forward, so that the clock can be set back.
@@ -111,7 +116,8 @@ proptest! {
             if let Some(shift) = shift {
                 let to_ms = replica.machine.now_ms().saturating_add_signed(shift * scale_ms);
                 let commands = std::sync::Arc::new(vec![Command::One(Operation::SetClock { to_ms })]);
-                let (session, sequence) = (replica.machine.registers.sessions, (1 << 32) + batch.at_ms);
+                let session = replica.machine.registers.sessions;
+                let sequence = (1 << 32) + batch.at_ms;
                 batch.groups.insert(0, Group { session, sequence, acked_below: 0, commands });
             }
             sender.record_reservations(&replica.apply(&batch));
@@ -131,7 +137,8 @@ proptest! {
     }
 }
 
-/// Whether a group is free of atomic checks, reservations and metered limits, which are left to the oracle.
+/// Whether the reference model supports all commands in `group`. It does not support atomic checks, reservations or
+/// metered limits.
 fn is_modelled(group: &Group) -> bool {
     group.commands.iter().flat_map(Command::operations).all(|operation| match operation {
         Operation::CheckAll(_)
@@ -145,8 +152,8 @@ fn is_modelled(group: &Group) -> bool {
     })
 }
 
-/// Removes the parts of outcomes that depend on ticks: imports, redactions, entry ids (which statements also consume),
-/// and the reported use of a deleted policy (which includes expired terms until the next tick).
+/// Removes the parts of outcomes that legitimately depend on ticks, so that runs with and without ticks can be
+/// compared. For example, entry ids differ because ticks also log billing statements.
 fn normalize_outcomes(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
     for group in &mut groups {
         if let GroupOutcome::Done(outcomes) = group {

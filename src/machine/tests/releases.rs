@@ -1,5 +1,5 @@
-//! A Raft log that a release has written still produces the same state, so both builds can run in one cluster. See
-//! `tests/data/formats/README.md` at the repository's root.
+//! Tests that replaying the Raft log of an earlier release produces the same state, so that old and new builds can run
+//! in one cluster. See `tests/data/formats/README.md` at the repository's root.
 
 #![allow(clippy::disallowed_types, reason = "the test reads files, but the machine does not")]
 
@@ -27,7 +27,7 @@ struct Log {
     state_hash: String,
 }
 
-/// Applies encoded batches to an empty machine, and returns its state hash.
+/// Applies encoded batches to an empty state machine, and returns its state hash.
 fn replay(batches: &[String]) -> String {
     let mut rows = Memory::default();
     let mut machine = Machine::load(&rows).unwrap();
@@ -56,7 +56,7 @@ fn raft_logs_of_earlier_releases_replay_to_the_same_state_hashes() {
 #[test]
 #[ignore = "writes tests/data/formats"]
 fn write_samples() {
-    // A script may use a version that no release has defined yet.
+    // Leave out scripts that use a format version that no release has defined yet.
     let is_released = |batch: &Batch| Batch::decode(&batch.encode(), VERSION_MAX).is_ok();
     let paths = list_scripts();
     let scripts = paths.iter().map(|path| (path.display().to_string(), run_script(path)));

@@ -1,4 +1,4 @@
-//! The machine as a client sees it, and a runner that tests it with a given number of random operations.
+//! A test server that wraps the state machine in a client's interface, and a runner for random test cases.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,8 +20,8 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 
 pub(super) type TestResult<T = ()> = Result<T, TestCaseError>;
 
-/// Runs random cases until the machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies. `test`
-/// returns the [`Server::operations`] of its case.
+/// Runs random cases until the state machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies.
+/// `test` returns the [`Server::operations`] of its case.
 pub(super) fn run_cases<S: Strategy>(
     operations: u64,
     cases: S,
@@ -62,7 +62,7 @@ pub(super) fn parse_changes(text: &str) -> LimitChanges {
     text.split_whitespace().map(|change| LimitChange::parse(change).unwrap()).collect()
 }
 
-/// Returns a request that changes no term of an identifier.
+/// Returns a request that leaves all customer terms of an identifier unchanged.
 pub(super) fn empty_terms_change(identifier: u8) -> TermsChange {
     TermsChange::new(TYPE.parse().unwrap(), locate(identifier).1.parse().unwrap())
 }
@@ -92,13 +92,16 @@ impl Server {
     }
 
     pub(super) fn set_policy(&mut self, limits: Option<Limits>) -> Outcome {
-        let (namespace, type_) = (namespace().id(), TYPE.into());
+        let namespace = namespace().id();
+        let type_ = TYPE.into();
         let set = SetPolicy { namespace, type_, limits, revision: None, confirm: true };
         self.send(Operation::SetPolicy(set))
     }
 
     pub(super) fn set_plan(&mut self, name: &str, limits: Option<LimitChanges>) -> Outcome {
-        let (namespace, type_, name) = (namespace().id(), TYPE.into(), name.into());
+        let namespace = namespace().id();
+        let type_ = TYPE.into();
+        let name = name.into();
         self.send(Operation::SetPlan(SetPlan { namespace, type_, name, limits }))
     }
 
@@ -107,14 +110,16 @@ impl Server {
         self.send(Operation::SetTerms(set.into()))
     }
 
-    /// Creates or revokes a grant of the first identifier.
+    /// Grants credits to identifier 0, or revokes them.
     pub(super) fn change_grant(
         &mut self,
         id: u8,
         action: GrantAction,
         author: Option<String>,
     ) -> Outcome {
-        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(0).1);
+        let namespace = namespace().id();
+        let type_ = TYPE.into();
+        let identifier = locate(0).1;
         let id = id.to_string();
         let change = ChangeGrant { namespace, type_, identifier, id, author, action };
         self.send(Operation::ChangeGrant(change))
@@ -155,7 +160,7 @@ impl Server {
     /// Advances the time, runs the ticks that are due, and opens a new session in case the old one has expired.
     pub(super) fn wait_until(&mut self, at_ms: u64) {
         self.now_ms = at_ms;
-        // A tick applies one due change of each identifier's terms, and the leader ticks again while another is due.
+        // Tick repeatedly, as the leader does, because one tick applies only one scheduled change per customer.
         while limits::schedule::next_due_ms(&self.rows, at_ms).unwrap().is_some() {
             self.apply(Group::outside_session(vec![Command::Tick]));
         }

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn different_descriptors_have_different_types() {
+    fn different_envoy_descriptors_map_to_different_policy_types() {
         let edge = || DescriptorType::from_domain(b"edge");
         let login = edge().with_value(b"path", b"/login?a=b", false).with_key(b"remote_address");
         assert_eq!(login.to_string(), "edge/path=%2Flogin?a%3Db/remote_address");

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptor_matching_prefers_values_then_patterns_then_keys_without_backtracking() {
+    fn descriptor_matching_picks_the_most_specific_branch_without_backtracking() {
         let tree = tree(&[
             "d",
             "d/path",

@@ -146,9 +146,9 @@ mod tests {
         }
     }
 
-    /// A cursor with a valid checksum but without a day cannot continue over shards by date.
+    /// A query across daily shards needs the day to resume from, so a valid checksum is not enough.
     #[test]
-    fn a_namespace_cursor_without_a_day_is_rejected() {
+    fn a_cursor_for_a_query_across_daily_shards_must_contain_a_day() {
         let scope = Scope::Namespace(NamespaceId([1; 8]));
         let filter = Filter::default();
         let position = Position { day: None, shard: 1, boundary: 2 };

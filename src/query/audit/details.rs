@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_details_path_yields_a_scalar_in_canonical_form() {
+    fn a_json_path_into_entry_details_returns_the_scalar_in_canonical_form() {
         for (details, expected) in [
             (r#"{"a":{"b":"\u00e9\/\n"}}"#, Some(r#""é/\n""#)),
             (r#"{"a":{"c":1},"a.b":10.50}"#, Some("10.5")),
@@ -226,7 +226,7 @@ mod tests {
         }
     }
 
-    /// Searches through a filter, which first looks for the bytes of the text.
+    /// Searches with a query filter, so that the filter's raw byte pre-check is tested too.
     fn contains_text(body: &str, text: &str) -> bool {
         let filter = crate::Filter { contains: Some(text.to_owned()), ..Default::default() };
         filter.accepts_content(body.as_bytes(), &filter.build_needles(), &mut 0).unwrap()
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_details_path_does_not_match_the_standard_fields() {
+    fn a_details_filter_does_not_match_standard_entry_fields() {
         let body = r#"{"id":"a","type":"t","userId":"u","details":{"type":1},"tenant":{"id":2}}"#;
         let found =
             ["id", "type", "userId", "tenant.id", "details.type"].map(|path| find(body, path));

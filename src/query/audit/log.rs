@@ -30,12 +30,12 @@ impl Log {
     /// Returns a reference to the shard for `day`.
     pub fn object(day: u32) -> ObjectRef {
         let mut id = [7; 16];
-        // Ids are hashes, so their order is not that of the days.
+        // Scramble the day, because real object ids are hashes and do not sort by day.
         id[..4].copy_from_slice(&day.wrapping_mul(0x9E37_79B9).to_be_bytes());
         ObjectRef { namespace: NAMESPACE, id: ObjectId(id), name: None }
     }
 
-    /// Appends an entry as the machine does, and returns its body.
+    /// Appends an entry as the state machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
         let details = format!(r#""details":{{"n":{}}}"#, (self.entries + 1) % 3);
         self.append_with(day, at_ms, texts, &details)

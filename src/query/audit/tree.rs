@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_can_be_found_and_proven_after_earlier_entries_expire() {
+    fn an_entry_still_has_an_inclusion_proof_after_earlier_entries_expire() {
         let mut log = Log::default();
         let entries: Vec<_> = (0..700).map(|at| log.append(3, 1000 + at / 3, [None; 4])).collect();
         log.expire(3, 300);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn an_indexed_tenant_is_optional_but_must_match_the_entry() {
+    fn an_entry_indexed_under_the_wrong_tenant_fails_verification() {
         let is_valid = |tenant: &str, term| {
             let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
             let terms = [None, None, None, None, term, None];

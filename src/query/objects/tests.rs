@@ -1,4 +1,4 @@
-//! Compares lists and single objects with the known contents. The store returns only cells that were requested.
+//! Tests listing and showing objects, against an in-memory store with known contents.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,7 +33,7 @@ impl SnapshotSource for Store {
     }
 }
 
-/// A snapshot that panics if a cell is read that was not requested.
+/// A snapshot that panics if a query reads a limiter's cell without having requested it in advance.
 struct StrictSnapshot {
     rows: Memory,
     keys: BTreeSet<Vec<u8>>,
@@ -162,7 +162,7 @@ fn a_list_page_scans_a_bounded_number_of_objects() {
 
 /// An object that stays is listed exactly once, even if others are added between the pages.
 #[test]
-fn a_list_tolerates_writes_between_its_pages() {
+fn object_listing_returns_each_object_once_despite_writes_between_pages() {
     let mut store = store();
     let mut number = 0;
     let listed = pages(&mut store, "", 2, |log, _| {
@@ -177,7 +177,7 @@ fn a_list_tolerates_writes_between_its_pages() {
 }
 
 #[test]
-fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
+fn showing_a_limiter_returns_all_of_its_identifiers() {
     let Store(mut log) = store();
     let shared = namespace().object("shared");
     let identifiers = ["c", "a", "b", "é"];

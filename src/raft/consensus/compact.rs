@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(most_lagging_node(last, BTreeMap::new()), None);
         assert_eq!(most_lagging_node(last, [(2, id(last)), (3, id(near))].into()), None);
         assert_eq!(most_lagging_node(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
-        // Node 3 has no entries, and gets a snapshot.
+        // Node 3 has no entries at all, so it lags the most.
         assert_eq!(most_lagging_node(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
         assert_eq!(most_lagging_node(5, [(2, None)].into()), None);
     }

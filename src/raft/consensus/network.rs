@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_update_is_merged_with_following_entries_or_sent_alone() {
+    async fn a_commit_index_update_is_sent_alone_only_if_no_entries_follow() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
         let mut coalesced = pin!(coalesce_commit_updates(Box::pin(input)));

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_addresses_are_dialed_in_the_order_reported_configured_logged() {
+    fn dialing_tries_the_advertised_then_the_configured_then_the_raft_log_address() {
         let address =
             |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
         let address_book = AddressBook::new(BTreeMap::from([(1, address("configured"))]));

@@ -266,7 +266,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_state_older_than_the_first_log_entry_is_rejected() {
+    async fn startup_fails_if_there_is_a_gap_between_the_state_and_the_raft_log() {
         let dir = used_data_dir(1).await;
         let aside = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");

@@ -509,7 +509,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn concurrent_status_reports_share_one_poll_and_do_not_mark_peers_lost() {
+    async fn concurrent_status_requests_share_one_poll_without_marking_peers_unreachable() {
         let clock = Arc::new(ManualClock::default());
         let dialer = Arc::new(UnreachableNetwork::default());
         let dir = tempfile::tempdir().unwrap();
@@ -525,7 +525,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_is_marked_lost_by_elapsed_time_rather_than_failed_attempts() {
+    async fn a_peer_is_marked_unreachable_by_elapsed_time_rather_than_failed_attempts() {
         let clock = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), clock.clone(), Arc::new(UnreachableNetwork::default()));

@@ -64,7 +64,8 @@ mod tests {
     use crate::types::{Entry, LogId, Membership, NodeAddress};
     use crate::{StateMachine, initialize_restored};
 
-    /// The term of each entry, its sets of voters (none for a blank entry), its learners, and the removed ids after it.
+    /// One log entry: its Raft term, voter sets (none for a blank entry) and learners, and the node
+    /// ids expected to be removed afterwards.
     type Step = (u64, &'static [&'static [u64]], &'static [u64], &'static [u64]);
 
     const STEPS: [Step; 11] = [

@@ -269,7 +269,8 @@ mod tests {
             // The old leader continued to append entries.
             (3, &[(1, 9)][..]),
             (7, &[(2, 9), (2, 9), (2, 9)]),
-            // The history continues in a different term, or reuses a term for different entries.
+            // The history continues in a different Raft term, or reuses a term for different
+            // entries.
             (3, &[(3, 0)]),
             (4, &[(2, 9)]),
             (4, &[(2, 9), (2, 0), (2, 4), (4, 0), (4, 1)]),
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn history_is_bounded_and_evicted_entries_do_not_count_as_divergence() {
+    fn entries_evicted_from_the_bounded_history_do_not_count_as_divergence() {
         let entries: Vec<_> = (0..HASHES_MAX as u64 + 9).map(|index| (index / 99, 1)).collect();
         let long = history(&[entries, (9999..11_111).map(|term| (term, 0)).collect()].concat());
         assert_eq!(long.applied.lock().hashes.len(), HASHES_MAX);

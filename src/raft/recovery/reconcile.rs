@@ -57,7 +57,7 @@ mod tests {
     use crate::membership::metadata::tests::open;
     use crate::types::{Entry, LogId, NodeAddress};
 
-    /// The terms of the committed entries.
+    /// The Raft terms of the committed entries.
     const COMMITTED: [u64; 5] = [1, 1, 1, 3, 3];
     /// Stale logs that a power failure may leave. They are too short, or contain entries of a deposed leader.
     const STALE: [&[u64]; 6] = [
@@ -118,7 +118,7 @@ mod tests {
 
     /// This is a regression test for a failure that the simulation found with seed 83826.
     #[tokio::test]
-    async fn a_stale_raft_log_is_reset_to_follow_the_state_or_snapshot() {
+    async fn a_stale_raft_log_is_reset_to_start_after_the_applied_state_or_snapshot() {
         for logged in STALE {
             for (applied, covered) in [(COMMITTED.len(), 1), (1, COMMITTED.len())] {
                 let dir = tempfile::tempdir().unwrap();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_continues_the_state_is_kept() {
+    async fn a_raft_log_consistent_with_the_applied_state_is_kept_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let logged = [1, 1, 1, 3, 3, 3, 4];
         create_crashed_dir(dir.path(), &logged, COMMITTED.len(), 1).await;

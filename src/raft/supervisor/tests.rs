@@ -67,7 +67,7 @@ const HEALTHY: Verdict = Verdict {
 const STALLED: Verdict = Verdict { is_stalled: true, ..HEALTHY };
 
 #[test]
-fn a_stalled_leader_pauses_heartbeats_temporarily_but_a_slow_one_does_not() {
+fn a_leader_pauses_heartbeats_when_stalled_but_not_when_merely_slow() {
     let mut node = Scenario::new();
     node.observed.appended = 9;
     node.observed.synced = 9;
@@ -98,7 +98,7 @@ fn an_unreachable_leader_pauses_heartbeats_until_it_is_replaced() {
 }
 
 #[test]
-fn a_leader_with_a_low_disk_or_untrusted_data_transfers_leadership() {
+fn a_leader_with_low_disk_space_or_untrusted_data_transfers_leadership() {
     let mut node = Scenario::new();
     node.observed.disk = Disk::Low;
     node.peer(3).disk = Disk::Low;
@@ -113,7 +113,7 @@ fn a_leader_with_a_low_disk_or_untrusted_data_transfers_leadership() {
 }
 
 #[test]
-fn checks_continue_on_low_disks_under_a_leader_that_has_space_for_them() {
+fn rate_limit_checks_continue_while_a_majority_has_low_but_not_critical_disk_space() {
     let mut node = Scenario::new();
     node.peer(2).disk = Disk::Low;
     node.peer(3).disk = Disk::Low;
@@ -144,7 +144,7 @@ fn divergence_is_reported_only_if_a_majority_has_a_different_history() {
     assert_eq!(node.actions_during(1), []);
     node.observed.differing = [2, 3].into();
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);
-    // Node 1's log dates from a time when it was the only voter.
+    // Divergence must be detected even if node 1's own log still lists it as the only voter.
     node.observed.members.voters = vec![[1].into()];
     node.observed.has_joined = false;
     assert_eq!(node.actions_during(1), [Action::ReportDivergence(0)]);

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_syncs_pending_writes_and_rejects_later_ones() {
+    fn stopping_the_syncer_flushes_pending_writes_and_rejects_new_writes() {
         let syncer = Syncer::start(|| Ok(())).unwrap();
         let (last, result) = sync_callback();
         syncer.request_sync(last).unwrap();

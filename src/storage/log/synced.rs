@@ -89,7 +89,8 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains("7 writes were synced, but only 6 remain"), "{error}");
         SyncMarker::open(dir.path(), 7).unwrap();
-        // The log is ahead of the marker if the node stopped between a sync and the update of the marker.
+        // A log that is ahead of the marker is valid, because the node may have stopped between a
+        // sync and the marker's update.
         SyncMarker::open(dir.path(), 9).unwrap();
         assert!(SyncMarker::open(dir.path(), 8).is_err());
     }

@@ -28,7 +28,7 @@ fn entries(range: Range<u64>) -> Vec<(u64, Vec<u8>)> {
 
 fn sync_callback() -> (SyncCallback, Receiver<io::Result<()>>) {
     let (sender, receiver) = channel();
-    // The test may have ended by the time that the log is closed.
+    // Ignore send errors, because the test may have ended by the time the log is closed.
     (Box::new(move |synced| drop(sender.send(synced))), receiver)
 }
 
@@ -177,7 +177,7 @@ fn the_log_rejects_all_operations_after_a_failed_sync() {
 }
 
 #[test]
-fn corruption_and_gaps_are_detected_and_name_the_entry() {
+fn reading_a_corrupt_or_missing_raft_log_entry_fails_with_its_index() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(1..6)).unwrap();
@@ -226,7 +226,8 @@ fn a_torn_log_tail_is_discarded_and_synced_entries_are_kept() {
     .unwrap();
     append(&log, entries(1..4)).unwrap();
     last.store(true, Ordering::SeqCst);
-    // No earlier bytes in the file look like this entry.
+    // Fill the entry with a distinctive byte, so that `modify_newest_wal` can locate it in the
+    // file.
     append(&log, vec![(4, vec![4; 5000])]).unwrap_err();
     let torn = copy_as_if_crashed(dir.path());
     modify_newest_wal(&torn, 4, |bytes, offset| bytes.truncate(offset));
@@ -268,7 +269,7 @@ fn log_entries_cannot_be_purged_until_the_state_is_flushed() {
 }
 
 #[test]
-fn purging_frees_disk_space_and_the_size_survives_restarts() {
+fn purging_the_raft_log_reduces_its_disk_usage_across_restarts() {
     let dir = TempDir::new().unwrap();
     // Use small memtables, so that the log is flushed, compacted and recycled many times.
     let open =
@@ -287,7 +288,7 @@ fn purging_frees_disk_space_and_the_size_survives_restarts() {
     assert_eq!(all(&log), (1..=1000).map(long).collect::<Vec<_>>());
     log.purge_to(989, b"nearly all").unwrap();
     assert!(log.bytes_since(0) < bytes / 50);
-    // Closing waits for the files to be deleted.
+    // Close the log, because closing waits until the purged files are deleted.
     drop(log);
     let log = open();
     assert_eq!(all(&log), (990..=1000).map(long).collect::<Vec<_>>());
@@ -309,7 +310,7 @@ fn log_files_have_no_unused_preallocated_blocks() {
         let file = dir.path().join(&name).metadata().unwrap();
         let allocated = file.blocks() * 512;
         let bytes = file.len();
-        // Some file systems also count indirect blocks.
+        // Allow 64 KiB of slack, because some file systems also count indirect blocks.
         assert!(allocated <= bytes + (64 << 10), "{name} has {bytes} bytes and takes {allocated}");
     }
 }
@@ -368,7 +369,7 @@ fn entries_purged_before_a_flush_are_not_written_to_table_files() {
     let long = |index| (index, vec![7; 1024]);
     append(&log, (1..257).map(long).collect()).unwrap();
     log.purge_to(250, b"mark").unwrap();
-    // Closing waits until the space of the purged entries is freed.
+    // Close the log, because closing waits until the space of the purged entries is freed.
     drop(log);
     let tables =
         files::list_names(dir.path()).unwrap().into_iter().filter(|name| name.ends_with("sst"));

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn purging_is_allowed_only_up_to_the_flushed_index() {
+    fn the_raft_log_can_be_purged_only_up_to_the_index_flushed_to_the_state() {
         let flushed = Flushed::default();
         assert!(flushed.check_purge(0).is_err());
         flushed.clone().advance_to(7);

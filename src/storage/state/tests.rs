@@ -1,4 +1,4 @@
-//! Tests of the state instance, its snapshots and its checkpoints.
+//! Tests of the state store, including its snapshots and checkpoints.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -72,9 +72,10 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     files::copy_as_if_crashed(dir)
 }
 
-/// The table is in no earlier snapshot, so no checksum was computed for a copy while it was intact.
+/// The table file is corrupted before any snapshot includes it, so no earlier snapshot checksum can
+/// reveal the corruption.
 #[test]
-fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
+fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver() {
     use crate::VerifyingReader;
 
     let source_dir = TempDir::new().unwrap();
@@ -176,7 +177,7 @@ fn state_reverts_to_the_last_flush_after_a_crash_but_not_after_a_close() {
 }
 
 #[test]
-fn a_corrupt_current_state_file_causes_no_data_loss() {
+fn a_corrupt_pointer_to_the_active_state_directory_causes_no_data_loss() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -190,7 +191,8 @@ fn a_corrupt_current_state_file_causes_no_data_loss() {
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
         }
     }
-    // If the file names a missing state beside an existing one, no empty state is created.
+    // If `CURRENT_STATE` names a missing directory while another state directory exists, opening
+    // must not create an empty state.
     fs::rename(state_dir(dir.path(), 1), state_dir(dir.path(), 3)).unwrap();
     fs::write(&name, "1\n").unwrap();
     assert!(StateStore::open(dir.path(), OPTIONS).is_err());
@@ -220,7 +222,8 @@ fn an_automatic_flush_persists_all_tables_consistently() {
 
 #[test]
 fn overfull_memtables_are_flushed_atomically() {
-    // Combine the smallest memory limit with the heaviest load: dirty cells with long names, and large entries.
+    // Combine the smallest memory limit with the heaviest load (unflushed rows with long keys, and
+    // large entries) to overfill the memtables.
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -288,7 +291,7 @@ fn small_writes_to_every_table_do_not_trigger_a_flush() {
 }
 
 #[test]
-fn scans_keep_order_bounds_and_limits_in_both_directions() {
+fn forward_and_reverse_scans_respect_key_order_bounds_and_limits() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let rows = ["b", "d", "a", "c", "e"].map(|key| put(Table::Index, key, ""));
@@ -384,7 +387,8 @@ fn deleted_shards_free_their_disk_space() {
     let to = 1900u64.to_be_bytes().to_vec();
     let most = Write::DeleteRange { table: Table::Entry, from, to };
     state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
-    // The background thread runs its jobs in order.
+    // The background thread runs its jobs in order, so waiting for a new job also waits for all
+    // earlier jobs.
     let (done, waiting) = std::sync::mpsc::channel();
     state
         .state
@@ -488,7 +492,8 @@ fn a_crash_during_checkpoint_installation_leaves_the_old_or_the_new_state() {
     (1..=3).for_each(|index| commit(&target, index));
     target.flush().unwrap();
 
-    // Crash before `CURRENT_STATE` is replaced: the new state is complete, but not the current one.
+    // Crash before `CURRENT_STATE` is replaced, when the new state directory is complete but not
+    // yet active.
     let prepared =
         target.shared().import_checkpoint(&checkpoint, &state_dir(target_dir.path(), 2)).unwrap();
     let copy = copy_after_crash(&target, target_dir.path());
@@ -512,12 +517,12 @@ fn a_crash_during_checkpoint_installation_leaves_the_old_or_the_new_state() {
 }
 
 #[test]
-fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
+fn a_checkpoint_includes_cached_rows_that_were_not_yet_flushed() {
     const CELLS: u64 = 3 * WRITE_BACK_CELLS as u64;
     let dir = TempDir::new().unwrap();
     let state = open(&dir.path().join("state"));
     let cell = |index: u64| format!("{:05}", index % CELLS);
-    // Every cell is written repeatedly, and sometimes deleted.
+    // Overwrite every cached row repeatedly, and sometimes delete it.
     let write = |index: u64| match index % 7 {
         0 => Write::Delete { table: Table::Cell, key: cell(index).into() },
         _ => put(Table::Cell, &cell(index), &index.to_string()),
@@ -552,7 +557,7 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
         drop(ended);
         writer.join().unwrap();
     });
-    // A killed node has what the last checkpoint flushed, and nothing later.
+    // After a crash, the state contains only the rows that the last checkpoint flushed.
     let index = state.position().index.unwrap() + 1;
     commit(index);
     let after = open(copy_after_crash(&state, &dir.path().join("state")).path());
@@ -561,10 +566,10 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
     assert!(state.snapshot_with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
 }
 
-/// A snapshot has the cells, cached or in RocksDB, and the other tables as of one moment, while entries are committed.
-/// It does not change later.
+/// A snapshot must show all tables as of a single commit, whether their rows are cached or in
+/// RocksDB, and must not change afterwards.
 #[test]
-fn a_snapshot_with_cells_is_consistent_during_concurrent_commits() {
+fn a_snapshot_including_cached_rows_is_consistent_during_concurrent_commits() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let commit = |index: u64| {
@@ -616,7 +621,7 @@ fn a_snapshot_with_cells_is_consistent_during_concurrent_commits() {
 }
 
 #[test]
-fn opening_a_state_that_is_in_use_fails_without_removing_files() {
+fn opening_a_state_store_that_is_in_use_fails_without_removing_files() {
     let dir = tempfile::tempdir().unwrap();
     let _in_use = open(dir.path());
     // Create a second state directory, as the installation of a snapshot does.
@@ -656,7 +661,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
 }
 
 #[test]
-fn prefetching_caches_the_current_value_of_each_cell() {
+fn prefetching_caches_the_latest_value_of_each_row() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let cells = |prefix: &str| -> Vec<_> {
@@ -669,7 +674,8 @@ fn prefetching_caches_the_current_value_of_each_cell() {
     state.commit(effects(puts), 1, Vec::new(), None).unwrap();
     drop(state);
 
-    // After reopening, the cells are only on disk. One is changed before the others are loaded.
+    // After reopening, the rows are only on disk. Change one row first, to check that prefetching
+    // keeps its new value.
     let state = open(dir.path());
     state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
     state.prefetch_cells([cells("new"), cells("old")].concat()).unwrap();
@@ -684,7 +690,7 @@ fn prefetching_caches_the_current_value_of_each_cell() {
 }
 
 #[test]
-fn opening_preloads_cells_until_the_cache_is_full() {
+fn opening_the_state_store_preloads_rows_until_the_cache_is_full() {
     let dir = TempDir::new().unwrap();
     let key = |number: u64| number.to_be_bytes().to_vec();
     let state = open(dir.path());
@@ -719,7 +725,7 @@ fn opening_preloads_cells_until_the_cache_is_full() {
 }
 
 #[test]
-fn overfilling_the_cache_never_restores_an_older_version() {
+fn overfilling_the_cache_never_brings_back_an_old_row_value() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let key = |number: u64| number.to_be_bytes().to_vec();
@@ -737,8 +743,8 @@ fn overfilling_the_cache_never_restores_an_older_version() {
 }
 
 #[test]
-fn concurrent_prefetching_never_restores_an_older_cell_value() {
-    // Use more cells than fit in the cache of `OPTIONS`, so that cells are evicted meanwhile.
+fn concurrent_prefetching_never_brings_back_an_old_row_value() {
+    // Use more rows than fit in the cache, so that evictions happen during the test.
     const CELLS: u64 = 20_000;
     const ROUNDS: u64 = 3;
     let dir = TempDir::new().unwrap();
@@ -804,7 +810,8 @@ fn a_scan_merges_flushed_and_unflushed_rows() {
     }
 }
 
-/// The priority must be relative: only root may raise one, so a fixed value could stop a niced node from starting.
+/// The priority must be relative to the process's. Only root may raise a priority, so a fixed value
+/// could stop a node run under `nice` from starting.
 #[test]
 #[cfg(target_os = "linux")]
 fn rocksdb_threads_have_a_lower_priority_than_the_process() {

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn write_back_finishes_while_clean_cells_are_being_added() {
+    fn cache_write_back_finishes_while_clean_rows_are_being_added() {
         let mut cells = RowCache::new(BYTES);
         let mut written = 0;
         let mut count = |_: &[u8], _: Option<&[u8]>| {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_row_cache_bounds_its_dirty_cells() {
+    fn a_large_row_cache_limits_its_number_of_dirty_rows() {
         const CELLS: usize = 2 * CELLS_DIRTY_MAX;
         let mut cells = RowCache::new(4 * CELLS * CELL_BYTES);
         let mut stored = BTreeMap::new();

@@ -18,7 +18,8 @@ use tallykeep_raft as raft;
 use super::allocation::{TEXT, with_memory_limit};
 use super::{Verdict, assert_client_error, cursors};
 
-/// Parses the input as the body of a check, a reset, a refund, a policy, a plan and a change of terms.
+/// Parses the input as the body of several rate limit requests, such as a check, a reset and a
+/// refund.
 pub fn check(body: &[u8]) -> Verdict {
     if let Ok(refund) = with_memory_limit(body, TEXT, || api::parse_object::<Refund>(body)) {
         assert_eq!(api::parse_object(json!(refund).to_string().as_bytes()), Ok(refund));
@@ -42,7 +43,8 @@ pub fn check(body: &[u8]) -> Verdict {
     };
     assert_json(body);
     let Check { identifier, r#type, config, cost } = &check;
-    // A check ignores the field `limit`, which may be invalid for a reset.
+    // A valid check body may be an invalid reset body, because only a reset reads `limit`. Compare
+    // the two only if both parse.
     if let Ok(reset) = &reset {
         assert_eq!(
             (&reset.identifier, &reset.r#type),
@@ -97,7 +99,8 @@ pub fn log(body: &[u8]) -> Verdict {
     let imported = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
     assert_eq!(fuzzing::parse_import(&body), Ok(imported));
 
-    // serde_json rejects a number that a double cannot hold; the log accepts every number.
+    // Skip this comparison if serde_json fails, because it rejects numbers beyond the range of a
+    // double, which the audit log accepts.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
@@ -170,7 +173,8 @@ pub(super) fn details_json(filter: &Filter) -> Option<String> {
     (!paths.is_empty()).then(|| format!("{{{}}}", paths.join(",")))
 }
 
-/// Parses the body of `/check/batch`. That of `/log/batch` has the same structure with a different field name.
+/// Parses the body of `/check/batch`. This also covers `/log/batch`, whose body differs only in a
+/// field name.
 pub fn batch(body: &[u8]) -> Verdict {
     let batch = match with_memory_limit(body, TEXT, || parse_strict::<CheckBatch<'_>>(body)) {
         Ok(batch) => batch,

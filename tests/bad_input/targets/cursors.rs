@@ -57,7 +57,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
             terms: [Some(kind.into()), Some("act".into()), None, None, None, None],
             fields: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
-        // Two entries share each millisecond. The session keeps up to 64 unconfirmed outcomes, enough for all.
+        // Give each pair of entries the same timestamp, so that paging has to handle ties.
         let at_ms = u64::from(day) * DAY_MS + 1 + number / 2;
         apply(at_ms, 1, number + 1, log);
     }

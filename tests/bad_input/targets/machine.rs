@@ -26,11 +26,11 @@ pub fn batches(input: &[u8]) -> Verdict {
     }
 }
 
-/// Applies batches in three ways: directly, on a machine that is loaded again before each batch,
-/// and one group at a time. Returns the result of the first way.
+/// Applies batches in three ways: directly, reloading the state machine before each batch, and one
+/// command group at a time. Returns the result of the direct run.
 ///
 /// # Panics
-/// If one of them fails, or if their results differ.
+/// If a run fails, or if the results differ.
 pub fn assert_deterministic(batches: &[Batch]) -> (Machine, Memory) {
     let mut reference = Replica::new();
     let mut restarting = Replica::new();
@@ -43,7 +43,7 @@ pub fn assert_deterministic(batches: &[Batch]) -> (Machine, Memory) {
         assert_eq!(restarting.machine, reference.machine);
 
         let pieces = batch.groups.iter().map(|group| vec![group.clone()]);
-        // A batch without groups still advances the clock.
+        // Keep a batch that has no commands, because it still advances the clock.
         let pieces = pieces.chain(batch.groups.is_empty().then(Vec::new));
         let outcomes_of_pieces: Vec<GroupOutcome> =
             pieces.flat_map(|groups| piecewise.apply(&Batch { groups, ..*batch })).collect();
@@ -100,7 +100,8 @@ impl Replica {
         outcomes
     }
 
-    /// Returns all registers except the state hash, which depends on how the groups were batched.
+    /// Returns the state machine's global fields except the state hash, which depends on how
+    /// commands were batched.
     fn registers(&self) -> Option<Registers> {
         let value = self
             .store
@@ -112,5 +113,6 @@ impl Replica {
     }
 }
 
-/// The fields of the machine's registers before the hash, in their order.
+/// The state machine's global fields (its registers) that precede the state hash, in encoding
+/// order.
 type Registers = (u64, Clock, u32, u64, u64, u64, u32, (u64, bool));

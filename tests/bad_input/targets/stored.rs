@@ -76,7 +76,7 @@ fn entry(value: &[u8]) -> Verdict {
     }
 }
 
-/// Decodes the registers by loading a machine, because their type is private.
+/// Decodes the state machine's registers by loading a state machine, because their type is private.
 fn registers(value: &[u8]) -> Verdict {
     let mut store = Memory::default();
     store.put(Table::Register, keys::MACHINE.to_vec(), value.to_vec());

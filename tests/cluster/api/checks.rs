@@ -11,7 +11,7 @@ use crate::support::{Api, Response, TestCluster, check_body};
 const MINUTE_MS: u64 = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_are_enforced_and_reported_as_documented() {
+async fn check_enforces_the_limit_and_returns_the_documented_response() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     all_nodes_count_against_the_same_window(&api).await;

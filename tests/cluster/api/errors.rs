@@ -1,4 +1,5 @@
-//! Tests values just inside and just outside every bound, on every node. A rejected request must change nothing.
+//! Tests values just inside and just outside each size or range limit of the API, on every node. A rejected request
+//! must change nothing.
 
 use std::time::Duration;
 
@@ -187,7 +188,7 @@ async fn invalid_resets_are_rejected(api: &Api, node: u64) {
     }
 }
 
-/// Values that end users may control are never rejected: see `untrusted_text.rs`.
+/// Text that end users may control is never rejected, so it is tested in `untrusted_text.rs` instead.
 async fn invalid_entries_are_rejected(api: &Api, node: u64) {
     let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
     for (body, code, part) in [

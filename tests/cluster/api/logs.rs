@@ -46,7 +46,7 @@ async fn an_entry_is_acknowledged_and_found_as_documented(api: &Api) {
     let text = query_by_type(api, 1, "wix_request").await;
     let log: Value = serde_json::from_str(&text).expect("JSON");
     let at_ms = log["entries"][0]["timestamp"].as_u64().expect("a timestamp");
-    // The nodes and this test use the clock of one machine. A timestamp may lag a little.
+    // The nodes share this test's clock, but the cluster's time may lag behind it, so allow a second of tolerance.
     assert!((before_ms.saturating_sub(1000)..=after_ms + 1000).contains(&at_ms), "{at_ms}");
     let (seconds, nanos) = uuid.get_timestamp().expect("a UUIDv7").to_unix();
     assert_eq!(
@@ -101,8 +101,8 @@ async fn log_shipper_batches_are_accepted_or_rejected_as_a_whole(api: &Api) {
     send("gzip", path, gzip(&" ".repeat(9 << 20))).await.problem(413, "body_too_large");
     send("br", path, compressed).await.problem(415, "unknown_encoding");
 
-    // Fluent Bit limits its batches to 2 MB in a format that is more compact than JSON, and accepts responses of at
-    // most 4 KiB.
+    // Imitate Fluent Bit, whose batches can exceed 2 MB as JSON. The response must stay small, because Fluent Bit reads
+    // at most 4 KiB.
     let many = format!("{{\"text\":\"{}\"}}\n", "x".repeat(1100)).repeat(2500);
     let response = api.post(1, "/log/batch?type=many&action=a", many.clone()).await;
     assert_eq!((response.status, response.text().as_str()), (200, r#"{"success":true}"#));

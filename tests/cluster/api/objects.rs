@@ -38,7 +38,7 @@ impl Namespace {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn root_name_and_id_routes_address_the_same_limiter() {
+async fn limiter_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_route() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let limiters = Namespace::new(&format!("{CLUSTER}-RateLimiter"));
@@ -72,9 +72,10 @@ async fn all_routes_share_one_count(api: &Api, limiters: &Namespace) {
     assert_eq!(check(api, 1, &format!("{by_id}/check"), "10.0.0.1").await, 3);
     let upper = format!("/do/RATE_LIMITER/id/{}/check", id.to_uppercase());
     assert_eq!(check(api, 1, &upper, "10.0.0.1").await, 4);
-    // Not every client encodes a colon.
+    // Not every client percent-encodes a colon, so a literal colon must address the same limiter.
     assert_eq!(check(api, 1, "/do/RATE_LIMITER/name/wix:10.0.0.1/check", "10.0.0.1").await, 5);
-    // Each identifier in an object has its own count: the guide's key is `ratelimit:{identifier}`.
+    // Each identifier in an object has its own count, because the Durable Objects Guide stores counts under
+    // `ratelimit:{identifier}`.
     assert_eq!(check(api, 1, &format!("{by_id}/check"), "10.0.0.2").await, 1);
     assert_eq!(check(api, 1, &format!("{by_name}/check"), "10.0.0.2").await, 2);
     assert_eq!(check(api, 1, "/check", "wix:10.0.0.2").await, 1, "another object");
@@ -117,7 +118,7 @@ async fn ids_without_a_name_work(api: &Api, limiters: &Namespace) {
 
 /// The node reads its bindings from a `wrangler.toml`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bindings_of_different_scripts_have_separate_namespaces() {
+async fn bindings_of_different_worker_scripts_have_separate_object_namespaces() {
     let wrangler = tempfile::NamedTempFile::new().expect("a temporary file");
     let bindings = r#"
         name = "worker"
@@ -161,10 +162,10 @@ async fn bindings_of_different_scripts_have_separate_namespaces() {
     api.log_at(1, &path, r#"{"type":"t","action":"a"}"#).await;
 }
 
-/// The guide's client never uses the root routes: it logs to `idFromName(today)`. A query at the root must find its
-/// entries together with those that were logged at the root.
+/// The client in the Durable Objects Guide logs to the object `idFromName(today)`. The top-level `/query` must find
+/// those entries together with the entries sent to the top-level `/log`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn root_name_and_id_routes_address_the_same_daily_log() {
+async fn daily_log_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_route() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let shards = Namespace::new(&format!("{CLUSTER}-AuditLogger"));

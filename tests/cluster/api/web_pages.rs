@@ -76,7 +76,7 @@ async fn cross_origin_requests_and_unknown_hosts_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn allowed_hosts_admits_requests_through_a_proxy() {
+async fn allowed_hosts_setting_admits_requests_through_a_proxy() {
     let setup = crate::support::Setup {
         nodes: 1,
         ..crate::support::Setup::with("allowed_hosts = [\"tally.example\"]")

@@ -126,7 +126,7 @@ const ALTERATIONS: &[Alteration] = &[
         detection: Detection::AtStartup("missing"),
     },
     Alteration {
-        // A log that is named after a date is listed in the day index.
+        // Use a date as the name, because only such logs are listed in the index of daily logs.
         name: "2026-01-15",
         alter: |log| {
             let day = log.shard().day.expect("a day");
@@ -337,7 +337,7 @@ impl Log {
     }
 }
 
-/// Returns the cluster's incarnation, which is part of the origin of each checkpoint.
+/// Returns the cluster's incarnation id, which each signed checkpoint includes in its origin line.
 async fn incarnation(cluster: &TestCluster) -> String {
     let checkpoint = cluster.api().get(1, "/ledger/tlog/checkpoint").await.text();
     let origin = checkpoint.lines().next().and_then(Origin::parse);
@@ -356,7 +356,7 @@ fn open_stores(data: &Path) -> (StateStore, LogStore) {
     (state, log_store)
 }
 
-/// Where a node records the last tree of `shard` that it has signed.
+/// Returns the metadata key under which a node records the last Merkle tree that it signed for `shard`.
 fn signed_meta(incarnation: &str, name: &str, shard: &Shard) -> Meta {
     let title = Origin::encode_title(name);
     let origin = Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
@@ -406,7 +406,8 @@ async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
             if signatures.len() == 4 {
                 return Ok(());
             }
-            // A slow node may have missed this checkpoint. Another entry gives it a new one to sign.
+            // A slow node may have missed this checkpoint, so log another entry to give the node a new checkpoint to
+            // sign.
             log(name, 1).await;
             Err(format!("{} signatures", signatures.len()))
         })
@@ -463,8 +464,8 @@ async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
     cluster.assert_equal_state().await;
 }
 
-/// The altered node's entries match its hashes, and no client has requested a signature. The nodes compare their logs
-/// automatically. The altered node does not blame the others, and rebuilds itself.
+/// The altered log is self-consistent, so only the automatic comparison between nodes can expose it. The altered node
+/// must rebuild itself instead of blaming its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_tampering_is_detected_without_a_client_request() {
     let alterations: Vec<_> = ALTERATIONS
@@ -549,7 +550,8 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     let alter = |log: &mut Log| {
         log.rewrite(17);
         let mut writes = log.rebuild();
-        // A decoy with the same number and another name, which nodes verify and sign first.
+        // Add a decoy log with the same internal number but another name. Nodes verify and sign the decoy first, which
+        // must not hide the tampering.
         log.object.id = ObjectId([0; 16]);
         log.shard_mut().title = "decoy".to_owned();
         let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &keys::object(&log.object));
@@ -576,7 +578,7 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     assert_eq!(api.post(1, &path, body).await.status, 200);
     cluster.assert_equal_state().await;
 
-    // Node 3 has the entries, and has never signed them.
+    // Stop all nodes. Node 3 keeps the original entries, but must detect the tampering without ever having signed them.
     for id in [3, 2, 1] {
         cluster.terminate(id).await;
     }

@@ -58,7 +58,7 @@ pub async fn wait_files_containing(directory: &Path, text: &str, count: usize) -
     .await
 }
 
-/// Runs a command. Returns its standard error.
+/// Runs a CLI command and returns its standard error.
 async fn run_command(api: &Api, line: &str) -> String {
     let mut arguments: Vec<_> = line.split(' ').collect();
     arguments.extend(["--endpoint", api.url(1)]);
@@ -80,7 +80,7 @@ async fn import(api: &Api, id: &str, at_ms: u64, bytes: usize) {
     api.import(json!([entry])).await;
 }
 
-/// Redacts an imported entry. The command returns when the text is gone.
+/// Redacts an imported entry, and waits until its text has been erased.
 async fn redact(api: &Api, id: &str, at_ms: u64) {
     let day = &iso(at_ms)[..10];
     let line =
@@ -162,7 +162,7 @@ async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
     let api = cluster.api();
     assert_eq!(api.query(2, &json!({"startTime": 0})).await, json!({"entries": [], "count": 0}));
     let named = |name: &str| format!("/do/AUDIT_LOGGER/name/{name}");
-    // The last name is too long for a directory once it is escaped.
+    // The last log name tests the case in which the escaped name is too long for a directory name.
     let logs = [String::new(), named("acme"), named("ledger"), named(&"a%2F".repeat(100))];
     let mut ids = Vec::new();
     for log in &logs {
@@ -244,7 +244,7 @@ async fn missing_and_corrupt_archive_files_are_rewritten_before_entries_expire()
     for (day, id) in (0..).zip(ids) {
         import(&api, id, first_ms + day * DAY_MS, 0).await;
     }
-    // These entries are too large for the archiver to read in one chunk.
+    // Import large entries, so that the archiver has to read the log in several chunks.
     for id in ["large1", "large2", "large3"] {
         import(&api, id, first_ms + 3 * DAY_MS, 600_000).await;
     }
@@ -306,7 +306,7 @@ async fn missing_and_corrupt_archive_files_are_rewritten_before_entries_expire()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redaction_erases_text_from_older_archive_files_and_survives_a_restore() {
+async fn redaction_erases_text_from_archive_files_before_and_after_a_restore() {
     let archive = Archive::new();
     let (directory, at_ms) = (archive.directory(), midnight_ms(3));
     let mut old = TestCluster::start_as(archive.setup(1, "")).await;
@@ -350,7 +350,8 @@ async fn redaction_erases_text_from_older_archive_files_and_survives_a_restore()
     assert!(code == Some(0) && stdout.contains("archive     file://"), "{stdout}{stderr}");
     restored.start_node(1).await;
     let api = restored.api();
-    // This entry gets the index that the redacted entry `late` had before the restore.
+    // This entry reuses the index that the redacted entry `late` had before the restore, and must not be mistaken for
+    // that entry.
     import(api, "other", at_ms + 1, 0).await;
     wait_files_containing(&directory, "secret-other", 1).await;
     assert_eq!(files_containing(&directory, "secret-b").len(), 2);
@@ -358,8 +359,8 @@ async fn redaction_erases_text_from_older_archive_files_and_survives_a_restore()
     let all = api.query(1, &json!({"startTime": 0})).await.to_string();
     assert!(!all.contains("secret-a") && all.contains("secret-other"), "{all}");
 
-    // `b` is in two files, but is counted once. `lost` exists only in the old incarnation. `day` cannot be redacted,
-    // because the restored ledger has no record of its log.
+    // Entry `b` is in two archive files, but is counted once. Entry `lost` exists only in files from before the
+    // restore. Entry `day` cannot be redacted, because the restored cluster has no record of its log.
     assert_redaction(
         &restored,
         "--type old --yes",

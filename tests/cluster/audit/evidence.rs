@@ -1,4 +1,5 @@
-//! Inclusion proofs, signed checkpoints and the ledger, which let an auditor verify the contents of a log.
+//! Tests the evidence with which an auditor verifies a log: inclusion proofs, signed checkpoints, and the ledger, which
+//! records the root hashes of all logs.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -76,7 +77,8 @@ async fn nodes_serve_valid_inclusion_proofs_before_and_after_failover() {
     let today = day.format("%Y-%m-%d").to_string();
     verify_proof(&fetch_policy(&api, node, &today).await, &proof);
 
-    // The keys are the same, and the log has only grown.
+    // After the failover, the original signing keys must still verify new proofs, and the new Merkle tree must extend
+    // the old tree.
     let id = api.log_at(node, path, r#"{"type":"t","action":"later"}"#).await;
     let later = fetch_proof(&api, node, TENANT, &id).await;
     verify_proof(&policy_before, &later);
@@ -92,7 +94,7 @@ fn entry_time_ms(proof: &Proof) -> i64 {
     entry["timestamp"].as_i64().unwrap()
 }
 
-/// The tiles of a log, as another program has fetched them, by level and index.
+/// The downloaded tiles (chunks of Merkle tree hashes) of a log, keyed by level and index.
 struct Tiles(BTreeMap<(u8, u64), Vec<Hash>>);
 
 impl HashReader for Tiles {
@@ -113,7 +115,7 @@ async fn fetch_tiles(api: &Api, node: u64, shard: &str, paths: &[&str]) -> Tiles
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn audit_log_can_be_verified_from_its_checkpoint_and_tiles() {
+async fn audit_log_can_be_verified_from_its_signed_checkpoint_and_merkle_tiles() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let entries: Vec<_> =
@@ -130,7 +132,7 @@ async fn audit_log_can_be_verified_from_its_checkpoint_and_tiles() {
     let tiles = fetch_tiles(api, 3, "big", &["0/000", "0/001.p/44", "1/000.p/1"]).await;
     assert_eq!(Tree::new(tiles, size).root().unwrap(), root);
 
-    // The leaves in the entry tiles hash to the signed root.
+    // Recompute the Merkle root from the downloaded leaves. It must equal the signed root.
     let (mut leaves, mut index) = (Frontier::default(), 0);
     for path in ["entries/000", "entries/001.p/44"] {
         let entries = fetch_file(api, 2, "big", &format!("tile/{path}")).await;
@@ -172,7 +174,7 @@ async fn fetch_ledger(api: &Api, node: u64) -> Vec<serde_json::Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ledger_records_the_size_and_root_of_an_expired_log() {
+async fn audit_ledger_records_the_size_and_root_hash_of_an_expired_log() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     api.log_at(1, "/do/AUDIT_LOGGER/name/old/log", r#"{"type":"t","action":"a"}"#).await;
@@ -223,9 +225,9 @@ async fn legal_hold_prevents_expiry_and_can_be_released() {
         "{stdout}"
     );
 
-    // This entry is logged after the held time range, so its log expires.
+    // This entry is outside the time range of the legal hold, so its log expires.
     api.log_at(1, "/do/AUDIT_LOGGER/name/free/log", r#"{"type":"t","action":"a"}"#).await;
-    // Shorten the retention only now, so that nothing can expire before the hold exists.
+    // Shorten the retention only now, so that nothing can expire before the legal hold exists.
     cluster.command_ok("settings set --retention 1s --yes").await;
     api.wait_status(1, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
     assert_eq!(api.get(1, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
@@ -239,16 +241,16 @@ async fn legal_hold_prevents_expiry_and_can_be_released() {
 
 /// Whether a file in this directory or below it contains this text.
 pub fn contains(directory: &Path, text: &str) -> bool {
-    // A snapshot's directory may be renamed or removed meanwhile.
+    // Ignore errors, because the running node may rename or remove a snapshot directory during the search.
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
         true => contains(&path, text),
-        // The database deletes old files in the background.
+        // Ignore unreadable files, because the database deletes old files in the background.
         false => fs::read(&path).is_ok_and(|file| file_contains(&file, text)),
     })
 }
 
-/// Searches a file, and every zstd frame in it. Unlike LZ4, zstd leaves no text readable.
+/// Returns whether a file contains `text`. Also searches inside zstd frames, because compression would hide the text.
 fn file_contains(file: &[u8], text: &str) -> bool {
     const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
     let mut frames = memmem::find_iter(file, ZSTD_MAGIC).filter_map(|at| {
@@ -363,7 +365,7 @@ async fn wiped_node_signs_checkpoints_with_a_new_key() {
 
 /// While free disk space is below the reserve, neither a wiped node nor a new member can announce its signing key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unannounced_signing_key_is_not_reported_as_a_key_mismatch() {
+async fn signing_key_not_yet_announced_to_the_cluster_causes_no_key_mismatch_warning() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let no_reserve = "disk_reserve_bytes = 0";
     let excessive_reserve = &format!("disk_reserve_bytes = {}", 2 * free);

@@ -140,7 +140,8 @@ async fn feed_cursor_is_rejected_if_unread_entries_have_expired() {
     import(api, ["held1", "held2"].map(|id| (id.to_owned(), held_ms))).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
     send_admin_request(api, Method::PUT, "legal-holds/case", hold).await;
-    // Interleave two logs, so that each has more feed extents than can be removed in one step.
+    // Interleave two logs, so that each has more extents (runs of consecutive entries in the feed) than one expiry step
+    // can remove.
     let ids = (0..REMOVE_EXTENTS_MAX + 2).map(|number| format!("{number:04}"));
     import(api, ids.flat_map(|id| [(id.clone(), old_ms), (id, older_ms)])).await;
     let (_, after) = read_to_end(api, json!({})).await;
@@ -202,7 +203,8 @@ async fn feed_cursor_past_entries_lost_in_a_rollback_is_rejected() {
     let (_, after) = read_to_end(cluster.api(), json!({})).await;
     restart_after_copy(&mut cluster, &snapshot, &data).await;
 
-    // The cursor is beyond the feed's end, then at the end of its last extent, then at the end of an earlier one.
+    // The cursor must stay invalid as the feed grows again. It points first beyond the feed's end, then at the end, and
+    // then before the end.
     let (api, body) = (cluster.api(), json!({"cursor": after}).to_string());
     for name in ["a", "b", "a"] {
         api.post(1, "/feed", body.clone()).await.problem(410, "foreign_cursor");
@@ -236,7 +238,7 @@ async fn feed_long_poll_returns_only_entries_that_the_token_may_read() {
     let idle = fetch_page(&api, &json!({"type": "t", "cursor": cursor, "waitMs": 100})).await;
     assert_eq!((&idle["count"], &idle["more"]), (&json!(0), &json!(false)));
 
-    // Start more long polls than the node's limit on concurrent queries.
+    // Start more long polls than the limit on concurrent queries, to show that waiting polls do not count against it.
     let waiting: Vec<_> = (0..20).map(|_| long_poll(&api, &cursor)).collect();
     let revoked = long_poll(&bound, &cursor);
     wait_open_requests(&api, 21).await;
@@ -274,7 +276,7 @@ async fn log_until_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn query_follow_terminates_a_partial_output_line_and_warns_about_the_since_flag() {
+async fn resumed_query_follow_ends_a_partial_line_in_its_output_file() {
     let dir = tempfile::tempdir().unwrap();
     let (position, output) = (dir.path().join("position"), dir.path().join("output"));
     let cluster = TestCluster::start_as(Setup::single("")).await;
@@ -352,7 +354,7 @@ async fn query_follow_prints_every_entry_once_when_the_leader_is_killed_under_lo
 
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["entry"]["id"].take();
     let ids: Vec<_> = printed.lines().map(|line| id(line).as_str().unwrap().to_owned()).collect();
-    // Ids ascend in the order of commit.
+    // Entry ids increase in commit order, so the printed ids must be sorted.
     assert!(
         ids.is_sorted_by(|previous, next| previous < next),
         "an entry is repeated or out of order"

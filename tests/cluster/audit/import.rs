@@ -1,4 +1,4 @@
-//! `tallykeep import` into real clusters.
+//! Tests `tallykeep import` against real clusters.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,7 +34,7 @@ fn start_import(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::su
     run(&arguments)
 }
 
-/// Asserts a summary's numbers of rows. Those that are not in `counts` must be 0.
+/// Asserts the row counts in an import summary. Any count that `counts` omits must be 0.
 fn assert_counts(summary: &Value, counts: &[(&str, u64)]) {
     for name in ["imported", "alreadyThere", "invalid", "expired", "rejected"] {
         let expected = counts.iter().find(|(known, _)| *known == name).map_or(0, |count| count.1);
@@ -72,7 +72,7 @@ fn line(id: &str, at_ms: u64, rest: &str) -> String {
 fn generate_history(count: u64) -> String {
     let base = days_ago_ms(DAYS) / DAY_MS * DAY_MS + DAY_MS;
     let lines = (0..count).map(|i| {
-        // This is a permutation, unless `count` is a multiple of the prime 7919.
+        // Shuffle the entries. Each index occurs once, provided that `count` is not a multiple of the prime 7919.
         let i = i * 7919 % count;
         let at_ms = base + (i / 3) * (DAYS - 2) * DAY_MS / (count / 3 + 1);
         let id = match i % 2 {
@@ -149,7 +149,8 @@ async fn export_and_import_round_trip_preserves_entries_exactly() {
                 export(second.api(), 1, output_format).await,
                 export(first.api(), 3, output_format).await,
             );
-            // CSV has its columns in one order, whatever the order of an entry's members was.
+            // CSV does not preserve the order of an entry's fields, so after a CSV import, compare parsed JSON instead
+            // of text.
             let is_same = match (format, output_format) {
                 ("csv", "json") => parse_json(&actual) == parse_json(&original),
                 ("csv", "ndjson") => continue,
@@ -233,7 +234,7 @@ async fn assert_invalid_rows_are_reported(cluster: &TestCluster, dir: &TempDir) 
     );
     let (code, _, stderr) = import(cluster, &write(dir, "bad.csv", csv), &[]).await;
     assert_eq!(code, Some(1));
-    // The first row has a line break in a cell.
+    // The first row has a line break in a cell, so these messages must count CSV rows rather than lines.
     for row in ["row 2: id: expected", "row 4: its details are not JSON", "row 5: action must"] {
         assert!(stderr.contains(row), "{stderr}");
     }
@@ -268,7 +269,8 @@ async fn assert_conflicting_entries_are_rejected(cluster: &TestCluster, dir: &Te
         }
     }
 
-    // The first request ends with the entry that the second one repeats and contradicts.
+    // Put a duplicate and a conflicting version of entry 999 just after the first batch of 1,000, so that they must be
+    // detected across requests.
     let entry = |number: u32, rest| line(&format!("request-{number:04}"), at_ms + 1, rest);
     let first: String = (0..1000).map(|number| entry(number, "")).collect();
     let long = write(dir, "long", first + &entry(999, "") + &entry(999, r#","z":1"#));

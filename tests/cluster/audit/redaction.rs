@@ -48,7 +48,7 @@ async fn redaction_by_user_covers_all_logs_and_is_recorded_as_one_action() {
     let entries: Vec<_> = (0..500).map(|number| entry([USER, "bob"][number % 2])).collect();
     let batch = json!({"entries": entries}).to_string();
     assert_eq!(api.post(1, &format!("{TENANT}/log/batch"), batch).await.status, 200);
-    // A backup flushes the packed block to a compressed file.
+    // Take a backup to flush the entries to a compressed file, which the redaction must then erase too.
     assert_eq!(api.get(1, "/admin/backup").await.status, 200);
     assert!(contains(&cluster.data(1).join("state"), USER));
     api.log(2, entry(USER).to_string()).await;
@@ -137,7 +137,7 @@ async fn redactions_can_be_replayed_from_a_saved_ledger_after_a_restore() {
     let output = restore_nodes(&mut new, &[1], &file).await;
     assert!(output.contains("redact --from-ledger"), "{output}");
     new.start_node(1).await;
-    // This entry has the index of one that was redacted.
+    // This new entry reuses the index of a redacted entry. Replaying the redactions must leave the new entry intact.
     new.api().log_at(1, &log, entry("bob").to_string()).await;
     assert_eq!(count(new.api(), TENANT, USER).await, 1);
     for (copy, result) in [(bundle, "1 entries were redacted"), (ledger, "0 entries were redacted")]

@@ -37,7 +37,7 @@ async fn post(api: &Api, path: &str, body: &Value) -> Value {
     api.post(1, path, body.to_string()).await.json()
 }
 
-/// The body of a redaction that only counts.
+/// Returns the body of a dry-run redaction, which counts the matching entries without erasing them.
 fn dry_run(mut filter: Value) -> Value {
     filter["reason"] = json!("a test");
     filter["dryRun"] = json!(true);

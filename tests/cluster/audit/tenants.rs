@@ -45,8 +45,8 @@ async fn stable_response(api: &Api, method: &Method, path: &str, body: &Value) -
     (response.status, volatile.replace_all(&response.text(), "").into_owned())
 }
 
-/// The query strings and bodies of requests that show or change the entries of `acme` if `acme` sends them. Its first entry
-/// has the id `secret` and the time `at_ms`.
+/// Returns query strings and bodies that try to read or change the entries of the tenant `acme`, whose first entry has
+/// the id `secret` and the time `at_ms`.
 fn cross_tenant_requests(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     let bodies = |bodies: &[Value]| bodies.iter().map(|it| (String::new(), it.clone())).collect();
     let queries = |texts: &[&str]| texts.iter().map(|it| (format!("?{it}"), json!({}))).collect();
@@ -58,14 +58,15 @@ fn cross_tenant_requests(path: &str, at_ms: u64) -> Vec<(String, Value)> {
         "/count" => bodies(&[&filters[..], &[json!({"by": "tenant"})]].concat()),
         "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
         "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
-        // These routes expose no tenant data.
+        // These routes expose no tenant data, so there is no request to try.
         "/healthz" | "/readyz" | "/openapi.json" | "/ledger/tlog/policy" => Vec::new(),
         "/ui" | "/ui/" | "/ui/{*file}" => Vec::new(),
         _ => panic!("{path} is open to tenants: add requests that would reach another tenant"),
     }
 }
 
-/// A route either rejects the rival, or gives it the same response whether or not `acme` has entries.
+/// Each route must either reject the other tenant's token, or respond identically whether or not the tenant `acme` has
+/// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_route_gives_a_tenant_access_to_entries_of_another_tenant() {
     let cluster = start().await;
@@ -168,7 +169,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let named = "/do/AUDIT_LOGGER/name/internal/tlog/checkpoint";
     auditor.get(1, named).await.problem(403, "tenant_not_allowed");
 
-    // An export keeps the tenant, also as CSV.
+    // A CSV export preserves each entry's tenant.
     fs::write(&csv, cluster.command_ok("export --tenant=acme --format=csv").await).unwrap();
     let other = start().await;
     wait_until("the entries are in the past", async || {
@@ -243,7 +244,8 @@ async fn search_matches_nested_fields_substrings_and_the_authenticated_writer() 
     let claimed = json!({"type": "t", "action": "imported", "writtenBy": token_id});
     import(operator, "old", now_ms() - DAY_MS, claimed).await;
 
-    // The first round searches the entry as a single row, and the second after it has been packed into a block.
+    // Search twice to cover both storage formats: first the entry is in its own row, and then it is packed with other
+    // entries.
     for _ in 0..2 {
         for filter in [
             json!({"writtenBy": token_id}),

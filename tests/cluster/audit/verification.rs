@@ -47,10 +47,11 @@ async fn wait_ledger_event(api: &Api, action: &str, size: u64) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receipts_and_bundles_verify_against_the_tree_heads_in_the_ledger() {
+async fn receipts_and_bundles_verify_against_the_root_hashes_in_the_audit_ledger() {
     let cluster = TestCluster::start_as(Setup::with("[ledger]\ninterval = \"1s\"")).await;
     let (api, ledger) = (cluster.api(), "/ledger/tlog/bundle");
-    // Any client that may write entries can give a log the ledger's name.
+    // Any writer can name an ordinary log `ledger`, so the verifier must not confuse that log with the cluster's
+    // ledger.
     let log = "/do/AUDIT_LOGGER/name/ledger";
     let id = api.log_at(1, &format!("{log}/log"), ENTRY).await;
     let event = wait_ledger_event(api, "head", 1).await;
@@ -102,7 +103,7 @@ async fn verify_accepts_a_bundle_whose_oldest_entries_have_expired() {
         }
     };
     let proven = wait_until("the first entries have expired", async || {
-        // This attempt fails, and is retried, if the ledger records a newer head between the two downloads.
+        // This attempt fails, and is retried, if the ledger records a newer root hash between the two downloads.
         let proven = verify(api, &[&bundle, "/ledger/tlog/bundle"]).await?;
         if proven.contains("have expired, by the ledger") { Ok(()) } else { Err(proven) }
     });

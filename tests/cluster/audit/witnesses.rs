@@ -171,7 +171,7 @@ async fn majority_of_witnesses_cosigns_the_ledger_before_and_after_failover() {
     let events = api.get(next, "/ledger").await.text();
     let event: Value = serde_json::from_str(events.lines().next().unwrap()).unwrap();
     let receipt = format!("/ledger/proof?id={}", event["id"].as_str().unwrap());
-    // The ledger may have grown again.
+    // Poll, because the ledger may have grown since the witnesses last cosigned it.
     wait_until("its bundle and its receipts are witnessed", async || {
         policy.check(&bundle_header(&api, next).await.signed)?;
         policy.check(&Proof::parse(&api.get(next, &receipt).await.text()).unwrap().signed)
@@ -185,7 +185,7 @@ async fn majority_of_witnesses_cosigns_the_ledger_before_and_after_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unresponsive_witness_blocks_no_request_and_conflicting_witness_is_reported() {
+async fn unresponsive_outside_witness_does_not_block_client_requests() {
     let witness = TestWitness::start(1).await;
     let setup = Setup::single(&witness.settings);
     let mut cluster = TestCluster::start_as(setup).await;
@@ -224,7 +224,7 @@ async fn unresponsive_witness_blocks_no_request_and_conflicting_witness_is_repor
 
 /// The timestamp of a cosignature shows an auditor up to which time the ledger is complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoint_cosigned_after_an_outage_covers_earlier_entries() {
+async fn checkpoint_cosigned_after_a_witness_outage_covers_entries_logged_meanwhile() {
     let witness = TestWitness::start(1).await;
     witness.set(Mode::Rejecting(StatusCode::NOT_FOUND));
     let settings = format!("[ledger]\ninterval = \"5m\"\n{}", witness.settings);

@@ -40,7 +40,7 @@ async fn local_commands_keep_their_exit_codes_when_output_is_closed() {
         ("verify --trust-policy DIR/none DIR/entries", 1),
         ("query --timeout 1s", 3),
     ];
-    // Nothing listens on port 1.
+    // Nothing listens on port 1, so these commands run without a cluster.
     assert_exit_codes("http://127.0.0.1:1", &commands).await;
 }
 

@@ -165,7 +165,7 @@ pub async fn batch_with_an_idempotency_key_is_logged_once(cluster: &TestCluster,
     assert_eq!(run_ok(cluster, &log).await, first);
     let found = cluster.api().query(1, &json!({"type": "keyed", "limit": 10_000})).await;
     assert_eq!(found["count"], 1500);
-    // The same key is rejected for another file.
+    // Reusing the idempotency key for a file with different contents is rejected.
     fs::write(&file, lines(10)).expect("a file");
     let (code, _, stderr) = tallykeep(cluster, &[1], &log).await;
     assert_eq!(code, Some(4), "{stderr}");
@@ -264,7 +264,7 @@ pub async fn interrupted_export_is_retried_or_leaves_no_file(cluster: &TestClust
             stdout.is_empty() || stderr.contains("the output is incomplete"),
             "{stdout} {stderr}"
         );
-        // The next node sends the whole export.
+        // The command fails over to the next node, which sends the complete export.
         let (code, _, stderr) =
             run_against_urls(&[stub.url(), cluster.api().url(2)], &export).await;
         assert_eq!(code, Some(0), "{stderr}");

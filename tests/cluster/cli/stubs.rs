@@ -87,7 +87,7 @@ pub async fn lossy(node: &str) -> Stub {
 async fn fixed_response(bytes: &'static str) -> Stub {
     Stub::serve(move |mut client, _| async move {
         read_request(&mut client).await;
-        // The client may not read the rest.
+        // Ignore write errors, because the client may disconnect before it has read the whole response.
         client.write_all(bytes.as_bytes()).await.ok();
         client.shutdown().await.ok();
         client.read_to_end(&mut Vec::new()).await.ok();

@@ -1,4 +1,4 @@
-//! Tests how bills and credits interact with token scopes, terms, late usage and restores.
+//! Tests who may change a customer's bill or credits, and how late usage and restores affect the bill.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ pub(super) async fn now_ms(api: &Api) -> u64 {
     api.get(1, "/admin/clock").await.json()["time"].as_u64().unwrap() / 1000 * 1000
 }
 
-/// Returns a policy whose month began a day before `now_ms`, so that no period ends during a test.
+/// Returns a policy whose billing month began a day before `now_ms`, so that no billing period ends during a test.
 pub(super) fn policy(tokens: u64, now_ms: u64) -> Value {
     json!({"limits": [
         {"name": "hour", "requests": 5, "windowMs": 3_600_000},
@@ -48,7 +48,7 @@ pub(super) async fn usage_log(api: &Api) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lowering_a_bill_or_changing_a_grant_requires_the_billing_scope() {
+async fn lowering_a_bill_or_changing_a_credit_grant_requires_the_billing_scope() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let api = cluster.api();
     api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
@@ -138,11 +138,12 @@ async fn invalid_requests_are_not_billed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terms_survive_policy_changes_and_late_usage_is_billed_to_its_period() {
+async fn late_usage_is_billed_to_the_billing_period_in_which_it_occurred() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
-    // The last period ended yesterday at 02:00 UTC, when it was still the day before in Honolulu.
+    // End the last billing period yesterday at 02:00 UTC. Honolulu has an earlier date at that time, so the test shows
+    // which time zone is used.
     let anchor_ms = (now_ms / DAY_MS - 1) * DAY_MS + DAY_MS / 12;
     let terms = json!({"billingPeriod": {"anchorTime": anchor_ms, "timeZone": "Pacific/Honolulu"}});
     assert_eq!(post(api, "/terms", terms).await.status, 200);
@@ -168,7 +169,8 @@ async fn terms_survive_policy_changes_and_late_usage_is_billed_to_its_period() {
     assert_eq!(closed["days"], json!({date(1): 150, date(2): 70}));
     assert_eq!(periods(api, 1, "status=open").await[0]["total"], 5);
 
-    // Removing the override keeps the billing period, whose removal would start a new allowance.
+    // Removing the limit override must keep the customer's billing period. Removing the billing period resets the
+    // allowance, so it requires confirmation.
     assert_eq!(post(api, "/terms", json!({"removeOverrides": ["hour"]})).await.status, 200);
     let mut removal = json!({"remove": ["billingPeriod"]});
     post(api, "/terms", removal.clone()).await.problem(409, "confirmation_required");
@@ -180,7 +182,7 @@ async fn terms_survive_policy_changes_and_late_usage_is_billed_to_its_period() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn billing_scope_reads_only_the_usage_log_which_records_authors() {
+async fn token_with_the_billing_scope_can_read_the_usage_log_but_no_other_log() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let mut policy = policy(100, now_ms);
@@ -275,7 +277,7 @@ async fn restore_marks_open_billing_periods_as_incomplete() {
     new.start_node(1).await;
 
     for (api, total, is_incomplete) in [(old.api(), 100, false), (new.api(), 60, true)] {
-        // A new billing period ends the current one.
+        // Change the customer's billing anchor, which closes the open billing period.
         let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}, "confirm": true});
         assert_eq!(post(api, "/terms", terms).await.status, 200);
         let closed = periods(api, 1, "status=closed").await;
@@ -286,7 +288,7 @@ async fn restore_marks_open_billing_periods_as_incomplete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delayed_attempt_of_a_denied_check_is_not_billed() {
+async fn delayed_duplicate_of_a_denied_check_is_not_billed() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     api.put(1, "/admin/policies/api", &policy(0, now_ms(api).await)).await;

@@ -50,7 +50,7 @@ async fn a_response_is_replayed_on_every_node(api: &Api) {
         let first = api.post_with_key(1, path, "\"again\"", body.clone()).await;
         assert_eq!(first.status, 200, "{path}: {}", first.text());
         for node in api.ids() {
-            // The key is the same with or without quotes.
+            // An idempotency key matches with or without surrounding quotes, so this request counts as a retry.
             let retry = api.post_with_key(node, path, "again", body.clone()).await;
             assert_replayed(&first, &retry);
         }
@@ -190,7 +190,7 @@ async fn retried_batch_replays_only_its_successful_items(api: &Api) {
 
 /// The state machine enforces the retention and the capacity that `[idempotency]` configures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idempotency_keys_expire_and_are_rejected_at_capacity() {
+async fn idempotency_key_store_enforces_its_configured_retention_and_capacity() {
     let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();

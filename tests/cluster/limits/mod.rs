@@ -1,4 +1,4 @@
-//! Policies, plans, terms, reservations, usage and idempotency keys.
+//! Tests rate limiting and billing on real clusters.
 
 mod billing;
 mod idempotency;

@@ -79,7 +79,8 @@ async fn batch_and_reserve_responses_list_the_applied_policies() {
     assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
 
-/// A client that has never received a policy has no limit to enforce during an outage.
+/// Clients cache the listed policies, so a missing policy would leave a client with no limit to enforce during an
+/// outage.
 #[tokio::test]
 async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
     let cluster = TestCluster::start().await;
@@ -98,7 +99,7 @@ async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
     }
 }
 
-/// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
+/// Once a policy is acknowledged, every node must apply it to every kind of check request.
 #[tokio::test]
 async fn policy_takes_effect_on_every_node_immediately() {
     let cluster = TestCluster::start().await;
@@ -119,7 +120,7 @@ async fn policy_takes_effect_on_every_node_immediately() {
             reset_ms
         );
     }
-    // The request's own limit takes precedence.
+    // An inline limit in the request takes precedence over the stored policy.
     let inline_limit = json!({"identifier": "u", "type": "wix",
         "config": {"requests": 9, "windowMs": 600_000}});
     api.post(1, "/check", inline_limit.to_string()).await.assert_allowed(9, 6);
@@ -274,7 +275,7 @@ async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
 }
 
 #[tokio::test]
-async fn counts_survive_temporary_terms_and_unconfirmed_policy_changes() {
+async fn limiter_counts_survive_temporary_overrides_and_rejected_policy_changes() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let command = async |line: &str| {
@@ -327,7 +328,7 @@ async fn counts_survive_temporary_terms_and_unconfirmed_policy_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn customer_terms_are_listed_in_pages() {
+async fn listing_of_per_customer_terms_is_paginated() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "api", 5, 60_000).await;

@@ -51,7 +51,7 @@ async fn settle_all(api: &Api, node: u64, settlements: &Value) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn reservation_expires_and_is_scoped_to_its_limiter() {
+async fn reservation_releases_its_reserved_amount_when_it_expires() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let mut short = body_with_cost("short", 6);
@@ -219,7 +219,8 @@ async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
     let spent = api.post(1, "/check", paid(1).to_string()).await;
     assert!(spent.json()["retryAfter"].as_u64() > Some(3000), "{}", spent.text());
 
-    // For a single check with an inline `config`, as in the guide, the retry time is always the end of the window.
+    // For a single check with an inline `config`, the retry time is always the end of the window, to match the Durable
+    // Objects Guide.
     assert_eq!(api.post(1, "/check", closed.to_string()).await.assert_denied(0).1, 3600);
     reserve(api, 1, &body_with_cost("held", 10)).await;
     assert!(
@@ -270,7 +271,7 @@ async fn retried_reservation_fails_after_release_or_expiry() {
 }
 
 #[tokio::test]
-async fn a_delayed_attempt_of_a_denied_reservation_reserves_nothing() {
+async fn delayed_duplicate_of_a_denied_reservation_request_reserves_nothing() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let held = reserve(api, 1, &body_with_cost("u", 10)).await;
@@ -283,7 +284,7 @@ async fn a_delayed_attempt_of_a_denied_reservation_reserves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reservation_batches_respect_token_prefixes_and_survive_failover() {
+async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_token() {
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     let operator = cluster.api().clone();
     let owner = with_token(&operator, "own", "check", &["a:"]).await;
@@ -320,7 +321,8 @@ async fn reservation_batches_respect_token_prefixes_and_survive_failover() {
         let probed = settle_all(&other_tenant, node, &probes).await;
         assert_eq!(summarize(&probed[..2]), ["404 unknown_reservation", "400 invalid_field"]);
         assert_eq!(probed[3]["state"], "committed");
-        // A reservation outside the token's names, whether open or settled, is indistinguishable from an unknown one.
+        // A reservation outside the token's name prefixes must look like an unknown reservation, so that its existence
+        // is not revealed.
         assert_eq!([&probed[2], &probed[4]], [&probed[0]; 2]);
     }
 

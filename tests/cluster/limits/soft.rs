@@ -52,7 +52,7 @@ async fn soft_limit_does_not_affect_remaining_or_rate_limit_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn top_and_tail_show_whom_a_soft_limit_would_have_denied() {
+async fn top_and_tail_commands_show_identifiers_that_exceed_a_soft_limit() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     cluster.command_ok("policy put api trial=1/1h,soft hard=5/1h").await;
@@ -107,17 +107,18 @@ async fn envoy_responses_omit_soft_limits() {
         let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
         cluster.api().post(1, path, frame).await.body
     };
-    // If waiting cannot help, the response has a reset time of 3,600 s. `tail` omits this request, because it is
-    // denied.
+    // A request that can never be allowed gets a reset time of 3,600 s. `tail --would-deny` omits this request, because
+    // it is actually denied.
     let denied = should_rate_limit("closed").await;
     assert!(denied.ends_with(&field(4, [0x08, 0x90, 0x1c])), "{denied:?}");
-    // Each status starts with the code OK, the limit if there is one, and the remaining requests.
+    // Build the expected protobuf bytes. Each Envoy status starts with the code OK, the limit if there is one, and the
+    // remaining requests.
     let limit = field(2, [vec![0x08, 5, 0x10, 3], field(3, "hard")].concat());
     let with_limit = [vec![0x08, 1], limit, vec![0x18, 4]].concat();
     let without_limit = vec![0x08, 1, 0x18, 0xff, 0xff, 0xff, 0xff, 0x0f];
     for (key, status) in [("user", with_limit), ("path", without_limit)] {
         let body = should_rate_limit(key).await;
-        // After the frame's header come the overall code OK, and the tag and the length of the status.
+        // Skip the 5-byte gRPC frame header. The message starts with the overall code OK, followed by the status field.
         assert_eq!(body[5..8], [0x08, 1, 0x12], "{key}: {body:?}");
         assert!(body[9..].starts_with(&status), "{key}: {body:?}");
     }

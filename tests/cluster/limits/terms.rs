@@ -1,4 +1,5 @@
-//! Plans and terms: who may change them, what is rejected, and their commands.
+//! Tests the API and the commands for plans and customer terms (per-customer settings, such as a plan or a limit
+//! override).
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ const POLICY: &str = "/admin/policies/api";
 const ACME: &str = "/terms?type=api&identifier=acme";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plans_and_terms_apply_on_every_node_at_once() {
+async fn changes_to_plans_and_customer_terms_take_effect_on_every_node_immediately() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     api.put(1, POLICY, &json!({"limits": {"requests": 1, "windowMs": 600_000}})).await;
@@ -21,7 +22,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
     api.put(2, &format!("{POLICY}/plans/a%2Fb"), &plan(9)).await;
     post(api, "/terms", json!({"plan": "a/b"})).await;
     for node in api.ids() {
-        // A node that has just denied a check must not repeat the denial from its own state.
+        // After the plan changes, a node must not reuse its earlier denial.
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
         let other = node % 3 + 1;
         check(other).await.assert_denied_by_policy(node);
@@ -42,7 +43,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
     let unblock = r#"{"type":"api","identifier":"acme","remove":["block"]}"#;
     api.post_with_key(1, "/terms", "unblock", unblock).await;
     check(3).await.assert_allowed(7, 2);
-    // A delayed attempt must not undo a later change.
+    // A delayed duplicate of an earlier request must not undo a later change to the customer's terms.
     post(api, "/terms", json!({"block": {}})).await;
     assert_eq!(api.post_with_key(2, "/terms", "unblock", unblock).await.status, 200);
     check(3).await.assert_denied_permanently();
@@ -50,7 +51,7 @@ async fn plans_and_terms_apply_on_every_node_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn billing_scope_can_change_only_the_plan_and_the_billing_period() {
+async fn billing_token_can_change_only_the_plan_and_billing_period_of_a_customer() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, POLICY, &policy(100, now_ms)).await;
@@ -65,7 +66,7 @@ async fn billing_scope_can_change_only_the_plan_and_the_billing_period() {
 
     let sign_up = json!({"plan": "pro", "billingPeriod": {"anchorTime": now_ms}});
     let limit = json!({"overrides": {"hour": {"requests": 9}}});
-    // The repeated change is not logged.
+    // Send the sign-up twice. The second request changes nothing, so it must not be logged.
     for (token, change) in [(&shop, &sign_up), (&shop, &sign_up), (&support, &limit)] {
         assert_eq!(post(token, "/terms", change.clone()).await.status, 200, "{change}");
     }
@@ -111,7 +112,7 @@ async fn billing_scope_can_change_only_the_plan_and_the_billing_period() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalid_plan_or_term_changes_nothing() {
+async fn invalid_plans_and_customer_terms_are_rejected_without_effect() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let path = format!("{POLICY}/plans/pro");
@@ -188,7 +189,7 @@ async fn partial_updates_do_not_silently_drop_customer_entitlements() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terms_commands_set_and_remove_each_term_independently() {
+async fn terms_command_changes_one_customer_setting_without_affecting_the_others() {
     let cluster = TestCluster::start_single().await;
     let run = async |line: &str| cluster.command_ok(line).await;
     let assert_fails = async |line: &str, code: i32, part: &str| {
@@ -219,7 +220,7 @@ async fn terms_commands_set_and_remove_each_term_independently() {
     assert!(printed.starts_with(shown) && printed.ends_with(",soft\n"), "{printed}");
     assert_eq!(run("terms show api acme").await, printed);
 
-    // Storing the policy keeps its plans and terms.
+    // Updating the policy must keep its plans and its customers' terms.
     run("policy put api 6/1h tokens=100/year,metered").await;
     assert_eq!(
         run("plans list api").await,
@@ -248,7 +249,7 @@ async fn terms_commands_set_and_remove_each_term_independently() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policy_import_keeps_terms_and_deletion_requires_confirmation() {
+async fn reimporting_a_policy_keeps_the_plans_assigned_to_customers() {
     let cluster = TestCluster::start_single().await;
     let file = cluster.dir().join("limits.yaml");
     let import = async |fields: &str| {

@@ -25,7 +25,7 @@ async fn charge(api: &Api, identifier: &str, cost: u64) {
     assert_eq!(api.post(1, "/charge", body).await.status, 200);
 }
 
-/// Returns all periods that match `query`. It fetches two per page, to exercise the cursor.
+/// Returns all billing periods that match `query`. It fetches two per page, to exercise the cursor.
 pub(super) async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), String::new());
     loop {
@@ -65,7 +65,7 @@ async fn retry_until_decided(api: &Api, path: &str, key: &str, body: Value) -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statements_match_acknowledged_usage_across_leader_failures() {
+async fn usage_statements_match_acknowledged_usage_across_leader_failures() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     put_policy(&api, metered_limit(1000)).await;
@@ -228,7 +228,7 @@ async fn clients_cannot_write_to_the_usage_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn usage_retention_is_separate_and_recorded_in_the_ledger() {
+async fn usage_log_has_a_retention_setting_separate_from_audit_logs() {
     let cluster = TestCluster::start_as(Setup::single("retention = \"1s\"")).await;
     let api = cluster.api();
     let command = async |line: &str| {

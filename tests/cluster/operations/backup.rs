@@ -79,7 +79,7 @@ fn list_paths(directory: &Path) -> Option<Vec<PathBuf>> {
     Some(paths)
 }
 
-/// Waits until a node has no checkpoint left except its snapshot.
+/// Waits until a node has removed all RocksDB checkpoints except its Raft snapshot.
 async fn wait_until_checkpoints_removed(cluster: &TestCluster, node: u64) {
     let incoming = cluster.data(node).join("incoming");
     wait_until(&format!("node {node} has removed its checkpoints"), async || {
@@ -110,7 +110,8 @@ async fn restored_cluster_has_the_state_of_the_original() {
         let summary = backup(&old, node, &file).await;
         assert_eq!(summary["node"], node, "{summary}");
         assert_eq!(summary["cluster"], crate::support::CLUSTER, "{summary}");
-        // The backup request is recorded first, so the backup contains that record.
+        // The backup request is written to the admin audit log before the backup is taken, so the backup contains that
+        // entry.
         let before = report["stateHash"]["applied"].as_u64();
         assert!(summary["applied"].as_u64() > before, "{summary}");
         state_hash = summary["stateHash"].clone();
@@ -177,7 +178,8 @@ async fn backup_under_load_contains_all_previously_acknowledged_writes() {
     record.verify(old.api(), follower, false).await;
     old.kill_all();
 
-    // Verify the later backup first, because each step discards the acknowledgements after its backup from the record.
+    // Verify the later backup first, because verifying a backup makes the test forget which later requests were
+    // acknowledged.
     for (started_at, file) in backups.into_iter().rev() {
         record.as_of(started_at);
         let mut new = TestCluster::prepare(Setup::with("snapshot_log_bytes = 65536"));
@@ -222,7 +224,7 @@ async fn restore_rejects_corrupt_backups_and_unsuitable_nodes_without_side_effec
     assert!(stdout.contains("at entry "), "{stdout}");
     assert_eq!(list_paths(files.path()), Some(vec![bad.clone(), good.clone()]));
 
-    // A drill must share nothing with the original cluster.
+    // A restore drill (`--drill`) must share nothing with the original cluster, which may still be running.
     let config = new.config(1).display().to_string();
     let drill = ["restore", good.to_str().expect("a path"), "--drill", "--config", &config];
     for (variable, value, table) in [
@@ -291,7 +293,8 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
     new.wait_logged(2, "was restored from a different backup").await;
     new.wait_logged(3, "was restored from a different backup").await;
-    // A drill node does not form a cluster with a successor node either, even if both use the same backup.
+    // A node restored with `--drill` does not form a cluster with a node restored with `--successor`, even from the
+    // same backup.
     new.kill(1);
     new.wipe(1);
     new.kill(3);
@@ -310,7 +313,7 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     new.assert_equal_state().await;
     new.api().check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
 
-    // A drill whose configuration lists the nodes of this cluster does not join it.
+    // A node restored with `--drill` does not join this cluster, even if its configuration lists the members.
     new.kill(1);
     new.wipe(1);
     assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
@@ -326,9 +329,10 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn aborted_backup_download_leaves_no_checkpoint() {
+async fn aborted_backup_download_leaves_no_rocksdb_checkpoint_on_disk() {
     let files = TempDir::new().expect("a directory");
-    // With a small log, the entries would trigger a snapshot, which also uses the directory `incoming`.
+    // Use the production Raft log size to avoid a snapshot, which would use the same `incoming` directory as the
+    // backup.
     let setup = Setup { nodes: 1, ..Setup::with_production_log_size() };
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();

@@ -83,7 +83,8 @@ fn includes(actual: &Value, recorded: &Value) -> bool {
 
 /// Stores a token, counts, credits and audit entries under `name`, and returns exchanges that read them.
 pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
-    // An erasure truncates the Raft log. It comes first, so that the other writes remain in that log.
+    // Store the audit entries first, because their redaction truncates the Raft log, and the other writes must remain
+    // in that log.
     let mut requests = store_entries(api, node, name).await;
     requests.extend(store_counts(api, node, name).await);
     let token = json!({"name": name, "scopes": ["check"]});
@@ -148,7 +149,8 @@ async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         let user = format!("user-{}", n % 200);
         json!({"type": name, "action": "a", "userId": user, "tenant": "t", "details": {"n": n}})
     };
-    // These entries fill at least one block.
+    // Log enough entries for the node to pack some into a storage block, so that the samples cover the packed format
+    // too.
     let entries: Vec<_> = (0..300).map(entry).collect();
     send(&format!("POST {log}/log/batch"), json!({"entries": entries})).await;
     let id = send(&format!("POST {log}/log"), entry(300)).await["id"].take();

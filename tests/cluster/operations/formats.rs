@@ -91,7 +91,8 @@ async fn a_data_directory_of_an_earlier_build_is_rejected_untouched() {
         let url = cluster.api().url(1);
         assert_rejected(&data, &["salvage", data.to_str().unwrap(), "out", "--endpoint", url])
             .await;
-        // A directory that is marked as corrupt is not quarantined either.
+        // Even with a `CORRUPT` marker, a directory in the old format must be left untouched instead of being
+        // quarantined.
         fs::write(data.join("CORRUPT"), "").unwrap();
         assert_rejected(&data, &serve).await;
     }
@@ -102,7 +103,7 @@ async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let (dir, config) = (cluster.dir().to_owned(), cluster.config(1).display().to_string());
     let path = |name: &str| dir.join(name).display().to_string();
-    // A backup is named directly, or found in a directory of scheduled backups.
+    // Test both ways to select a backup: by its file name, and by a directory of scheduled backups.
     let directory = path("earliest");
     let file = format!("{directory}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
     fs::create_dir(&directory).unwrap();
@@ -173,7 +174,7 @@ async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
 }
 
 #[tokio::test]
-async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
+async fn data_and_backups_of_each_release_yield_the_responses_recorded_at_that_release() {
     let this_build = tempfile::tempdir().unwrap();
     write_samples_to(this_build.path()).await;
     for release in find_releases("responses.json").into_iter().chain([this_build.path().into()]) {
@@ -196,7 +197,7 @@ async fn the_data_directory_and_backups_of_a_release_give_the_same_responses() {
 
 #[tokio::test]
 #[ignore = "writes tests/data/formats"]
-async fn write_samples() {
+async fn write_samples_of_storage_formats_for_this_release() {
     write_samples_to(&current_release()).await;
 }
 

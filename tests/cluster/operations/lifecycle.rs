@@ -114,7 +114,8 @@ fn assert_no_request_failed(record: &Record, stopped: &[u64]) {
     assert!(closed <= WORKERS * stopped.len(), "{closed} connections were closed");
 }
 
-/// The process may end while another thread still closes a database. Everything is on disk by then.
+/// The process may exit while another thread is still closing a database. That is safe, because all data is already on
+/// disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_exits_cleanly_when_files_close_slowly() {
     let shim = Shim::compile("support/shims/slow_close.c");
@@ -138,7 +139,7 @@ async fn node_serves_without_permission_to_set_thread_priorities() {
 
 /// `systemctl reload` sends SIGHUP, whether or not there are certificates to be loaded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_certificates_survives_a_reload() {
+async fn node_without_tls_certificates_keeps_running_after_sighup() {
     let mut cluster = TestCluster::start_single().await;
     cluster.send_sighup(1);
     assert_stops_promptly(&mut cluster, 1).await;

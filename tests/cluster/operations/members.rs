@@ -116,7 +116,7 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_machine_is_replaced_under_load() {
+async fn failed_node_can_be_replaced_under_load() {
     let mut cluster = TestCluster::start_as(with_spares(1)).await;
     let load = Load::start(cluster.api(), &[1, 2], WORKERS);
     load.progress(REQUESTS_PER_STEP).await;
@@ -131,7 +131,7 @@ async fn a_dead_machine_is_replaced_under_load() {
     assert_eq!(parse_voters(&table), [(1, true), (2, true), (4, true)]);
     cluster.wait_ready_one(4).await;
     load.progress(REQUESTS_PER_STEP).await;
-    // A node that lost its disk finds a leader that its configuration does not name.
+    // Make node 4 the leader, so that a wiped node has to find a leader that its configuration does not list.
     run_members_ok(&cluster, &[1], &["transfer-leader", "4"]).await;
     cluster.kill(2);
     cluster.wipe(2);
@@ -299,7 +299,7 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
         cluster.wait_ready_one(1).await;
         cluster.assert_equal_state().await;
         let report = cluster.report(1).await.expect("a report");
-        // On a slow machine, one of the others may have been elected meanwhile.
+        // Accept a new Raft term if another node leads, because a slow machine can cause an election.
         assert!(report["term"] == term || report["leader"] != 1, "node 1 elected itself: {report}");
     }
 
@@ -320,11 +320,11 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
 
 /// A node that was removed while it was down still has the old membership, so commands must not trust its list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_node_is_reported_and_cannot_rejoin() {
+async fn node_removed_while_it_was_down_cannot_rejoin_the_cluster() {
     let mut cluster = TestCluster::start().await;
     cluster.kill(3);
     run_members_ok(&cluster, &[1, 2], &["remove", "3"]).await;
-    // Node 2 must remember the removal.
+    // Restart node 2, to check that its record of the removal is persistent.
     cluster.terminate(2).await;
     cluster.start_node(2).await;
     cluster.restart(3);
@@ -360,7 +360,7 @@ async fn removed_node_is_reported_and_cannot_rejoin() {
 /// A membership change that leaves no running majority is written to the log, and takes effect when enough nodes
 /// return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn membership_change_without_a_quorum_is_reported_as_unconfirmed() {
+async fn members_command_reports_a_change_without_a_quorum_as_unconfirmed() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();

@@ -46,7 +46,7 @@ async fn each_node_reports_its_own_metrics() {
     api.log_at(node, &object, r#"{"type":"secret","action":"a"}"#).await;
     assert_eq!(api.get(node, "/secret").await.status, 404);
     assert_eq!(api.post(node, "/check", "{").await.status, 400);
-    // A node may apply an acknowledged write slightly later than the leader, but always before it serves a read.
+    // Send a read, which makes the node apply all acknowledged writes before its metrics are compared.
     api.query(node, &json!({"limit": 1})).await;
 
     let after = samples(api, node).await;

@@ -49,7 +49,7 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
 
 /// A full limiter rejects a new identifier, and the API, the metrics, the log and the commands report it.
 #[tokio::test]
-async fn a_limiter_that_has_reached_its_quota_is_reported() {
+async fn limiter_at_its_storage_quota_rejects_new_identifiers() {
     let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let api = cluster.api().clone();
     let capacity = BYTES_MAX / (KEY_BYTES + 500);
@@ -118,7 +118,7 @@ async fn binding_rejects_new_objects_until_its_quota_is_raised() {
 }
 
 #[tokio::test]
-async fn a_full_shard_rejects_entries_and_can_be_read() {
+async fn audit_log_at_its_storage_quota_rejects_new_entries_but_stays_readable() {
     const PATH: &str = "/do/AUDIT_LOGGER/name/tenant";
     let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
     let api = cluster.api();
@@ -127,7 +127,7 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
     let results = api.post(1, &format!("{PATH}/log/batch"), batch).await.json();
     let statuses = statuses_and_codes(&results);
     let accepted = statuses.iter().filter(|(status, _)| *status == Some(200)).count();
-    // Each entry takes about 4,200 bytes.
+    // Each entry takes about 4,200 bytes, so about 15 fit in the 64 KiB quota.
     assert!((14..=16).contains(&accepted), "{statuses:?}");
     assert!(statuses[accepted..].iter().all(|status| *status == (Some(507), Some("object_full"))));
     let rejected = api.post(1, &format!("{PATH}/log"), entry.to_string()).await;

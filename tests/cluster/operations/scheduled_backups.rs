@@ -76,7 +76,7 @@ async fn wait_for(
     .await
 }
 
-/// Waits until the backups of a node are reported with an error that contains `text`.
+/// Waits until a node's backup status has an error that contains `text`.
 async fn wait_error(cluster: &TestCluster, node: u64, text: &str) -> Value {
     wait_until(&format!("node {node} reports {text:?}"), async || {
         let status = cluster.report(node).await?["backups"].take();
@@ -95,7 +95,7 @@ async fn lost_cluster_is_restored_from_the_newest_intact_scheduled_backup() {
     let files = TempDir::new().unwrap();
     let directory = files.path().join("shared");
     let mut shared = setup(3, &directory, 0);
-    // On a busy machine, the nodes need more than a second to take turns.
+    // Back up every two seconds, because on a busy machine the nodes need more than a second to take turns.
     shared.settings = shared.settings.replace("1s\"", "2s\"");
     let mut old = TestCluster::start_as(shared).await;
     let first = wait_for(&directory, "there is a backup", |all| !all.is_empty()).await.remove(0);
@@ -149,7 +149,7 @@ async fn lost_cluster_is_restored_from_the_newest_intact_scheduled_backup() {
 }
 
 #[tokio::test]
-async fn each_node_backs_up_to_its_own_directory_unless_it_is_isolated() {
+async fn every_node_writes_backups_when_each_has_its_own_backup_directory() {
     let files = TempDir::new().unwrap();
     let directory = |node: u64| files.path().join(node.to_string());
     let mut cluster = TestCluster::prepare(setup(3, Path::new("/own-folder"), 0));
@@ -212,7 +212,8 @@ async fn new_cluster_preserves_the_backups_of_a_lost_cluster() {
     assert!(lost.iter().all(|backup| backup.path.exists()), "{:#?}", backups(directory));
     assert!(lost.iter().flat_map(shared_files).all(|copy| copy.exists()));
 
-    // A restore lists the newest backup of each incarnation, and a check reads both.
+    // The directory now has backups of two clusters. The restore command lists the newest of each, and the backup check
+    // reads both.
     let newest = lost.last().unwrap().path.to_str().unwrap();
     cluster.wipe(1);
     assert_restore_rejected(&mut cluster, 1, directory, &format!("Z  {newest}")).await;
@@ -225,7 +226,7 @@ async fn new_cluster_preserves_the_backups_of_a_lost_cluster() {
 }
 
 #[tokio::test]
-async fn failed_backups_are_reported_and_keep_the_newest_intact_backup() {
+async fn failing_scheduled_backups_never_delete_the_newest_intact_backup() {
     let files = TempDir::new().unwrap();
     let directory = files.path().join("backups");
     fs::write(&directory, "not a folder").unwrap();
@@ -242,7 +243,7 @@ async fn failed_backups_are_reported_and_keep_the_newest_intact_backup() {
     })
     .await;
 
-    // Backups share files, and the next one that needs a corrupt file writes it again.
+    // Backups share data files, so the next backup must rewrite a shared file that is corrupt.
     let all = backups(&directory);
     let shared = &shared_files(&all[all.len() - 1]) & &shared_files(&all[all.len() - 2]);
     let is_current =
@@ -251,7 +252,7 @@ async fn failed_backups_are_reported_and_keep_the_newest_intact_backup() {
     fs::write(current, "corrupt").unwrap();
     wait_for(&directory, "the file is repaired", |_| is_current(&current)).await;
 
-    // Remove a file of the newest backup, and set the reserve so that the free space covers it once but not twice.
+    // Break the newest backup by removing one of its files, and raise the disk reserve so that no further backup fits.
     cluster.kill(1);
     let before = backups(&directory);
     let is_finished = |backup: &&Backup| !backup.path.with_extension("tar.partial").exists();
@@ -275,7 +276,8 @@ async fn failed_backups_are_reported_and_keep_the_newest_intact_backup() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn backups_on_a_separate_disk_are_not_deleted_to_free_space() {
-    // The data is in the default temporary directory, which is on at most one of these file systems.
+    // Find a file system other than the one that contains the node's data. At most one of these candidates can contain
+    // it.
     let device = |dir: &Path| dir.metadata().unwrap().dev();
     let mut dirs = ["/dev/shm", env!("CARGO_TARGET_TMPDIR")].map(Path::new).into_iter();
     let other = dirs.find(|dir| device(dir) != device(&std::env::temp_dir())).unwrap();
@@ -292,6 +294,6 @@ async fn backups_on_a_separate_disk_are_not_deleted_to_free_space() {
     cluster.restart(1);
     let status = wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
     assert_eq!(status["deletedForSpace"], false);
-    // Killing the node may have interrupted the last backup.
+    // Allow one backup fewer, because killing the node may have interrupted the last backup.
     assert!(backups(directory).len() >= KEEP - 1, "{:#?}", backups(directory));
 }

@@ -39,7 +39,7 @@ async fn wait_entries(api: &Api, count: u64) {
     .await;
 }
 
-/// Waits for a tick, which removes all expired data. The removal of a short-lived limiter shows that one has run.
+/// Waits for the periodic cleanup of expired data (a tick), by watching for the removal of a short-lived limiter.
 async fn wait_tick(api: &Api) {
     api.check(1, "brief", 1, 100).await.assert_allowed(1, 0);
     wait_until("a tick", async || {
@@ -71,7 +71,7 @@ async fn leader_applies_the_cluster_retention_instead_of_its_local_configuration
     cluster.reconfigure(2, "# retention", SEVEN_YEARS);
     cluster.start_all().await;
     let api = cluster.api().clone();
-    // A node responds once the cluster has recorded its configuration file.
+    // No polling is needed, because a node responds only after the cluster has recorded its configured settings.
     assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
     import(&api, 100, 20).await;
 
@@ -188,7 +188,8 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_checks() {
     api.put(1, "/admin/legal-holds/case", &json!({"reason": "a subpoena"})).await;
     let release = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
     assert_eq!(Response::fetch(release).await.unwrap().json()["existed"], true);
-    // Commits are still accepted: the 404 comes from the state machine.
+    // Committing a reservation is not blocked by low disk space: the 404 shows that the request reached the state
+    // machine.
     let commit = format!("/reservations/{}/commit", uuid::Uuid::now_v7());
     api.post(1, &commit, "{}").await.problem(404, "unknown_reservation");
     cluster.command_ok("tokens create reader --scope=read").await;
@@ -208,7 +209,7 @@ async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     let line = |directory: &Path| format!("archive.url = \"file://{}\"", directory.display());
     let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
     let api = cluster.api().clone();
-    // A node responds once the cluster has recorded its configuration file.
+    // This request waits until the cluster has recorded the node's configured settings.
     assert_eq!(api.get(1, PATH).await.status, 200);
     restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
     if first.exists() {
@@ -228,7 +229,7 @@ async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partly_expired_day_does_not_overwrite_its_archive_file() {
+async fn partly_expired_daily_log_does_not_overwrite_its_archive_file() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
     let file = format!("archive.url = \"{url}\"");

@@ -287,7 +287,7 @@ async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_no
 #[tokio::test]
 async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
     let host = Host::new();
-    // This address is reserved for documentation, so nothing forwards it.
+    // Use an address that is reserved for documentation, so that the node cannot be reached through its public address.
     let (code, printed, stderr) = host.start_with("203.0.113.7", "init", &[]).output().await;
     assert!(code == Some(0) && stderr.contains("not an address of this machine"), "{stderr}");
     let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
@@ -448,7 +448,7 @@ async fn interrupted_join_can_be_retried() {
         })
         .await;
         drop(interrupted);
-        // The interrupted command may have finished before it was killed.
+        // The retry may find the join complete, because the interrupted command may have finished before it was killed.
         let (code, _, stderr) = host.start(&command).output().await;
         assert!(code == Some(0) || stderr.contains("already has a node"), "{stderr}");
         voters.push(voters.len() as u64 + 1);
@@ -458,7 +458,7 @@ async fn interrupted_join_can_be_retried() {
 }
 
 #[tokio::test]
-async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_cluster() {
+async fn refreshing_a_recovery_file_never_replaces_its_recovery_key() {
     let (host, _) = Host::first().await;
     let (path, written) = (host.path("etc/recovery.toml"), host.read_toml("etc/recovery.toml"));
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -567,7 +567,8 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
     spare.assert_rejected(&foreign, "--any-recovery-key").await;
     let foreign = format!("{foreign} --any-recovery-key");
 
-    // A drill uses no backup, archive or witness URL from the recovery file or the environment, and cannot be endorsed.
+    // A restore drill must not affect production, so it ignores the configured backup, archive and witness URLs, and
+    // cannot be endorsed with the recovery key.
     let variable = [("TALLYKEEP__BACKUPS__URL", "s3://b".as_ref())];
     assert_fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
     assert!(!spare.path("lib/tallykeep.pid").exists(), "no node may have started");
@@ -602,7 +603,7 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
 }
 
 #[tokio::test]
-async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
+async fn init_restores_a_cluster_from_the_sample_backup_of_each_release() {
     let this_build = tempfile::tempdir().unwrap();
     write_samples_to(this_build.path()).await;
     for release in find_releases("recovery.tar.gz").into_iter().chain([this_build.path().into()]) {
@@ -621,7 +622,7 @@ async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
 
 #[tokio::test]
 #[ignore = "writes tests/data/formats"]
-async fn write_samples() {
+async fn write_samples_of_backup_and_recovery_file_for_this_release() {
     write_samples_to(&current_release()).await;
 }
 
@@ -695,7 +696,7 @@ async fn connection_string_contains_dns_names_members_ca_and_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_rejects_other_wrangler_environments_and_supports_member_discovery() {
+async fn node_rejects_requests_from_a_worker_of_another_wrangler_environment() {
     let host = Host::new();
     let wrangler = r#"
         name = "shop"

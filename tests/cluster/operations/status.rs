@@ -15,7 +15,7 @@ use crate::support::{Ports, Setup, Shim, TestCluster, make_certificates, run_wit
 /// Disables the disk reserve, so that low space on the test machine causes at most a warning.
 const NO_RESERVE: &str = "storage = { disk_reserve_bytes = 0 }";
 
-/// Without a token, `--wait-ready` reports only readiness. These clusters accept any token.
+/// Supplies a dummy token, because `--wait-ready` prints only readiness without one. These clusters accept any token.
 fn any_token() -> [(&'static str, &'static OsStr); 1] {
     [("TALLYKEEP_TOKEN", OsStr::new("any"))]
 }
@@ -84,7 +84,7 @@ async fn status_reports_faults_of_all_members_from_one_endpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_wait_ready_reports_no_broken_link_after_a_restart() {
+async fn status_wait_ready_reports_no_broken_peer_connection_after_a_restart() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
     let api = cluster.api().clone();
     for (id, other) in [(1, 2), (2, 3), (3, 1)] {
@@ -194,7 +194,7 @@ async fn status_reports_expiring_and_expired_certificates() {
     let arguments = ["--endpoint", cluster.api().url(1), "--ca", ca.to_str().unwrap()];
     wait_for_status(&arguments, 1, &["critical: node 1: the certificate expires in 0 days"]).await;
 
-    // The command's clock is two days ahead.
+    // Run the command with its clock two days ahead, so that it sees the certificate as expired.
     let (shim, shift) = (Shim::compile("../support/wallclock.c"), cluster.dir().join("clock"));
     fs::write(&shift, (2 * 86_400 * 1_000_000_000_u64).to_ne_bytes()).unwrap();
     let later = [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];

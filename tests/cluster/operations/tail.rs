@@ -63,7 +63,7 @@ impl Tail {
     }
 }
 
-/// Only the node that handles a request reports it, once for each client whose filter matches.
+/// A request appears only in the tail streams of the node that handled it, once in each stream whose filter matches.
 #[tokio::test]
 async fn tail_reports_only_the_requests_that_its_node_handles() {
     let cluster = TestCluster::start().await;
@@ -72,7 +72,7 @@ async fn tail_reports_only_the_requests_that_its_node_handles() {
         let mut all = Tail::open(api, node, "").await;
         let mut denied = Tail::open(api, node, "name=wix:*&status=429&binding=RATE_LIMITER").await;
         let mut logs = Tail::open(api, node, "endpoint=/log").await;
-        // This node does not report requests to other nodes.
+        // A request to another node must not appear in this node's stream.
         let other = node % 3 + 1;
         api.post(other, "/check", typed_check_body("elsewhere", "wix", 0)).await;
         let identifier = format!("u{node}");
@@ -161,7 +161,7 @@ async fn slow_tail_client_is_notified_of_dropped_events() {
     let mut slow = socket.connect(address.parse().expect("an address")).await.expect("a node");
     let request = format!("GET /admin/tail HTTP/1.1\r\nhost: {address}\r\n\r\n");
     slow.write_all(request.as_bytes()).await.expect("the request is sent");
-    // The response has begun: from now on, every request is reported.
+    // Wait for the response to begin, because the stream includes only requests made after that.
     let mut head = [0; 15];
     slow.read_exact(&mut head).await.expect("a status line");
     assert_eq!(&head, b"HTTP/1.1 200 OK");

@@ -130,7 +130,7 @@ async fn certificates_are_renewed_under_load_without_a_failed_request() {
     }
     let certs = cluster.dir().join("certs");
     run_to_end(&["certs", "renew", certs.to_str().expect("UTF-8")]);
-    // The nodes get no signal: they check the files themselves.
+    // Send no SIGHUP, because the nodes must detect the renewed certificate files by themselves.
     for (id, before) in ids.iter().zip(&before) {
         wait_until(&format!("node {id} uses its new certificates"), async || {
             let now = serials(&cluster, *id).await?;
@@ -320,7 +320,7 @@ async fn peer_connections_require_a_valid_node_certificate() {
         }
     }
     assert!(cluster.log(2).contains("rejected a peer"));
-    // Only a peer with a valid node certificate can trigger the warning about a different incarnation.
+    // The rejected peers must not trigger the `outdated_node` warning, because only authenticated peers are trusted.
     assert!(!cluster.api().has_finding(2, "outdated_node").await);
     let node = TestDialer::with(Some(issue(&certs, &own, unmodified)));
     assert!(

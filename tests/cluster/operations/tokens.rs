@@ -180,7 +180,7 @@ fn with_two_teams(dir: &Path) -> Setup {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn root_routes_select_the_binding_from_a_query_parameter() {
+async fn top_level_routes_select_the_binding_from_a_query_parameter() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = TestCluster::start_as(with_two_teams(dir.path())).await;
     let operator = cluster.api();
@@ -207,7 +207,7 @@ async fn root_routes_select_the_binding_from_a_query_parameter() {
     assert!(!operator.get(1, "/export?type=t").await.text().contains(&id));
     team.get(1, "/export?binding=A_LOG").await.problem(403, "binding_not_allowed");
 
-    // A reservation is known only in its own binding.
+    // A reservation can be found only through the binding in which it was created.
     let batch = format!(r#"{{"reservations":[{}]}}"#, check_body("r", 5, 600_000));
     let reserved = team.post(1, "/reserve/batch?binding=B", batch).await.json();
     let commit = json!({"reservation": reserved["results"][0]["reservation"], "action": "commit"});
@@ -331,7 +331,7 @@ async fn token_with_name_prefixes_cannot_access_other_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_must_cover_all_bindings_that_share_a_namespace() {
+async fn token_needs_access_to_every_binding_that_shares_the_requested_namespace() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     let bindings = r#"durable_objects.bindings = [
@@ -401,7 +401,7 @@ async fn invalid_token_definitions_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revoked_and_expired_tokens_are_rejected_and_valid_ones_survive_restarts() {
+async fn api_token_stays_valid_across_restarts_until_it_is_revoked_or_expires() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let unknown = operator.with_token(Some("tk_0011223344556677_00")).get(1, "/openapi.json").await;
@@ -540,7 +540,7 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
         .await
         .problem(409, "already_member");
 
-    // `begun` is recorded before the action, `ended` soon after it.
+    // Poll for the entries, because an action's `ended` entry is written shortly after the action completes.
     let entries = async |action: &str, count: usize| {
         wait_until(&format!("{count} entries of {action}"), async || {
             let found = operator.admin_log(3, &json!({"type": "admin", "action": action})).await;
@@ -699,7 +699,7 @@ async fn tokens_can_be_created_listed_and_revoked_with_the_cli() {
     let (code, _, stderr) = run_as(token, &check).await;
     assert_eq!(code, Some(4), "{stderr}");
 
-    // Operators also make backups, and read the record of them.
+    // The operator's token can also take a backup and read the audit entry that records it.
     let backup = cluster.dir().join("backup.tar");
     let (code, _, stderr) = run_as(operator, &["backup", backup.to_str().expect("UTF-8")]).await;
     assert_eq!(code, Some(0), "{stderr}");
@@ -738,7 +738,7 @@ async fn node_with_tls_but_no_tokens_does_not_listen_publicly() {
 
 /// A revoked token's streams end on every node. The streams of others continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_ends_when_its_token_is_revoked() {
+async fn tail_stream_ends_when_its_token_is_revoked() {
     let cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api();
     let (id, read) = create(operator, 1, json!({"name": "read", "scopes": ["read"]})).await;
@@ -747,7 +747,7 @@ async fn a_stream_ends_when_its_token_is_revoked() {
         let request = api.request(Method::GET, node, "/admin/tail").timeout(TIMEOUT);
         let mut response = request.send().await.expect("a response");
         assert_eq!(response.status(), 200);
-        // Once the first chunk has arrived, the stream reports every request.
+        // Wait for the first chunk, because the stream includes only requests made after that.
         response.chunk().await.expect("a chunk").expect("the stream is still open");
         response
     };
@@ -780,7 +780,7 @@ async fn a_stream_ends_when_its_token_is_revoked() {
 /// The `verify` scope gives access to the ledger but not to entries. With `record_reads`, reads of entries are
 /// recorded.
 #[tokio::test]
-async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
+async fn token_with_the_verify_scope_can_read_the_audit_ledger_but_not_log_entries() {
     let mut cluster = TestCluster::prepare(with_tokens());
     for id in cluster.ids() {
         cluster.reconfigure(id, "[auth]", "[auth]\nrecord_reads = true");

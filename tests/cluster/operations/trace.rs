@@ -112,7 +112,7 @@ async fn log_lines_and_admin_audit_entries_contain_the_request_id() {
     }
     assert!(line.contains("code=\"unauthenticated\"") && !line.contains("wix"), "{line}");
 
-    // The next request waits for an election, which takes some milliseconds at least.
+    // Kill the leader, so that the next request is slow because it has to wait for an election.
     cluster.kill(leader);
     let late = fetch_response(check(&api, node).header("x-request-id", "slow-4711")).await;
     assert_eq!(late.status, 200, "{}", late.text());

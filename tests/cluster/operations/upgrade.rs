@@ -172,7 +172,7 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     for failure in &record.failures {
-        // A client that finds its node stopped uses the next one.
+        // Only connection failures are allowed, because a client handles them by switching to the next node.
         assert!(matches!(failure.cause, Cause::NotConnected | Cause::Closed), "{failure:?}");
     }
     record.verify(&api, 1, true).await;
@@ -233,7 +233,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_command_is_rejected_until_the_cluster_supports_it() {
+async fn raft_command_of_a_newer_version_is_rejected_until_the_cluster_supports_it() {
     assert_eq!(propose_new_command(1).await.unwrap_err().code, Code::NotYetSupported);
     // This outcome comes from the state machine, so the command has reached the log.
     assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Rejected(Rejection::Misplaced));

@@ -1,4 +1,5 @@
-//! Clients that use as much of a node as they can. Each is limited to its share, and other clients are still served.
+//! Tests that a client that tries to exhaust a node's resources is limited to its share, so that other clients are
+//! still served.
 //!
 //! The greedy client has its own address, so the node can distinguish it from the well-behaved client.
 
@@ -143,8 +144,8 @@ async fn abandoned_requests_use_a_bounded_number_of_threads() {
             assert_requests_succeed(api).await;
         };
         let (threads, ()) = measure_peak(|| cluster.threads(1), attack).await;
-        // The greedy client may use half of each budget, and an export has two threads. The threads of queries stay for
-        // a while, idle. The other client sends one request at a time, and the node has some work of its own.
+        // The greedy client may use half of the query and export slots, and an export needs two threads. Allow twice
+        // that many threads, to cover idle threads, the other client and background work.
         let threads_max = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
         assert!(threads <= threads_max, "{path}: {threads} threads, {before} before");
     }
@@ -183,7 +184,8 @@ async fn unread_responses_are_limited_to_their_share_of_memory() {
         measure_peak(|| cluster.memory_bytes(1), query_without_reading(target)).await;
     let growth_mib = after.saturating_sub(before) / MIB;
     assert!(growth_mib < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{growth_mib} MiB more");
-    // From now on, the greedy client gets short pages, and the other one full ones.
+    // The greedy client has used up its share of memory, so it gets short pages, while the other client still gets full
+    // pages.
     let greedy = api.with_source(GREEDY);
     assert!(count_page_entries(&greedy).await.expect("a page") < full_page / 2);
     assert_eq!(count_page_entries(api).await.expect("a page"), full_page);
@@ -271,7 +273,7 @@ async fn batch_that_expands_beyond_the_size_limits_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_cannot_use_up_the_idempotency_keys() {
+async fn one_client_cannot_exhaust_the_storage_for_idempotency_keys() {
     const RESPONSES_MAX: u64 = 4_000;
     let settings = format!("idempotency = {{ responses_max = {RESPONSES_MAX} }}");
     let setup = Setup { nodes: 1, settings, ..Setup::default() };
@@ -280,7 +282,8 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     let check = |name: &str| -> Value {
         serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
     };
-    // One check of each batch is admitted, so one response is kept.
+    // Only admitted checks are stored for replay, so these batches of mostly denied checks must fit in the client's
+    // quota.
     for number in 0..20 {
         let name = format!("denied-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
@@ -318,7 +321,8 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     }
 }
 
-/// All attacks at once, for a while: the node still serves requests, within the documented memory requirement.
+/// Runs all attacks concurrently. The node must keep serving requests and stay within its documented memory
+/// requirement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn combined_resource_exhaustion_attacks_do_not_block_other_clients() {
     let cluster = start_with_large_entries().await;

@@ -40,12 +40,12 @@ async fn exchange(address: String, input: Vec<u8>) -> Vec<u8> {
     let (mut from, mut to) = stream.split();
     let mut response = Vec::new();
     let write = async {
-        // The node may close the connection before it has received everything.
+        // Ignore write errors, because the node may close the connection before it has received everything.
         let _ = to.write_all(&input).await;
         let _ = to.shutdown().await;
     };
     let read = async {
-        // A reset ends the response, too.
+        // Ignore read errors, because a connection reset also ends the response.
         let _ = from.read_to_end(&mut response).await;
     };
     let both = async { tokio::join!(write, read) };
@@ -88,8 +88,8 @@ fn peak_memory_bytes(cluster: &TestCluster) -> Vec<u64> {
     cluster.ids().into_iter().filter_map(peak).collect()
 }
 
-/// Asserts that every node serves requests, that one limiter's limit is exact over all nodes, that
-/// their states are equal, and that none has grown by more than [`GROWTH_BYTES_MAX`].
+/// Asserts that the cluster still works correctly, and that no node's peak memory has grown by more than
+/// [`GROWTH_BYTES_MAX`].
 async fn assert_healthy(cluster: &mut TestCluster, before: &[u64]) {
     cluster.wait_ready().await;
     let limit = 5;
@@ -137,7 +137,7 @@ fn requests() -> Vec<Vec<u8>> {
     requests.push(format!("GET /{} HTTP/1.1\r\nhost: a\r\n\r\n", "x".repeat(100_000)));
     requests.push(format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(1_000)));
     let mut requests: Vec<Vec<u8>> = requests.into_iter().map(String::into_bytes).collect();
-    // HTTP/2: the preface, settings, and an invalid frame of headers.
+    // Build an HTTP/2 request from the connection preface, a SETTINGS frame and an invalid HEADERS frame.
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let headers = [0, 0, 4, 1, 5, 0, 0, 0, 1, 0x82, 0x84, 0xff, 0xff];
     requests.push([b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..], &headers].concat());
@@ -256,11 +256,12 @@ async fn node_replies_to_every_malformed_peer_request() {
             tallykeep_peer::WELCOME.decode(&welcome).expect("a response to a handshake");
         assert!(welcome.is_ok(), "{welcome:?}");
 
-        // These two calls are excluded. The leader replies to `RESIGNED` only when it resigns.
+        // Send every kind of peer request except `REJOIN` and `RESIGNED`. The leader would not reply to `RESIGNED`
+        // until it resigns.
         let others = [REJOIN.kind(), RESIGNED.kind()];
         let kinds: Vec<u8> = (0..=255).filter(|kind| !others.contains(kind)).collect();
         for (number, kind) in (0..).zip(&kinds) {
-            // Every second payload starts with the version byte.
+            // Give every second payload a valid version byte, so that decoding gets past the version check.
             let mut payload = random_bytes(&mut random);
             if number % 2 == 0 && !payload.is_empty() {
                 payload[0] = 1;
@@ -279,7 +280,7 @@ async fn node_replies_to_every_malformed_peer_request() {
             "each request must get one reply"
         );
 
-        // A forwarded group of commands that is too large for a log entry is rejected.
+        // A forwarded batch of commands that is too large for a Raft log entry is rejected.
         let large = vec![1; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
         let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");

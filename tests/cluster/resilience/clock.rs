@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong on all nodes: nothing is lost, operators are alerted, and the cluster can recover.
+//! Tests that a wrong wall clock on all nodes alerts operators and causes no data loss.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -61,7 +61,8 @@ impl ShiftedCluster {
         .await;
     }
 
-    /// Asserts how far the wall clock of each node is ahead of the cluster's, and how much time is unconfirmed.
+    /// Asserts how far each node's wall clock is ahead of the cluster's clock, and how much of a clock jump awaits an
+    /// operator's confirmation.
     async fn assert_clocks(&self, offset_ms: f64, unconfirmed_ms: f64) {
         for id in self.api.ids() {
             let clock = self.api.get(id, "/admin/clock").await.json();
@@ -97,7 +98,8 @@ impl ShiftedCluster {
         self.entries(path, query).await.iter().map(|entry| entry["action"].clone()).collect()
     }
 
-    /// Waits for the next tick, by creating a limiter with a 1 ms window and waiting for its removal.
+    /// Waits for the periodic cleanup of expired data (a tick), by watching for the removal of a limiter with a 1 ms
+    /// window.
     async fn wait_tick(&self) {
         self.api.post(1, "/do/RATE_LIMITER/name/tick/check", check_body("tick", 1, 1)).await;
         self.api.wait_status(3, "/admin/objects/RATE_LIMITER/name/tick", 404).await;

@@ -1,4 +1,5 @@
-//! Corrupt files: the corruption reaches no other node, and the node rebuilds itself, or waits and reports why.
+//! Tests that file corruption never spreads to other nodes. The affected node rebuilds itself, or reports why it
+//! cannot.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,11 +18,11 @@ const QUARANTINED: &str = r#"finding="data_quarantined",severity="warning"} 1"#;
 async fn start_with_entries(setup: Setup) -> TestCluster {
     let mut cluster = TestCluster::start_as(setup).await;
     cluster.expect("this node's data is corrupt");
-    // The component that reads the corrupt file reports the corruption too.
+    // Allow these errors, because whichever component reads the corrupt file also logs the corruption.
     for error in ["Corruption", "openraft", "cannot apply", "was altered", "cannot verify"] {
         cluster.expect(error);
     }
-    // A compaction may be the first to detect the corruption.
+    // Allow this error too, because a background compaction may be the first to detect the corruption.
     cluster.expect("an earlier write to the state failed");
     let mut random = StdRng::seed_from_u64(test_seed());
     let entry = |_| {
@@ -107,7 +108,7 @@ pub async fn wait_rebuilt(cluster: &mut TestCluster, node: u64) {
 
 /// The healthy node alone is not a majority, so the corrupt node must keep voting until the wiped node has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_corrupt_snapshot_lets_another_node_send_one() {
+async fn wiped_node_gets_a_snapshot_from_another_node_if_the_leader_snapshot_is_corrupt() {
     let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
     let (expected, leader) = (export(&cluster, 1).await, cluster.leader().await);
     // Write until the Raft log is truncated, so that a wiped node needs a snapshot.
@@ -124,7 +125,7 @@ async fn a_leader_with_a_corrupt_snapshot_lets_another_node_send_one() {
     cluster.wipe(wiped);
     wait_until("a table of the leader's snapshot is corrupted", async || {
         let table = find_largest_file(&cluster.data(leader).join("snapshots"), ".sst");
-        // A newer snapshot may have replaced it.
+        // Retry if the table file is gone, because a newer snapshot may have replaced it.
         table.exists().then(|| flip_bit(&table)).ok_or_else(String::new)
     })
     .await;
@@ -171,7 +172,7 @@ async fn node_rebuilds_itself_after_any_kind_of_file_is_corrupted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_majority_keeps_its_data_until_an_operator_decides() {
+async fn nodes_keep_corrupt_data_for_the_operator_when_a_majority_is_corrupt() {
     let mut cluster = start_with_entries(Setup::default()).await;
     let expected = export(&cluster, 3).await;
     for node in [1, 2] {
@@ -209,7 +210,8 @@ async fn a_corrupt_majority_keeps_its_data_until_an_operator_decides() {
     }
 }
 
-/// Otherwise an operator might recover from the corrupt node, and discard the data of the others.
+/// If `recover` accepted a corrupt node, an operator might rebuild the cluster from it and discard the other nodes'
+/// data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recover_command_rejects_a_node_with_undetected_corruption() {
     let mut cluster = start_with_entries(Setup { nodes: 1, ..Setup::default() }).await;
@@ -283,7 +285,7 @@ async fn backup_fails_if_a_table_file_is_corrupt() {
     wait_until("the backup is aborted", async || {
         let Ok(backup) = cluster.api().try_get(1, "/admin/backup").await else { return Ok(()) };
         assert_ne!(backup.status, 200);
-        // The first backup may still be in progress.
+        // Retry on `overloaded`, because the first backup may still be in progress.
         if backup.text().contains("overloaded") { Err(backup.text()) } else { Ok(()) }
     })
     .await;
@@ -386,7 +388,7 @@ async fn salvage_exports_all_entries_despite_a_truncated_manifest() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
     let (api, data) = (cluster.api().clone(), cluster.data(1));
     let entry = json!({"type": "kept", "action": "a"}).to_string();
-    // Each start moves the entries of the write-ahead log to a table.
+    // Restart several times to create several table files, because each start flushes the write-ahead log to a new one.
     for round in 0..3 {
         if round > 0 {
             cluster.restart(1);
@@ -494,7 +496,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let salvaged = kept_entries(files.values());
-    // The Raft log still contains the entries of the corrupt table. Entries from its corrupt record onwards are lost.
+    // Entries of the corrupt table file are recovered from the Raft log, but only up to the Raft log's own corrupt
+    // record.
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept_entries([&all]);
     others.retain(|line| !line.contains(&lost_ids[1]) && !line.contains(&lost_ids[2]));
@@ -531,7 +534,7 @@ async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
         if is_purged { Ok(()) } else { Err(String::new()) }
     })
     .await;
-    // The start moves the log to a table, and leaves no older entries in the write-ahead logs.
+    // Restart the node to flush its write-ahead logs, so that the older entries exist only in table files.
     cluster.terminate(1).await;
     cluster.restart(1);
     cluster.wait_ready().await;
@@ -541,7 +544,7 @@ async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
         (replace_with_empty_cluster(&mut cluster).await, cluster.dir().join("damaged"));
     let tables = |dir: &Path| -> Vec<PathBuf> {
         let paths = read_files(dir).into_iter().map(|(path, _)| path);
-        // A compaction that the kill has interrupted leaves an empty table, which no manifest names.
+        // Skip empty table files, which are unused leftovers of a compaction that the kill interrupted.
         let is_written = |path: &PathBuf| path.metadata().unwrap().len() > 0;
         paths
             .filter(|path| path.extension().is_some_and(|it| it == "sst"))
@@ -558,7 +561,8 @@ async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
             "{}: {printed}",
             table.display()
         );
-        // A snapshot's table is usually a hard link to the state's. One block of entries may be lost then.
+        // Corrupt the snapshot's copy of the table file too, because it is usually a hard link to the same file.
+        // Salvage may then lose the entries in the corrupt part.
         let mut snapshot_copies = tables(&corrupted.join("snapshots"));
         snapshot_copies.retain(|snapshot_copy| snapshot_copy.file_name() == table.file_name());
         snapshot_copies.iter().for_each(|snapshot_copy| flip_bit_at(snapshot_copy, 20));

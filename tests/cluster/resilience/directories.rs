@@ -161,7 +161,7 @@ fn relocate(cluster: &mut TestCluster, config_id: u64, id: u64, address_id: u64)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_rejoin_after_their_addresses_change() {
-    // The spares only provide addresses.
+    // The spare nodes never run. They only reserve addresses that the members can move to.
     let mut cluster = TestCluster::start_as(Setup { spares: 4, ..Setup::default() }).await;
     let mut ids = vec![log(&cluster, 1, "first").await];
 

@@ -65,8 +65,8 @@ async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed()
     cluster.assert_equal_state().await;
 }
 
-/// A node that is low on disk space accepts no new entries, so it must compact its state and replace its snapshot
-/// without writes to trigger that.
+/// A node that is low on disk space accepts no new entries, so it must free space without waiting for writes to trigger
+/// a compaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shortening_retention_frees_space_on_a_nearly_full_disk() {
     let settings = "snapshot_log_bytes = 1048576\nstorage.disk_reserve_bytes = 0";
@@ -110,7 +110,8 @@ async fn node_with_a_full_disk_forwards_checks_only_for_the_operator_token() {
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     cluster.expect("the disk is full");
     cluster.terminate(3).await;
-    // A disk is full if less than a quarter of the reserve is free.
+    // Use four times the threshold as the reserve, because a disk counts as full when less than a quarter of the
+    // reserve is free.
     let (data, reserve) = ("data = \"data3\"", (free - margin_bytes) * 4);
     cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
     cluster.start_node(3).await;
@@ -177,7 +178,8 @@ async fn query_entry_ids(api: &Api, id: u64) -> Vec<String> {
     entries.iter().map(|entry| entry["id"].as_str().expect("an id").to_owned()).collect()
 }
 
-/// Without a majority, a node reports that and returns no wrong results. It resumes service automatically.
+/// Without a majority, a node must return an error instead of a possibly wrong result, and later resume service
+/// automatically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     let mut cluster = TestCluster::start().await;

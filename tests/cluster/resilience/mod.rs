@@ -1,4 +1,4 @@
-//! Crashes, corruption, wrong clocks, overload and invalid input.
+//! Tests how a cluster behaves under faults, overload and invalid input.
 
 mod abusive_clients;
 mod bad_input;

@@ -37,7 +37,7 @@ fn open_stalled_connection(address: &str, number: usize) -> TcpStream {
         2 => b"POST /log HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\n{\"type\":",
         _ => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     };
-    // The node may close a connection that exceeds the limit before the client has sent anything.
+    // Ignore write errors, because the node may immediately close a connection that exceeds its limit.
     let _ = stream.write_all(bytes);
     stream
 }
@@ -73,7 +73,7 @@ async fn ten_thousand_idle_and_slow_clients_do_not_block_others() {
     let memory = cluster.memory_bytes(1);
     assert!(memory < MEMORY_BYTES_MAX, "{memory} bytes with {count} connections");
     for stream in streams {
-        // The node may already have closed the connection.
+        // Ignore errors, because the node may already have closed the connection.
         let _ = stream.shutdown(Shutdown::Both);
     }
     api.wait_status(1, "/readyz", 200).await;
@@ -82,12 +82,13 @@ async fn ten_thousand_idle_and_slow_clients_do_not_block_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn excess_requests_are_rejected_at_once_and_the_rest_are_applied() {
+async fn overloaded_node_rejects_excess_requests_immediately_and_applies_the_rest() {
     const CLIENTS: usize = 600;
-    // The log's write buffers depend on its size, and affect both the memory use and the response times.
+    // Use the production Raft log size, because it determines the write buffers and therefore memory use and response
+    // times.
     let cluster = TestCluster::start_as(Setup::with_production_log_size()).await;
     let api = cluster.api().clone();
-    // The clients send 150 MB concurrently, but a node queues at most 64 MiB.
+    // The clients send 150 MB concurrently, but a node queues at most 64 MiB, so it must reject some requests.
     let padding = "x".repeat(250 * 1024);
     let entry =
         json!({"type": "flood", "action": "a", "details": {"padding": padding}}).to_string();
@@ -111,7 +112,8 @@ async fn excess_requests_are_rejected_at_once_and_the_rest_are_applied() {
                 match response.json()["code"].as_str() {
                     Some("overloaded") => rejected += 1,
                     Some("unknown_outcome") => unknown += 1,
-                    // On a slow machine, the flood can make the status requests to both peers time out.
+                    // Tolerate `no_leader`, because on a slow machine the flood can make the node's requests to both
+                    // peers time out.
                     Some("no_leader") => {}
                     _ => panic!("{}", response.text()),
                 }
@@ -157,7 +159,7 @@ fn send_rapid_resets(address: &str) {
         bytes.extend(frame(HEADERS, END_HEADERS, id, &request));
         bytes.extend(frame(RST_STREAM, 0, id, &CANCEL));
         if bytes.len() > 16 * 1024 {
-            // The node may close the connection.
+            // A write error is expected if the node defends itself by closing the connection.
             if stream.write_all(&bytes).is_err() {
                 return;
             }

@@ -66,7 +66,7 @@ impl Api {
     pub fn request(&self, method: Method, id: u64, path: &str) -> RequestBuilder {
         let mut request = self.client.request(method, format!("{}{path}", self.url(id)));
         if path.starts_with("/admin/") {
-            // Other routes accept any content type, or none.
+            // Set the content type only here, because the other routes do not require it.
             request = request.header(CONTENT_TYPE, "application/json");
         }
         match &self.token {
@@ -228,9 +228,8 @@ fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
         .local_address(address)
         .timeout(TIMEOUT)
         .no_proxy()
-        // A stopping node closes idle connections. A client that sends on one at that moment cannot know whether its
-        // request was executed: HTTP/1.1 leaves that to clients. Before the node closes them, it keeps responding for
-        // longer than this timeout, so each connection is reused or dropped.
+        // Drop idle connections before a stopping node closes them. A request that raced with that close would have an
+        // unknown outcome.
         .pool_idle_timeout(IDLE_TIMEOUT)
         // An automatic retry would hide what the tests check.
         .retry(reqwest::retry::never());
@@ -308,8 +307,8 @@ impl Response {
         reset_ms
     }
 
-    /// Asserts that this is, byte for byte, the response to a check with the guide's `config` that was denied under
-    /// `limit`. Returns the `resetTime` and the seconds to wait.
+    /// Asserts that this is, byte for byte, the denial of a check with an inline `config` of `limit` requests. Returns
+    /// the `resetTime` and the seconds to wait.
     pub fn assert_denied(&self, limit: u64) -> (u64, u64) {
         self.assert_denial(limit, "")
     }

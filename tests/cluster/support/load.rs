@@ -21,7 +21,7 @@ use super::wait_until;
 const LIMIT: u64 = 1_000_000_000;
 /// The window is longer than any test, so counts never expire.
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
-/// Counts the loads of this process, so that each has its own name.
+/// Counts the load generators in this process, so that each gets a unique name.
 static LOADS: AtomicU64 = AtomicU64::new(0);
 /// After this many requests, a worker returns to its own node. Otherwise all workers would gather at the node that
 /// never failed, and wait there when it does.
@@ -68,7 +68,7 @@ pub enum Cause {
     Broken(String),
 }
 
-/// A running load, until [`Load::stop`].
+/// A load generator that sends requests until [`Load::stop`] is called.
 pub struct Load {
     name: String,
     stop: Arc<AtomicBool>,
@@ -225,7 +225,7 @@ impl Cause {
             text = format!("{text}: {inner}");
             source = inner.source();
         }
-        // hyper's message if the stream ends where a response should begin.
+        // hyper uses this message when the connection was closed cleanly before a response.
         let is_clean = text.contains("connection closed before message completed");
         if is_clean { Self::Closed } else { Self::Broken(text) }
     }

@@ -141,7 +141,7 @@ impl TestCluster {
     /// Waits until the nodes have announced the keys with which they sign the audit log. From then on, a cluster without
     /// clients writes nothing to the log.
     async fn wait_signers(&self) {
-        // The ledger of a new cluster begins a moment after its nodes are ready.
+        // Poll, because the signing keys become available shortly after the nodes are ready.
         self.api.wait_status(1, "/ledger/tlog/policy", 200).await;
     }
 

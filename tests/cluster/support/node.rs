@@ -82,7 +82,7 @@ impl Node {
 
     pub(super) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // The process may already have exited.
+            // Ignore the error, because the process may already have exited.
             child.kill().ok();
             child.wait().expect("a child can be waited for");
         }
@@ -161,7 +161,7 @@ fn prepare_command(program: &Path) -> Command {
         .env_remove("TALLYKEEP_TOKEN")
         .env_remove("TALLYKEEP_TOKEN_FILE")
         .env_remove("TALLYKEEP_URL")
-        // Without colour codes, logs can be searched.
+        // Disable colour codes, so that tests can search the logs for plain text.
         .env("NO_COLOR", "1")
         .stdin(Stdio::null());
     command
@@ -286,7 +286,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The process may already have exited.
+        // Ignore the error, because the process may already have exited.
         self.child.kill().ok();
         self.child.wait().expect("a child can be waited for");
     }

@@ -16,7 +16,8 @@ ROOT = Path(__file__).resolve().parents[3]
 BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/debug/tallykeep"))
 # The seed of all randomized tests.
 SEED = int(os.environ.get("TEST_SEED") or 1)
-# With the production value of this setting, each node preallocates 145 MiB of write-ahead logs.
+# Tests use a small value, because the default makes each node preallocate 145 MiB of write-ahead
+# logs.
 SNAPSHOT_LOG_BYTES = 1_048_576
 
 

@@ -53,7 +53,8 @@ class Host:
             Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
         )
         self.root = Path(f"/proc/{self.pid}/root")
-        # A host may take over the address of a destroyed one, whose link and ARP entry can still exist.
+        # Use a unique link name and a fixed MAC address, because a destroyed host with the same IP
+        # address may have left its link and ARP entry behind.
         link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
         sh(f"ip link add {link} type veth peer name eth0 address {mac} netns {self.pid}")
         sh(f"ip link set {link} master switch up")

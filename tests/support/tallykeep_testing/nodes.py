@@ -95,7 +95,7 @@ class Nodes(Servers):
         """Starts a node, without waiting until it is ready."""
         command = [self.binary, "serve", "--log-format", "json"]
         command += ["--config", self.directory / f"node{node}.toml", "--data", self.data(node)]
-        share = max(1, (os.cpu_count() or 1) // len(NODES))  # as scripts/cluster.sh does
+        share = max(1, (os.cpu_count() or 1) // len(NODES))  # The nodes share the cores equally.
         threads = {"TOKIO_WORKER_THREADS": os.environ.get("TOKIO_WORKER_THREADS", str(share))}
         self.spawn(node, command, threads | self.overrides | (environment or {}))
 

@@ -47,7 +47,7 @@ class CpuMeter:
         return [now - then for now, then in zip(self._read(), self.before, strict=True)]
 
     def _read(self):
-        # The generators are this process and its children that have exited.
+        # The load generators' CPU time is that of this process and of its exited children.
         usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
         own_s = sum(usage.ru_utime + usage.ru_stime for usage in usages)
         ticks = Path("/proc/stat").read_text(encoding="ascii").split()[1:9]
@@ -61,7 +61,8 @@ def _read_cpu_s(pids):
     ticks = 0
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            # The second field, the command's name in parentheses, can contain any byte.
+            # Split after the last ")", because the command name before it may contain spaces or
+            # parentheses.
             fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
             if int(process.name) in pids or int(fields[1]) in pids:
                 ticks += sum(map(int, fields[11:15]))
@@ -87,7 +88,8 @@ class Servers:
                     stderr=log,
                     cwd=self.directory,
                     env=os.environ | (environment or {}),
-                    # Ctrl-C must reach only this program, which then stops the servers.
+                    # Start a new session, so that Ctrl-C reaches only this program, which then
+                    # stops the servers.
                     start_new_session=True,
                     preexec_fn=before_exec,
                 )

@@ -1,4 +1,4 @@
-"""A reader that follows the feed during a round. It must get each entry once, in order."""
+"""Follows the audit log's feed, and checks that each entry arrives once, in order."""
 
 import asyncio
 import itertools

@@ -9,7 +9,7 @@ class Outcome(enum.Enum):
 
     # The request was applied.
     DONE = "done"
-    # The request had no effect: it was never sent, or the node reported that.
+    # The request had no effect: it was never sent, or the node rejected it without applying it.
     FAILED = "failed"
     # The request may have been applied, or may still be.
     UNKNOWN = "unknown"
@@ -57,6 +57,6 @@ NOT_CONNECTED = "not connected"
 TIMED_OUT = "no response in time"
 BROKEN = "broken connection"
 
-# The reasons and error codes that guarantee that nothing changed (docs/architecture.md), with their
-# statuses. After any other, the outcome is unknown.
+# These (status, reason) pairs guarantee that a request had no effect (docs/architecture.md). After
+# any other failure, the outcome is unknown.
 UNCHANGED = ((None, NOT_CONNECTED), (503, "no_leader"), (503, "overloaded"))

@@ -19,7 +19,8 @@ CLOCK_TOLERANCE_S = 6.0
 # Maximum number of states that a search visits before it reports `Undecided`.
 STATES_MAX = 300_000
 
-# The start of a window that a call of unknown outcome opened, until a response reveals it.
+# A placeholder for a window's start time, used when the call that opened the window got no
+# response.
 UNKNOWN_START = -1
 
 
@@ -115,8 +116,8 @@ def _format_call(call):
 class _Search:
     def __init__(self, operations, unknown_checks, unknown_resets, limiter):
         self.operations = operations
-        # Sorted start times. These calls differ only in their start, so the search always tries the
-        # earliest.
+        # The sorted start times of the calls with unknown outcomes. Such calls are otherwise
+        # interchangeable, so the search always tries the earliest.
         self.unknown_checks = unknown_checks
         self.unknown_resets = unknown_resets
         self.limiter = limiter
@@ -160,8 +161,8 @@ class _Search:
             for after in self._apply(state, self.operations[position]):
                 successor = (linearized | 1 << position, checks, resets, after)
                 if after == state and not self.operations[position].is_reset:
-                    # A denial changes nothing, so linearizing it now loses no order. That is not
-                    # true of a reset, which could have an effect later.
+                    # A denial changes no state, so the search can linearize it now without trying
+                    # other orders. This shortcut would be wrong for a reset.
                     return [successor]
                 found.append(successor)
         return found

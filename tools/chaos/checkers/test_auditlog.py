@@ -44,7 +44,7 @@ class ValidHistories(unittest.TestCase):
         lost = [log(4, 3.5, 4, Outcome.UNKNOWN), log(5, 3.5, 4, Outcome.UNKNOWN)]
         self.assert_valid(LOGS + lost, ALL_ENTRIES + [entry(5, 3900)])
 
-    def test_log_without_a_rejected_entry_is_valid(self):
+    def test_log_that_omits_a_rejected_entry_is_valid(self):
         self.assert_valid(LOGS + [log(4, 3.5, 4, Outcome.FAILED)], ALL_ENTRIES)
 
     def test_queries_that_return_a_prefix_of_the_log_are_valid(self):

@@ -114,7 +114,7 @@ class InvalidHistories(unittest.TestCase):
     def test_duplicate_remaining_count_is_detected(self):
         self.assert_violation([check(0, 9, 2), check(0, 9, 1), check(0, 9, 1)])
 
-    def test_lost_update_is_detected(self):
+    def test_checker_detects_a_lost_counter_update(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 1), check(4, 5, 1)])
 
     def test_count_increase_without_a_request_is_detected(self):
@@ -145,10 +145,10 @@ class InvalidHistories(unittest.TestCase):
     def test_reset_without_a_request_is_detected(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 2, START_MS + 2000)])
 
-    def test_check_applied_despite_failure_is_detected(self):
+    def test_check_that_was_counted_despite_an_error_response_is_detected(self):
         self.assert_violation([check(0, 1, 2), failed("check", 2, 3), check(4, 5, 0)])
 
-    def test_reset_applied_despite_failure_is_detected(self):
+    def test_reset_that_took_effect_despite_an_error_response_is_detected(self):
         self.assert_violation(
             [check(0, 1, 2), failed("reset", 2, 3), check(4, 5, 2, START_MS + 4000)]
         )

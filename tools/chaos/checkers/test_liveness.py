@@ -20,7 +20,7 @@ class Liveness(unittest.TestCase):
     def test_short_write_pause_is_not_a_liveness_violation(self):
         self.assertEqual(check_liveness(calls(2, range(15, 50))), [])
 
-    def test_write_pause_for_the_whole_fault_is_detected(self):
+    def test_write_outage_lasting_the_whole_fault_is_a_liveness_violation(self):
         (found,) = check_liveness(calls(2, [*range(BEGAN), *range(ENDED + 1, 50)]))
         self.assertIn("node 2, of a healthy majority, accepted no write for 30.0 s", found)
 

@@ -20,11 +20,11 @@ class Reservations(unittest.TestCase):
         ]
         self.assertEqual(expected(calls), {"k": (2, 2)})
 
-    def test_commit_with_an_unknown_outcome_may_count(self):
+    def test_checker_accepts_a_commit_with_an_unknown_outcome_as_counted_or_not(self):
         calls = [commit(Outcome.UNKNOWN), commit(Outcome.FAILED, "b")]
         self.assertEqual(expected(calls), {"k": (0, 1)})
 
-    def test_count_outside_the_committed_range_is_detected(self):
+    def test_final_count_that_the_commits_cannot_explain_is_detected(self):
         self.assertIsNone(violation(2, 3, 2))
         self.assertIsNone(violation(2, 3, 3))
         self.assertIn("1 counted", violation(2, 3, 1))

@@ -21,7 +21,7 @@ PREPAID_TYPE = "prepaid"
 PREPAID_POLICY = {"limits": [{"name": "tokens", "requests": 0, "period": "year", "metered": True}]}
 ALLOWANCE, TOP_UP, ESTIMATE = 100, 60, 20
 THINK_TIME_S, RETRY_S = 0.05, 0.2
-# The time after a round by which all nodes must respond and all periods must be closed.
+# How long after a test round the nodes may take to respond and to close all billing periods.
 FINISH_TIMEOUT_S = 60.0
 
 
@@ -62,7 +62,7 @@ class Customers:
         return problems
 
     async def _check_prepaid(self, client):
-        """Returns a violation unless the bill equals what was spent, and nothing is still held."""
+        """Returns a violation if the bill differs from the spending, or credits remain reserved."""
         _, page = await self._retry(client, 0, "GET", "/usage?" + urlencode(self.prepaid))
         _, peek = await self._retry(client, 0, "POST", "/check", self.prepaid | {"cost": 0})
         sums = [sum(period[field] for period in page["periods"]) for field in ("total", "overage")]
@@ -107,7 +107,7 @@ class Customers:
             await send(
                 f"{policy}/plans/pro", {"limits": {"tokens": {"requests": ALLOWANCE}}}, "PUT"
             )
-            # The period must not end during the round.
+            # Start the billing period a day ago, so that it cannot end during the test round.
             period = {"anchorTime": (int(time.time()) - 86_400) * 1000}
             await send("/terms", self.prepaid | {"plan": "pro", "billingPeriod": period})
             reservation = self.prepaid | {"cost": ESTIMATE, "ttlMs": 3_600_000}

@@ -49,7 +49,7 @@ class Fault:
     async def restore(self):
         """Undoes `prepare`, after the round has been checked."""
 
-    # Choosing the nodes that a fault affects.
+    # The following methods choose the nodes that a fault affects.
 
     def shuffle_nodes(self):
         return self.random.sample(NODES, len(NODES))

@@ -35,7 +35,7 @@ class CorruptTable(Fault):
     name = "corrupt-table"
     description = "a bit flips in a table file of a running node, and another node needs a snapshot"
     duration_range_s = (0.0, 0.0)
-    # The files from which the one to corrupt is chosen.
+    # Glob patterns for the files that this fault may corrupt.
     patterns = ("state/**/*.sst", "log/*.sst")
 
     def files(self, data):
@@ -69,11 +69,12 @@ class CorruptTable(Fault):
 
     async def corrupt(self, node):
         self.flip(node)
-        # The next snapshot is made of the corrupt files, unless the node notices.
+        # Purge the Raft log, so that the lagging node needs a snapshot. That snapshot would contain
+        # the corrupt file if the corruption went undetected.
         await self._purge_log(node)
 
     async def _purge_log(self, node):
-        """Writes until the node has purged its current log. Returns false if it stops serving."""
+        """Writes until the node has purged its Raft log. Returns false if it stops serving."""
         target_index = await self.cluster.metric(node, "tallykeep_raft_last_log_index")
         deadline = time.monotonic() + FILL_TIMEOUT_S
         while target_index is not None and time.monotonic() < deadline:
@@ -95,7 +96,7 @@ class CorruptTable(Fault):
                 self.position = self.random.choice(self.positions(path))
                 self.file = open(path, "r+b", buffering=0)
             except (FileNotFoundError, IndexError, ValueError):
-                # A running node replaces its files.
+                # A running node may have replaced the file meanwhile, so choose again.
                 continue
             self.path, self.bit = path, self.random.randrange(8)
             flip_bit(self.file, self.position, self.bit)
@@ -107,7 +108,7 @@ class CorruptTable(Fault):
         return range(path.stat().st_size)
 
     def repair(self):
-        """Restores the bit, so that it cannot affect a later round. A WAL file may be reused."""
+        """Flips the bit back, because RocksDB may reuse the WAL file in a later round."""
         with self.file:
             if self.path.suffix != ".log":
                 flip_bit(self.file, self.position, self.bit)

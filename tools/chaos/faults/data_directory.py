@@ -147,7 +147,7 @@ class NewAddress(Fault):
     name = "new-address"
     description = "a node restarts at another address, which only its own configuration contains"
     duration_range_s = (0.1, 1.0)
-    # The number of nodes that move.
+    # The number of nodes whose address changes.
     moving = 1
 
     async def inject(self):
@@ -207,7 +207,7 @@ class OldCluster(Fault):
         self.cluster.start(self.stale_node)
 
     async def _log_position(self, node):
-        """Returns the term and the index of the last log entry of a stopped node."""
+        """Returns the Raft term and index of a stopped node's last log entry."""
         output = await self.cluster.command("recover", "--config", self.cluster.config_file(node))
         index, term = map(int, re.search(r"up to index (\d+) of term (\d+)", output).groups())
         return term, index

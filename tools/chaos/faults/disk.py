@@ -13,8 +13,8 @@ from tallykeep_testing.run import say
 
 # Free space on the small file system: twice the node's disk reserve.
 FREE_BYTES = 128 * 1024 * 1024
-# The disk fills to below a quarter of the reserve, slowly enough for the node's check twice a
-# second. A disk that fills completely at once makes the node exit (docs/decisions/0012).
+# The free space that the fault leaves, under a quarter of the node's disk reserve. The disk is
+# filled gradually, because a suddenly full disk makes the node exit (docs/decisions/0012).
 REMAINING_BYTES = 8 * 1024 * 1024
 FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02
@@ -65,7 +65,7 @@ class DiskFull(Fault):
         self.ballast.unlink()
         try:
             await self.cluster.wait_ready(self.node, timeout_s=RECOVERY_TIMEOUT_S)
-            # A ready node may not be applying writes yet.
+            # Also wait for the node to catch up, because it can be ready before it applies writes.
             await self.cluster.wait_caught_up(self.node, timeout_s=RECOVERY_TIMEOUT_S)
             self.note("recovered without a restart")
         except Failure as failure:

@@ -78,8 +78,8 @@ class RollingRestart(Fault):
     description = "SIGTERM of each node in turn; no request may fail"
     duration_range_s = (0.0, 0.0)
     is_graceful = True
-    # Each restart may close each client's connection just as a request is sent on it. HTTP/1.1
-    # cannot avoid this race.
+    # Tolerate one failure per client and restart, because in HTTP/1.1 a server may close a
+    # connection just as a request is sent.
     closed_connections_max = CLIENTS * len(NODES)
 
     async def inject(self):

@@ -20,7 +20,7 @@ CLIENTS = 24
 THINK_TIME_S = 0.03
 # How long a client avoids its node after a failed call.
 AVOID_NODE_S = 1.0
-# How long an identifier is in use.
+# How long clients use an identifier before they switch to a new one.
 GENERATION_S = 1.5
 
 HOUR_MS = 3_600_000
@@ -38,7 +38,7 @@ RESETS, LOGS, QUERIES, RESERVATIONS = 2, 30, 3, 10
 CLIENT_IDS = re.compile(rb'"details":\{"own":"([^"]*)"')
 # The field of a response that the history records, by the kind of call.
 RESULT_FIELDS = {"reserve": "reservation", "commit": "state", "log": "id", "reset": "success"}
-# The page size of a query, far more than one generation logs.
+# The page size of a query. It far exceeds the entries of one user id, so one page is enough.
 QUERY_LIMIT = 10_000
 
 
@@ -170,11 +170,11 @@ async def send_call(client, node, kind, key, path, body, client_id=""):
     began = time.monotonic()
     status, response = await client.request("POST", node, path, body)
     call = Call(kind, key, node, began, time.monotonic(), Outcome.DONE, client_id=client_id)
-    # A 429 is a denied check.
+    # A 429 is a denied check, so it counts as a completed call.
     if status in (200, 429):
         call.response = _parse_response(kind, response)
     elif status is not None and 400 <= status < 500:
-        # The clients send only valid requests.
+        # The clients send only valid requests, so this status indicates a bug.
         raise Failure(f"node {node} responded to {path} with {status}: {response[:300]}")
     else:
         call.reason = response if status is None else wire.error_code(response) or str(status)

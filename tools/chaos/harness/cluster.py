@@ -211,7 +211,7 @@ class Cluster(Servers):
         return found and float(found[1])
 
     async def term(self):
-        """Returns the highest term that any node reports."""
+        """Returns the highest Raft term of any node."""
         if not (reports := await self._reports()):
             raise Failure("no node reports its term")
         return max(report["term"] for report in reports)
@@ -255,7 +255,7 @@ class Cluster(Servers):
         return await self.get(node, "/admin/cluster", 2.0)
 
     async def leader(self):
-        """Waits for a leader, and returns it. Of several, the one with the highest term wins."""
+        """Waits for a leader, and returns its id. If several nodes lead, picks the highest term."""
         async for _ in polling(READY_TIMEOUT_S):
             reports = await self._reports()
             leading = [report for report in reports if report["leader"] == report["id"]]
@@ -275,8 +275,8 @@ class Cluster(Servers):
                     for node in report["nodes"]
                     if node["id"] == report["id"]
                 }
-                # A ready leader has applied an entry of its own term, so its log contains every
-                # acknowledged entry.
+                # A ready leader has applied an entry of its own Raft term, so its log contains
+                # every acknowledged entry.
                 if target_index is None and self_reports[leader]["ready"]:
                     target_index = self_reports[leader]["lastLog"]
                 if target_index is not None and all(

@@ -68,7 +68,7 @@ class Round:
 
     @property
     def passed(self):
-        # An undecided history is not proven correct.
+        # A history on which the checker gave up is not proven correct, so it fails the round.
         return not self.violations and not self.failures and not self.undecided
 
 
@@ -86,7 +86,8 @@ class Rounds:
     async def run(self, fault_type):
         """Runs one round with the given fault, and records its result."""
         number = len(self.done) + 1
-        # The name seeds the random generator, so that other faults do not affect this one.
+        # The round's name seeds its random generator. Number rounds per fault, so that the seed
+        # does not depend on which other faults run.
         earlier_rounds = sum(result.fault == fault_type.name for result in self.done)
         name = f"{fault_type.name}-{earlier_rounds + 1}"
         rng = random.Random(f"{self.seed}/{name}")
@@ -124,7 +125,8 @@ class Rounds:
         """Runs the clients and the fault. Returns the calls, and the limiters that they used."""
         await self.cluster.wait_ready()
         await fault.prepare()
-        # A garbage collection pause would be mistaken for an outage.
+        # Collect garbage now, because a collection pause during the workload would look like an
+        # outage.
         gc.collect()
         gc.disable()
         clients = Clients(self.network, result.name, self.seed)
@@ -238,7 +240,7 @@ class Rounds:
 
     async def recheck_logs(self):
         """Verifies at the end that every node still has the same entries of each round."""
-        # An aborted round has no hash.
+        # Skip aborted rounds, which have no log hash to compare.
         for result in filter(lambda result: result.log_hash, self.done):
             for node in NODES:
                 text = await self.cluster.export(node, result.name)

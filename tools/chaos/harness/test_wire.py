@@ -68,21 +68,21 @@ class Responses(unittest.IsolatedAsyncioTestCase):
         await client.request("GET", 1, "/")
         self.assertEqual(client.connections, {})
 
-    async def test_eof_before_a_response_is_reported_as_closed(self):
+    async def test_http_client_classifies_eof_before_a_response_as_a_closed_connection(self):
         client = await self.serve(None)
         self.assertEqual(await client.request("POST", 1, "/"), (None, history.CLOSED))
 
-    async def test_truncated_response_is_reported_as_broken(self):
+    async def test_http_client_classifies_a_truncated_response_as_a_broken_connection(self):
         for truncated in (b"HTTP/1.1 2", b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc"):
             client = await self.serve(truncated)
             self.assertEqual(await client.request("POST", 1, "/"), (None, history.BROKEN))
 
-    async def test_refused_connection_is_reported_as_not_connected(self):
+    async def test_http_client_classifies_a_refused_connection_as_not_connected(self):
         client = await self.serve()
         client.network.port = 1
         self.assertEqual(await client.request("POST", 1, "/"), (None, history.NOT_CONNECTED))
 
-    async def test_missing_response_is_reported_as_timed_out(self):
+    async def test_http_client_classifies_a_missing_response_as_a_timeout(self):
         client = await self.serve(b"", b"")
         response = await client.request("GET", 1, "/", timeout_s=0.05)
         self.assertEqual(response, (None, history.TIMED_OUT))

@@ -54,7 +54,7 @@ class Client:
 
     async def _connection(self, node):
         if node not in self.connections:
-            # 64 KiB, the default limit of a stream, is enough for the head of a response.
+            # The stream's default buffer limit of 64 KiB is enough for the response headers.
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 self.connections[node] = await asyncio.open_connection(*self.network.http(node))
         return self.connections[node]

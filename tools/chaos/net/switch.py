@@ -50,7 +50,8 @@ class Switch:
                     return
 
     def _read_rules(self):
-        # No further line is sent before the response, so the buffer can be dropped.
+        # Discarding the read buffer loses nothing, because the sender waits for an acknowledgement
+        # after each line.
         with open(self.control, "rb", closefd=False) as file:
             if not (text := file.readline()):
                 return False
@@ -85,7 +86,7 @@ class Switch:
                     self._write(device, packet)
 
     def _write(self, device, packet):
-        # A full queue drops packets, as in any network.
+        # Ignore write errors: if the queue is full, the packet is dropped, as in a real network.
         with contextlib.suppress(OSError):
             os.write(device, packet)
 

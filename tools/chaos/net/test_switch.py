@@ -68,7 +68,7 @@ class Rules(unittest.TestCase):
         self.send(1, 2, b"a")
         self.assertEqual(self.receive(2), b"a")
 
-    def test_total_loss_blocks_one_direction_until_the_rule_is_removed(self):
+    def test_full_packet_loss_rule_blocks_one_direction_until_it_is_removed(self):
         self.set_rules([1, 2, {"loss": 1}])
         self.send(1, 2, b"cut")
         self.send(2, 1, b"back")
@@ -84,7 +84,7 @@ class Rules(unittest.TestCase):
         self.send(1, 2, bytes(80))
         self.assertEqual(self.receive(2), bytes(80))
 
-    def test_reset_rule_rejects_only_the_given_port(self):
+    def test_tcp_reset_rule_rejects_packets_only_to_the_given_port(self):
         self.set_rules([1, 2, {"reset": True, "port": 7101}])
         for port, flags in (
             (7101, packets.RST),

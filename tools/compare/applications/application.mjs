@@ -107,9 +107,9 @@ function loadScript(redis) {
 
 /** Returns a function that runs a statement of STATEMENTS, and resolves with the `id` of the row that it changed. */
 function connectToPostgres() {
-  // More connections than these only compete for the cores and the locks.
+  // Limit the pool to 32 connections, because more would only compete for cores and locks.
   const pool = new pg.Pool({ connectionString: addresses[0], max: 32, idleTimeoutMillis: 0 });
-  // A statement with a name is prepared once for each connection.
+  // Name the statement, so that it is prepared only once per connection.
   return async (name, ...values) => (await pool.query({ name, text: STATEMENTS[name], values })).rows[0]?.id;
 }
 
@@ -123,7 +123,7 @@ function grpc(path, fieldsOf, isAdmitted) {
   const headers = { ":method": "POST", ":path": path, "content-type": "application/grpc", te: "trailers" };
   const sessions = [];
   const session = (node) => {
-    // A node closes a connection that is idle between rounds.
+    // Reconnect if necessary, because a node closes connections that are idle between rounds.
     if (sessions[node]?.destroyed !== false) sessions[node] = connect(addresses[node]);
     return sessions[node];
   };

@@ -33,14 +33,15 @@ def page(request: HttpRequest, action: str) -> JsonResponse:
     elif action == "fork":
         arbiter = os.getppid()
         if not (child := os.fork()):
-            # The child inherits the worker's loop, which exits if its parent has changed.
+            # Fake the parent pid, because the child inherits gunicorn's worker loop, which exits if
+            # its parent has changed.
             with mock.patch("os.getppid", return_value=arbiter):
                 os._exit(count("child"))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     elif action == "outage":
         unreachable.log(TYPE, "undelivered")
-    # Django raises SynchronousOnlyOperation here if it sees a running event loop. Its shared
-    # connection would not work with --preload, whatever the client does.
+    # Run a query, because Django rejects queries if it sees a running event loop. Use a new
+    # connection, because Django's shared connection does not work with --preload.
     connections.create_connection("default").cursor().execute("select 1")
     return JsonResponse(used, safe=False)
 
@@ -52,5 +53,5 @@ settings.configure(
     ROOT_URLCONF=(path("<action>", page),),
 )
 application = get_wsgi_application()
-# With --preload, the worker inherits a client that has been used.
+# Use the client at import time, so that with --preload the worker inherits an active client.
 count("start")

@@ -1,4 +1,5 @@
-//! Tests billing: usage, grants, customers' terms, and the usage that the fallback reports after an outage.
+//! Tests billing through the client, including usage that the fallback allows during an outage and later sends to the
+//! cluster.
 
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
@@ -14,10 +15,10 @@ use crate::nodes::Cluster;
 use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(60);
-/// The cluster would reject this identifier, so every call must sanitize it.
+/// The cluster rejects identifiers that contain a newline, so this one tests that every call sanitizes its identifier.
 const ACME: &str = "acme\n";
 
-/// Returns the totals of the limits `a` and `b`.
+/// Returns the identifier's billed usage of the limits `a` and `b`, summed over all billing periods.
 async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
     let page = client.query_usage(&[("type", "api"), ("identifier", identifier)]).await.unwrap();
     ["a", "b"].map(|name| {
@@ -80,7 +81,7 @@ async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage
         cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
     short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
     for client in [&local, &allow] {
-        // The first request may be written to the dead connection, which leaves its outcome unknown.
+        // The first request may be written to the dead connection and would then not be billed, so give it a cost of 0.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
         for (reserved, actual) in [
             (Cost::All(5), Cost::All(1)),
@@ -148,7 +149,7 @@ async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage
 }
 
 #[tokio::test]
-async fn billing_token_can_change_terms_and_read_the_usage_feed() {
+async fn billing_token_can_change_a_customers_plan_and_read_the_change_in_the_usage_log() {
     let cluster = Cluster::start(1).await;
     let limit = json!({"name": "a", "requests": 1, "period": "year", "metered": true});
     cluster.admin("policies/api", json!({"limits": limit})).await;
@@ -179,12 +180,12 @@ async fn billing_token_can_change_terms_and_read_the_usage_feed() {
     assert_eq!(read_plans(&next), ["payg"]);
     assert_ne!(next.entries[0].entry.id, first.entries[0].entry.id);
 
-    // The fallback does not enforce the soft limit, but bills it.
+    // During an outage, the fallback allows usage above a soft limit, and that usage must still be billed afterwards.
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let decision = client.check(Check::new(ACME, "api").cost(2)).await.unwrap();
     assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
     cluster.signal(1, "KILL").await;
-    // The first request may be written to the dead connection, which leaves its outcome unknown.
+    // The first request may be written to the dead connection and would then not be billed, so give it a cost of 0.
     client.check(Check::new(ACME, "api").cost(0)).await.unwrap();
     assert!(client.check(Check::new(ACME, "api").cost(5)).await.unwrap().allowed);
     cluster.call("start 1").await;
@@ -193,7 +194,7 @@ async fn billing_token_can_change_terms_and_read_the_usage_feed() {
 }
 
 #[tokio::test]
-async fn usage_report_is_retried_with_the_same_key_and_omits_possibly_billed_checks() {
+async fn usage_allowed_during_an_outage_is_resent_to_the_cluster_without_double_billing() {
     let fail = |code| problem(503, code, "retry-after: 3600\r\n");
     let failures =
         Mutex::new(vec![fail("unknown_outcome"), problem(507, "insufficient_storage", "")]);
@@ -247,7 +248,7 @@ impl log::Log for LostUsage {
 }
 
 #[test]
-fn unreported_usage_is_logged_on_buffer_overflow_and_runtime_shutdown() {
+fn undelivered_usage_is_logged_on_buffer_overflow_and_runtime_shutdown() {
     static LOST: LostUsage = LostUsage(Mutex::new(0));
     log::set_logger(&LOST).unwrap();
     log::set_max_level(log::LevelFilter::Error);

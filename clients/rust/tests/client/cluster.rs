@@ -1,4 +1,4 @@
-//! Tests against real nodes.
+//! Tests the client against real nodes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,14 +69,14 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     client.reset("i", "login", None).await.unwrap();
     assert_eq!(client.check(Check::new("i", "login").limits(FIVE)).await.unwrap().remaining, 4);
 
-    // Without a limit, the policy of the type applies.
+    // A check that specifies no limit uses the stored policy of its type, so it fails until that policy exists.
     let error = client.check(Check::new("i", "policy")).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (ErrorKind::Request, Some("no_policy")));
     cluster.admin("policies/policy", json!({"limits": ONE})).await;
     assert!(client.check(Check::new("i", "policy")).await.unwrap().allowed);
     assert!(!client.check(Check::new("i", "policy")).await.unwrap().allowed);
 
-    // If one limit denies a check, none of its limits counts it.
+    // If one limit denies a check, no limit counts the check, so the denial leaves both remaining counts unchanged.
     for allowed in [true, false] {
         let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
         let (limits, cost) = ([FIVE, tokens], [("tokens", 3)]);
@@ -127,7 +127,7 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
         3
     );
 
-    // A dropped reservation frees its slot, and still counts as a request.
+    // Dropping a reservation frees its concurrency slot, but the request still counts against the rate limit.
     let slot = Limit { algorithm: Algorithm::Concurrency, ..Limit::new(1, 0) };
     for remaining in [4, 3] {
         let check = Check::new("dropped", None).limits([FIVE, slot.clone()]);
@@ -218,7 +218,7 @@ async fn assert_entries_round_trip(client: &Client) {
     assert_eq!(entry.client_id.as_ref().unwrap().get(), r#""mine""#);
     assert!(fields.iter().any(|(name, _)| *name == "requestId"));
 
-    // The log keeps the original text of numbers.
+    // The audit log stores numbers as they were written, so no digit or trailing zero may be lost.
     let raw: Box<serde_json::value::RawValue> =
         serde_json::from_str(r#"{"big":123456789012345678901234567890,"half":1.50}"#).unwrap();
     client.log(&NewEntry::new("raw", "a").details(&raw)).await.unwrap();
@@ -322,7 +322,7 @@ async fn assert_rejections(cluster: &Cluster, client: &Client) {
 }
 
 #[tokio::test]
-async fn token_with_a_name_prefix_is_rejected_only_for_other_names() {
+async fn token_restricted_to_a_name_prefix_can_use_only_limiters_with_that_prefix() {
     let cluster = Cluster::start(1).await;
     let builder = cluster.builder().timeout(Duration::from_secs(60));
     let client = builder.limiter_binding("RATE_LIMITER").build().unwrap();
@@ -479,7 +479,7 @@ async fn concurrent_large_entries_are_all_logged() {
 }
 
 #[tokio::test]
-async fn fallback_decides_checks_until_the_quorum_is_restored() {
+async fn client_decides_checks_locally_until_the_quorum_is_restored() {
     let cluster = Cluster::start(3).await;
     let client = cluster.builder().timeout(Duration::from_millis(1_500)).build().unwrap();
     cluster.signal(1, "KILL").await;

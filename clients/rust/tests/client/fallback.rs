@@ -37,7 +37,7 @@ async fn count_allowed(
 }
 
 #[tokio::test]
-async fn fallback_decides_checks_for_every_kind_of_outage() {
+async fn client_decides_checks_locally_in_every_kind_of_outage() {
     let full = json!({"results": [{"status": 507, "code": "object_full"}]});
     for cause in [
         Reply::Hang,
@@ -74,7 +74,7 @@ async fn fallback_decides_checks_for_every_kind_of_outage() {
 }
 
 #[tokio::test]
-async fn checks_return_immediately_during_an_outage_until_a_probe_succeeds() {
+async fn checks_do_not_wait_for_the_cluster_until_a_probe_shows_that_the_outage_is_over() {
     let has_recovered = Arc::new(AtomicBool::new(false));
     let node = FakeNode::start({
         let has_recovered = Arc::clone(&has_recovered);
@@ -120,7 +120,7 @@ async fn outage_does_not_hide_argument_or_authentication_errors() {
 }
 
 #[tokio::test]
-async fn full_reservation_quota_does_not_send_other_checks_to_the_fallback() {
+async fn checks_still_go_to_the_cluster_after_a_reservations_full_error() {
     let node = FakeNode::start(|_, request| match request.path.as_str() {
         "/reserve/batch" => problem(507, "reservations_full", ""),
         _ => allow(),
@@ -139,7 +139,7 @@ async fn full_reservation_quota_does_not_send_other_checks_to_the_fallback() {
 }
 
 #[tokio::test]
-async fn reservation_expired_before_retry_uses_the_fallback_without_starting_an_outage() {
+async fn reservation_that_expires_before_its_request_is_retried_is_decided_locally() {
     let node =
         FakeNode::start(|request_index, request| match (request_index, request.path.as_str()) {
             (0, _) => Reply::Drop,
@@ -159,7 +159,8 @@ async fn reservation_expired_before_retry_uses_the_fallback_without_starting_an_
         .decision;
     assert!(decision.allowed && !decision.counted);
     assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
-    // With an explicit key, an earlier call may already have used the reservation, so the error is returned.
+    // With an explicit idempotency key, an earlier call may already have used the reservation, so the client returns
+    // the error instead of using the fallback.
     let keyed = client.with_idempotency_key("k").unwrap();
     for client in [keyed, builder.fallback(Fallback::Fail).build().unwrap()] {
         let reserved = client.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release);
@@ -168,7 +169,7 @@ async fn reservation_expired_before_retry_uses_the_fallback_without_starting_an_
 }
 
 #[tokio::test]
-async fn usage_of_an_expired_reservation_is_reported_unless_charged_on_expiry() {
+async fn client_bills_an_expired_reservation_only_if_the_cluster_did_not_charge_it_on_expiry() {
     for (on_expiry, reports) in [(OnExpiry::Release, 1), (OnExpiry::Charge, 0)] {
         let node = FakeNode::start(|_, request| {
             let result = match request.path.as_str() {
@@ -189,7 +190,7 @@ async fn usage_of_an_expired_reservation_is_reported_unless_charged_on_expiry() 
 }
 
 #[tokio::test]
-async fn during_an_outage_settlements_and_resets_update_local_counts_and_other_calls_fail() {
+async fn commits_releases_and_resets_update_the_local_counts_during_an_outage() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let reserve = async || {
         client
@@ -220,7 +221,7 @@ async fn during_an_outage_settlements_and_resets_update_local_counts_and_other_c
 }
 
 #[tokio::test]
-async fn fallback_applies_the_last_known_policies_plans_and_terms() {
+async fn client_enforces_each_customers_cached_limits_during_an_outage() {
     let cluster = Cluster::start(1).await;
     let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
     let plan = |change: Value| json!({"limits": {"1h": change}});
@@ -271,7 +272,7 @@ async fn fallback_applies_the_last_known_policies_plans_and_terms() {
 }
 
 #[tokio::test]
-async fn fallback_denial_suggests_a_retry_after_one_second_only_if_it_could_succeed() {
+async fn denial_during_an_outage_has_a_retry_delay_only_if_a_retry_could_succeed() {
     let builder = Client::builder([dead_endpoint().await]);
     let month = Limit { period: Some(Period::Month), ..Limit::new(2, 0) };
     let metered = |requests| Limit { metered: true, requests, ..month.clone() };
@@ -304,7 +305,7 @@ async fn fallback_denial_suggests_a_retry_after_one_second_only_if_it_could_succ
 }
 
 #[tokio::test]
-async fn the_fallback_counts_all_checks_of_a_group_or_none() {
+async fn check_all_counts_either_every_check_or_none_during_an_outage() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let check = |identifier, cost: u64| Check::new(identifier, "t").limits(TWO).cost(cost);
     for (checks, allowed, remaining) in [
@@ -322,7 +323,7 @@ async fn the_fallback_counts_all_checks_of_a_group_or_none() {
 }
 
 #[tokio::test]
-async fn fallback_does_not_enforce_soft_limits() {
+async fn client_does_not_enforce_soft_limits_during_an_outage() {
     let endpoint = dead_endpoint().await;
     let limits = [Limit { soft: true, ..Limit::new(1, 60_000) }, TWO];
     for (fallback, remaining) in [(Fallback::Local, 0), (Fallback::Allow, 2)] {
@@ -335,7 +336,7 @@ async fn fallback_does_not_enforce_soft_limits() {
 }
 
 #[tokio::test]
-async fn fallback_ignores_expired_customer_terms() {
+async fn client_ignores_a_customers_expired_plan_or_override_during_an_outage() {
     let node = FakeNode::start(|request_index, _| {
         let limits = |requests: u64| json!([{"requests": requests, "windowMs": 3_600_000}]);
         let policies = json!([
@@ -412,7 +413,7 @@ async fn cost_for_an_unknown_limit_name_is_rejected() {
 }
 
 #[tokio::test]
-async fn batch_that_times_out_before_being_sent_does_not_start_an_outage() {
+async fn batch_that_times_out_before_being_sent_does_not_mark_the_cluster_unavailable() {
     let (node, timeout) = (FakeNode::start(|_, _| allow()).await, Duration::from_millis(50));
     let client = Client::builder([&node.endpoint]).timeout(timeout).build().unwrap();
     let stall = async { std::thread::sleep(timeout) };
@@ -426,7 +427,7 @@ async fn batch_that_times_out_before_being_sent_does_not_start_an_outage() {
 }
 
 #[tokio::test]
-async fn checks_use_the_fallback_immediately_when_the_queue_is_full() {
+async fn checks_are_decided_locally_without_waiting_when_the_send_queue_is_full() {
     let node = FakeNode::start(|_, _| Reply::Hang).await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     // The queue fills up, because nothing can be sent until this task yields.

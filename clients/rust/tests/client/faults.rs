@@ -56,7 +56,7 @@ fn keys(node: &FakeNode) -> BTreeSet<Option<String>> {
 }
 
 #[tokio::test]
-async fn interrupted_request_is_retried_on_the_next_node_with_the_same_body_and_key() {
+async fn interrupted_request_is_retried_on_the_next_node_with_the_same_idempotency_key() {
     let faults = [
         Reply::Drop,
         Reply::Raw("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n{\"allowed\":"),
@@ -123,7 +123,7 @@ async fn query_is_sent_to_the_next_node_only_after_the_hedge_delay() {
 }
 
 #[tokio::test]
-async fn a_long_poll_outlasts_the_timeout_and_is_not_hedged() {
+async fn long_poll_waits_on_a_single_node_for_longer_than_the_request_timeout() {
     const EMPTY: &str = r#"{"entries":[],"count":0,"cursor":"c","more":false}"#;
     let late = node(|_, _| Reply::Delayed(Duration::from_millis(500), EMPTY.to_owned())).await;
     let other = node(|_, _| Reply::Hang).await;
@@ -153,7 +153,7 @@ async fn timeout_covers_the_entire_body_of_a_slow_response() {
 }
 
 #[tokio::test]
-async fn refused_connections_fail_fast_except_for_settlements_and_wait_for_ready() {
+async fn refused_connections_are_retried_only_for_commits_releases_and_wait_for_ready() {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
     let fail_fast = client(&[&one, &other], Duration::from_secs(600));
     let call = tokio::time::timeout(LONG, fail_fast.check(Check::new("a", None).limits(LIMIT)));
@@ -271,7 +271,8 @@ fn client_can_be_used_from_several_runtimes() {
     let check = async || {
         assert_eq!(client.check(Check::new("7", None).limits(LIMIT)).await.unwrap().remaining, 7)
     };
-    // This runtime keeps a pending batch and a connection, neither of which makes progress while it is idle.
+    // Leave a pending batch and a connection on an idle runtime. They make no progress there, so calls on the other
+    // runtimes must not depend on them.
     let idle = runtime();
     idle.block_on(check());
     assert!(
@@ -302,7 +303,7 @@ async fn queued_calls_fail_at_their_deadline() {
 }
 
 #[tokio::test]
-async fn every_request_includes_the_configured_binding() {
+async fn every_request_url_includes_the_configured_binding_name() {
     let node = node(|_, _| problem(404, "not_found", "")).await;
     let client = builder(&[&node.endpoint], LONG).limiter_binding("A").log_binding("B");
     let client = client.build().unwrap();
@@ -397,7 +398,7 @@ async fn client_and_protocol_errors_are_not_treated_as_outages() {
 }
 
 #[tokio::test]
-async fn unavailable_or_throttled_request_tries_other_nodes_then_honours_retry_after() {
+async fn request_that_gets_503_or_429_tries_other_nodes_before_waiting_for_retry_after() {
     for (status, code) in [(503, "no_leader"), (429, "token_rate_limited")] {
         let busy = node(move |request_index, _| match request_index {
             0 => problem(status, code, "retry-after: 1\r\n"),
@@ -444,7 +445,7 @@ async fn client_backs_off_even_if_retry_after_is_zero() {
 }
 
 #[tokio::test]
-async fn body_and_proxy_errors_are_retried_but_rate_limit_denials_are_not() {
+async fn transmission_and_proxy_errors_are_retried_but_rate_limit_denials_are_not() {
     let whole = |status, body: &str| Reply::Complete(status, String::new(), body.to_owned());
     for fault in [
         problem(400, "slow_body", ""),
@@ -512,7 +513,7 @@ async fn explicit_idempotency_key_is_sent_with_writes_but_not_queries() {
 }
 
 #[tokio::test]
-async fn a_token_throttled_until_the_deadline_is_an_error_and_not_a_denial() {
+async fn throttling_of_the_api_token_is_returned_as_an_error_instead_of_a_denied_check() {
     let headers = "retry-after: 1\r\nx-request-id: r-1\r\n";
     let busy = node(move |_, _| problem(429, "token_rate_limited", headers)).await;
     let client = client(&[&busy.endpoint], Duration::from_millis(500));
@@ -552,7 +553,7 @@ async fn response_in_an_unexpected_format_is_a_protocol_error() {
 }
 
 #[tokio::test]
-async fn a_4xx_is_reported_with_the_clusters_message() {
+async fn error_for_a_4xx_response_includes_the_servers_message() {
     let rejecting = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
     let client = client(&[&rejecting.endpoint], LONG);
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
@@ -700,7 +701,7 @@ async fn per_node_clients_send_one_request_without_failover() {
 }
 
 #[tokio::test]
-async fn discovered_members_are_tried_only_after_a_configured_endpoint_fails() {
+async fn discovered_cluster_members_are_tried_only_after_a_configured_endpoint_fails() {
     let member = node(|_, _| page("")).await;
     let header = format!("tallykeep-members: invalid,{}\r\n", member.endpoint);
     let proxy =
@@ -714,7 +715,7 @@ async fn discovered_members_are_tried_only_after_a_configured_endpoint_fails() {
 }
 
 #[tokio::test]
-async fn a_background_entry_is_resent_with_the_same_key_and_token() {
+async fn background_audit_entry_is_resent_with_its_original_idempotency_key_and_token() {
     let logged = r#"{"results":[{"status":200,"success":true,"id":"one"}]}"#;
     let node = node(|request_index, _| match request_index {
         0 => Reply::Hang,

@@ -14,7 +14,8 @@ use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Returns the response to a batch in which everything succeeds. A reservation's id is its identifier.
+/// Returns a batch response in which every item succeeds. Each reservation gets the request's identifier as its id, so
+/// that tests can tell reservations apart.
 fn accept(request: &ReceivedRequest) -> String {
     let allowed = |item: &Value| {
         let id = item["identifier"].as_str().unwrap_or("list");
@@ -62,7 +63,7 @@ fn release(id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn committing_or_dropping_a_reservation_settles_its_recorded_cost() {
+async fn reservation_commits_the_cost_passed_to_record_when_committed_or_dropped() {
     let named = || Cost::from([("a", 50), ("b", 60)]);
     let parts = vec![[("a", 1), ("c", 2)].into(), [("a", 3)].into()];
     for (reserved, recorded, committed, dropped) in [
@@ -95,7 +96,7 @@ async fn committing_or_dropping_a_reservation_settles_its_recorded_cost() {
 }
 
 #[tokio::test]
-async fn dropped_group_reservation_commits_zero_for_every_named_limit() {
+async fn dropping_a_reserve_all_reservation_commits_zero_for_every_named_limit() {
     let (node, client) = start(|_, _| None).await;
     let check = || Check::new("a", "t");
     let checks = [check().cost([("a", 5)]), check().cost(2), check().cost([("b", 5)]), check()];
@@ -115,7 +116,7 @@ async fn commit_uses_the_recorded_cost_for_omitted_limits() {
 }
 
 #[tokio::test]
-async fn a_reservation_is_committed_in_a_panic_on_a_thread_without_a_runtime() {
+async fn reservation_is_committed_when_a_thread_without_a_tokio_runtime_panics() {
     let (node, client) = start(|_, _| None).await;
     let mut reservation = reserve(&client, "a", 5).await;
     // `join` blocks the runtime's only thread, so the test would deadlock if `drop` waited for the commit.
@@ -128,7 +129,7 @@ async fn a_reservation_is_committed_in_a_panic_on_a_thread_without_a_runtime() {
 }
 
 #[test]
-fn a_reservation_can_outlive_its_runtime() {
+fn reservation_can_be_settled_after_its_tokio_runtime_has_shut_down() {
     let runtime = || runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let threads = Runtime::new().unwrap();
     let (node, client) = threads.block_on(start(|_, _| None));
@@ -143,7 +144,7 @@ fn a_reservation_can_outlive_its_runtime() {
 }
 
 #[tokio::test]
-async fn a_settlement_is_sent_and_resent_although_its_future_is_dropped() {
+async fn commit_or_release_is_delivered_even_if_its_future_is_dropped() {
     let outage = || problem(503, "no_leader", "retry-after: 3600\r\n");
     let (node, client) = start(move |request_index, _| (request_index == 0).then(outage)).await;
     drop(client.reservation("a").commit(Cost::All(3)));
@@ -176,7 +177,7 @@ async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
 }
 
 #[tokio::test]
-async fn reservations_settlements_and_charges_are_batched_unless_they_have_an_explicit_key() {
+async fn concurrent_billing_calls_without_an_explicit_idempotency_key_are_batched() {
     let (node, client) = start(|_, _| None).await;
     let ids: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     let reservations = join_all(ids.iter().map(|id| reserve(&client, id, 1))).await;
@@ -200,7 +201,7 @@ async fn reservations_settlements_and_charges_are_batched_unless_they_have_an_ex
 }
 
 #[tokio::test]
-async fn a_flood_of_checks_does_not_delay_a_commit() {
+async fn flood_of_checks_does_not_delay_committing_a_reservation() {
     let (node, client) =
         start(|_, request| (request.path == "/check/batch").then_some(Reply::Hang)).await;
     let mut hanging = Vec::new();

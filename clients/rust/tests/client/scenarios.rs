@@ -190,7 +190,7 @@ async fn lose_leader(cluster: &Cluster, client: &Client, identifier: &str, step:
 }
 
 #[tokio::test]
-async fn client_passes_the_shared_scenarios() {
+async fn rust_client_passes_the_scenarios_shared_by_all_client_libraries() {
     let file: Value = serde_json::from_str(SCENARIOS).unwrap();
     let cluster = Cluster::start(3).await;
     for command in list(&file["setup"]) {

@@ -9,7 +9,7 @@ use crate::nodes::Cluster;
 const LIMIT: Limit = Limit::new(5, 3_600_000);
 
 #[tokio::test]
-async fn tls_works_with_a_trusted_ca_and_misconfiguration_is_not_an_outage() {
+async fn tls_or_token_misconfiguration_returns_an_error_instead_of_counting_as_an_outage() {
     let cluster = Cluster::start(1).await;
     let client = Client::from_url(&cluster.url).unwrap();
     assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap().remaining, 4);

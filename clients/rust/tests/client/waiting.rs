@@ -26,7 +26,7 @@ async fn start_denying(wait_ms: Option<u64>) -> (FakeNode, Client) {
 }
 
 #[tokio::test]
-async fn a_denied_call_is_repeated_at_its_retry_time_with_a_new_key() {
+async fn with_wait_retries_a_denied_call_after_the_retry_delay_with_a_new_idempotency_key() {
     for is_reservation in [false, true] {
         let (node, client) = start_denying(Some(50)).await;
         let (client, check) = (client.with_wait(Duration::MAX), Check::new("a", "t"));

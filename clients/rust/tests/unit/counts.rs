@@ -31,7 +31,7 @@ fn reserve(counts: &mut Counts, id: &str, limit: &Limit, cost: u64, now_ms: u64)
 }
 
 #[test]
-fn fallback_decisions_match_the_shared_vectors() {
+fn local_rate_limit_decisions_match_the_shared_test_vectors() {
     for case in vectors::cases("fallback") {
         let mut counts = Counts::default();
         for step in case["steps"].as_array().unwrap() {
@@ -73,7 +73,7 @@ fn settling_a_reservation_twice_adjusts_the_local_count_once() {
 }
 
 #[test]
-fn late_release_does_not_refund_capacity_used_by_later_checks() {
+fn releasing_an_old_reservation_does_not_refund_capacity_used_by_later_checks() {
     for limit in [WINDOW, limit_with(Algorithm::TokenBucket)] {
         let mut counts = Counts::default();
         assert!(reserve(&mut counts, "r", &limit, 10, 0).allowed);
@@ -113,7 +113,8 @@ fn flood_of_identifiers_uses_bounded_memory_and_evicts_no_active_counter() {
     assert!((83_616..85_000).contains(&of_other_limits.sum::<usize>()));
     assert_eq!(flood(&long, "victim", 1, 0), 0);
 
-    // The short windows have expired and freed their counters, but usage in the shared counters still applies.
+    // The short windows have expired, which makes room for new counters. `late` was counted in a shared overflow
+    // counter while the table was full, so it stays denied until its window ends.
     assert_eq!(flood(&short, "new", 50_000, 1_000), 50_000);
     assert_eq!(flood(&long, "late", 1, 1_000), 0);
     assert_eq!(flood(&long, "late", 1, 9_000), 1);

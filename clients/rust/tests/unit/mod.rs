@@ -1,4 +1,4 @@
-//! Tests of the code without I/O, with a test clock. Most cases are in `tests/data/vectors.json`.
+//! Unit tests of the client code that performs no I/O. Most cases come from `tests/data/vectors.json`.
 
 mod counts;
 #[path = "../../../../tests/support/vectors.rs"]
@@ -45,7 +45,7 @@ fn retry_after_header_is_parsed_as_seconds_or_a_date() {
 }
 
 #[test]
-fn outage_expires_after_5_s_unless_probing_and_probes_are_100_ms_apart() {
+fn outage_state_expires_after_5_s_if_no_recovery_probe_is_in_flight() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);
     outage.record(Some(&Error::unsent()), start);

@@ -18,7 +18,7 @@ const RECOVERY_SEED: [u8; 32] = [255; 32];
 
 #[derive(Clone)]
 pub struct Cluster {
-    /// Determines all keys and the incarnation.
+    /// The seed from which all signing keys and the cluster's incarnation id are derived.
     pub seed: u8,
     pub now_ms: u64,
     /// The ids of the nodes that sign.
@@ -34,7 +34,8 @@ pub struct Log {
     title: String,
     pub entries: Vec<Entry>,
     expired: u64,
-    /// The size in this log's last head event, and the index of that event in the ledger.
+    /// The log size that the ledger last recorded, and the index of the ledger event that recorded
+    /// it.
     recorded: (u64, u64),
 }
 
@@ -115,7 +116,7 @@ impl Cluster {
         self.event(&Event::Endorsed { checkpoint: signed.to_text() });
     }
 
-    /// Restores this state a day later, as a cluster with the keys of `seed`.
+    /// Simulates restoring a backup of this cluster a day later, with new keys derived from `seed`.
     pub fn restore(mut self, seed: u8) -> Self {
         self.seed = seed;
         self.now_ms += DAY_MS;
@@ -171,7 +172,8 @@ impl Cluster {
         shard
     }
 
-    /// Appends one entry per action, and then records the log's new head in the ledger.
+    /// Appends one entry per action, and then records the log's new size and root hash in the
+    /// ledger.
     pub fn log(&mut self, shard: usize, actions: &[&str]) {
         for action in actions {
             self.now_ms += 1000;
@@ -233,7 +235,8 @@ impl Cluster {
         })
     }
 
-    /// Asks the witness to cosign a log. Like a public one, it accepts every log that is new to it, or has only grown.
+    /// Asks the witness to cosign a log. Like a public witness, it accepts any log that it has not
+    /// seen before or that has only grown.
     pub fn witness(&self, shard: usize) -> bool {
         let tree = self.logs[shard].tree();
         let origin = self.origin(shard);

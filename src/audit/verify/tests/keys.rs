@@ -16,7 +16,7 @@ fn new_cluster(needs_witness: bool) -> (Cluster, String) {
     (cluster, policy)
 }
 
-/// Replaces one node after the other, each endorsed by the two that stay.
+/// Replaces the nodes one at a time. The two remaining nodes endorse each change of keys.
 fn replace_all_nodes(cluster: &mut Cluster) {
     for new in 4..=6 {
         cluster.announce(&[new - 2, new - 1, new]);
@@ -54,7 +54,7 @@ fn a_minority_of_nodes_cannot_endorse_new_keys() {
 }
 
 #[test]
-fn an_endorsement_is_valid_only_for_its_own_history() {
+fn a_key_endorsement_copied_into_a_forked_ledger_is_rejected() {
     let (mut cluster, policy) = new_cluster(false);
     let mut forged = cluster.clone();
     cluster.log(1, &["theft"]);
@@ -67,7 +67,7 @@ fn an_endorsement_is_valid_only_for_its_own_history() {
 }
 
 #[test]
-fn retired_keys_neither_sign_nor_endorse_a_later_ledger() {
+fn keys_of_replaced_nodes_cannot_sign_or_endorse_a_later_ledger() {
     let (mut cluster, old) = new_cluster(false);
     replace_all_nodes(&mut cluster);
     let new = cluster.policy(false);
@@ -80,7 +80,7 @@ fn retired_keys_neither_sign_nor_endorse_a_later_ledger() {
 }
 
 #[test]
-fn only_the_recovery_key_endorses_a_restore() {
+fn a_restored_cluster_is_trusted_only_if_the_recovery_key_endorses_it() {
     let (cluster, policy) = new_cluster(true);
     let mut restored = cluster.restore(20);
     restored.endorse(&[1, 2, 3]);
@@ -95,7 +95,7 @@ fn only_the_recovery_key_endorses_a_restore() {
 }
 
 #[test]
-fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
+fn verifier_warns_that_a_recovery_key_endorsement_does_not_prove_earlier_history() {
     let note =
         "restored or lost its keys. Only a ledger kept from before proves the earlier history";
     let (real, policy) = new_cluster(false);
@@ -105,7 +105,8 @@ fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
     let day = forged.open("day", "a");
     forged.log(day, &["forged"]);
     assert_proven(verify_log(&policy, &forged), note);
-    // The forged ledger is not the newest one, and contradicts the kept one.
+    // The warning must also appear if the forged ledger is not the newest. Verifying it together
+    // with the real ledger must fail.
     let files = [forged.bundle(1, 0), forged.bundle(0, 0), restore(&real, 20).bundle(0, 0)];
     let (Ok(report) | Err(report)) = verdict(&policy, &files, false, Period::default());
     assert_eq!(report.matches(note).count(), 2, "{report}");
@@ -114,7 +115,7 @@ fn an_unrelated_cluster_that_the_recovery_key_endorses_is_reported() {
 }
 
 #[test]
-fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
+fn a_restore_that_lost_entries_fails_verification_only_for_the_affected_time_range() {
     let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     let backup = cluster.clone();
@@ -133,7 +134,7 @@ fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
 }
 
 #[test]
-fn a_witnessed_period_stays_proven_during_a_witness_outage() {
+fn an_already_witnessed_time_range_still_verifies_during_a_witness_outage() {
     let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     cluster.witness(0);
@@ -148,7 +149,7 @@ fn a_witnessed_period_stays_proven_during_a_witness_outage() {
 }
 
 #[test]
-fn verification_reports_keys_that_were_announced_and_withdrawn() {
+fn verifier_output_lists_node_keys_that_were_added_and_later_removed() {
     let (mut cluster, policy) = new_cluster(false);
     cluster.announce(&[1, 2, 3, 7, 8, 9, 10]);
     cluster.announce(&[1, 2, 3]);
@@ -164,7 +165,7 @@ fn restore(backup: &Cluster, seed: u8) -> Cluster {
 }
 
 #[test]
-fn a_ledger_that_continues_after_a_restore_replaced_it_is_rejected() {
+fn verification_fails_if_the_old_cluster_keeps_writing_after_a_restore() {
     let (mut stolen, policy) = new_cluster(true);
     let restored = restore(&stolen, 20);
     stolen.now_ms += 5 * DAY_MS;
@@ -178,7 +179,7 @@ fn a_ledger_that_continues_after_a_restore_replaced_it_is_rejected() {
 }
 
 #[test]
-fn a_log_of_a_replaced_ledger_must_be_complete_too() {
+fn verification_rejects_missing_entries_in_a_log_from_before_a_restore() {
     let (mut cluster, policy) = new_cluster(true);
     let restored = restore(&cluster, 20);
     cluster.log(1, &["second"]);
@@ -192,7 +193,7 @@ fn a_log_of_a_replaced_ledger_must_be_complete_too() {
 }
 
 #[test]
-fn an_abandoned_restore_leaves_later_periods_proven() {
+fn time_ranges_after_an_abandoned_restore_still_verify() {
     let (cluster, policy) = new_cluster(true);
     let abandoned = cluster.clone().restore(20);
     let mut restored = restore(&cluster, 30);
@@ -205,7 +206,7 @@ fn an_abandoned_restore_leaves_later_periods_proven() {
 }
 
 #[test]
-fn a_later_clock_jump_does_not_invalidate_an_earlier_period() {
+fn a_clock_jump_does_not_fail_verification_of_an_earlier_time_range() {
     let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     cluster.witness(0);

@@ -1,4 +1,5 @@
-//! Tests forgeries by an operator who has every key but the witness's. `mutations.rs` tests an attacker without keys.
+//! Tests that the verifier detects forgeries by an operator who has every signing key except the
+//! witness's. `mutations.rs` tests an attacker without keys.
 
 mod cluster;
 mod keys;
@@ -111,7 +112,7 @@ fn the_verifier_prints_the_verdict_and_sets_the_exit_code() {
 }
 
 #[test]
-fn a_rollback_is_caught_by_the_witness_or_by_a_kept_file() {
+fn a_log_rollback_is_detected_by_the_witness_or_by_a_previously_saved_file() {
     let (cluster, mut copy) = cluster_with_theft();
     assert_rejected(
         verify_witnessed(&copy, &[copy.bundle(1, 0)]),
@@ -170,7 +171,7 @@ fn a_rewritten_log_is_rejected_even_if_the_ledger_records_it() {
 }
 
 #[test]
-fn a_receipt_from_between_two_heads_needs_the_bundle() {
+fn a_receipt_for_a_log_size_that_the_ledger_did_not_record_needs_the_full_log_to_verify() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.add(1, cluster.now_ms, r#""type":"true""#, None);
     let receipt = cluster.receipt(1, 2).to_text();
@@ -230,7 +231,8 @@ fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
     let (mut cluster, _) = cluster_with_theft();
     let kept = cluster.bundle(0, 0);
     let now_ms = cluster.now_ms;
-    // This head has the correct date, so that the first event after the kept ledger is not backdated.
+    // Record the log with the correct date first, so that the first event after the auditor's saved
+    // copy of the ledger is not backdated.
     cluster.head(1, Event::Head);
     cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
@@ -259,7 +261,7 @@ fn the_age_of_postdated_entries_is_measured_by_witness_timestamps() {
 }
 
 #[test]
-fn a_newer_receipt_exposes_an_outdated_ledger() {
+fn verification_detects_a_ledger_that_is_older_than_a_receipt() {
     let (mut cluster, _) = cluster_with_theft();
     let old = cluster.bundle(0, 0);
     let event = cluster.hold(0);
@@ -270,7 +272,7 @@ fn a_newer_receipt_exposes_an_outdated_ledger() {
 }
 
 #[test]
-fn a_removal_is_rejected_if_the_ledger_lacks_its_event() {
+fn an_expiry_or_redaction_missing_from_the_ledger_fails_verification() {
     let removals: [fn(&mut Cluster); 2] = [|it| it.expire(1, 1), |it| it.redact(1, 1)];
     for remove in removals {
         let (mut cluster, _) = cluster_with_theft();
@@ -285,7 +287,7 @@ fn a_removal_is_rejected_if_the_ledger_lacks_its_event() {
 }
 
 #[test]
-fn a_period_is_not_proven_by_the_ledger_alone() {
+fn verifying_a_time_range_requires_the_audit_logs_as_well_as_the_ledger() {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
     cluster.log(day, &["theft"]);
@@ -298,7 +300,7 @@ fn a_period_is_not_proven_by_the_ledger_alone() {
 }
 
 #[test]
-fn a_legal_hold_forbids_partial_expiry_and_redactions_recorded_in_advance() {
+fn partial_expiry_or_a_prerecorded_redaction_cannot_bypass_a_legal_hold() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += 31 * DAY_MS;
     let mut planted = cluster.clone().with_new_witness();
@@ -322,7 +324,7 @@ fn a_legal_hold_forbids_partial_expiry_and_redactions_recorded_in_advance() {
 }
 
 #[test]
-fn early_expiry_is_tolerated_only_for_entries_before_the_verified_period() {
+fn early_expiry_is_tolerated_only_for_entries_before_the_verified_time_range() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += DAY_MS;
     let period = Period { since_ms: Some(cluster.now_ms - 1000), until_ms: None };
@@ -339,7 +341,7 @@ fn early_expiry_is_tolerated_only_for_entries_before_the_verified_period() {
 }
 
 #[test]
-fn a_backdated_log_head_cannot_exclude_entries_from_the_verified_period() {
+fn a_backdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.now_ms += DAY_MS / 2;
@@ -352,7 +354,7 @@ fn a_backdated_log_head_cannot_exclude_entries_from_the_verified_period() {
 }
 
 #[test]
-fn a_false_date_in_a_log_head_does_not_justify_early_expiry() {
+fn a_falsely_dated_ledger_event_does_not_justify_early_expiry_of_entries() {
     let expire_at_once = |mut cluster: Cluster, log, event: fn(Head) -> Event, kept: &[String]| {
         cluster.add(log, cluster.now_ms - 31 * DAY_MS, r#""type":"theft""#, None);
         cluster.head(log, event);
@@ -371,7 +373,8 @@ fn a_false_date_in_a_log_head_does_not_justify_early_expiry() {
         assert_proven(expire_at_once(new(), log, import, &[]), expected);
     }
 
-    // The log has been idle for longer than the retention, but a witness has signed the ledger since.
+    // The log has been idle for longer than the retention, but a witness has signed the ledger
+    // since then, which exposes the backdating.
     cluster.now_ms += 40 * DAY_MS;
     cluster.witness(0);
     let kept = [cluster.bundle(0, 0)];
@@ -379,7 +382,7 @@ fn a_false_date_in_a_log_head_does_not_justify_early_expiry() {
 }
 
 #[test]
-fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
+fn a_backdated_entry_is_rejected_even_if_the_ledger_records_an_import_or_seal() {
     for event in [Event::Imported, Event::Sealed] {
         let (mut cluster, _) = cluster_with_theft();
         let old_ms = cluster.now_ms;
@@ -398,7 +401,7 @@ fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
 }
 
 #[test]
-fn a_receipt_shows_that_its_entry_has_expired_early() {
+fn verifying_a_receipt_detects_that_its_entry_was_expired_early() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.add(log, cluster.now_ms, r#""type":"old""#, None);
@@ -410,7 +413,7 @@ fn a_receipt_shows_that_its_entry_has_expired_early() {
 }
 
 #[test]
-fn the_ledger_alone_shows_a_redaction_during_a_hold() {
+fn a_redaction_during_a_legal_hold_is_detected_from_the_ledger_alone() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.hold(cluster.now_ms);
     cluster.redact(1, 0);
@@ -423,7 +426,7 @@ fn the_ledger_alone_shows_a_redaction_during_a_hold() {
 }
 
 #[test]
-fn a_delayed_log_head_cannot_exclude_entries_from_the_verified_period() {
+fn a_delayed_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
@@ -440,7 +443,7 @@ fn a_delayed_log_head_cannot_exclude_entries_from_the_verified_period() {
 }
 
 #[test]
-fn a_postdated_log_head_cannot_exclude_entries_from_the_verified_period() {
+fn a_postdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     cluster.log(tenant, &["first"]);
@@ -645,7 +648,7 @@ fn verification_reports_that_an_entry_was_imported() {
 }
 
 #[test]
-fn an_archive_must_contain_every_log_of_the_verified_period() {
+fn an_archive_must_contain_every_log_of_the_verified_time_range() {
     let mut cluster = Cluster::new(10);
     let mut files = Vec::new();
     let mut ledger = 0;
@@ -727,7 +730,7 @@ fn swapped_archive_files_are_rejected() {
 }
 
 #[test]
-fn a_restore_that_loses_entries_is_a_fork() {
+fn verification_treats_a_restore_that_lost_entries_as_a_forked_history() {
     let (cluster, copy) = cluster_with_theft();
     for (mut restored, has_lost) in [(cluster.clone(), false), (copy.with_new_witness(), true)] {
         restored.seed = 20;

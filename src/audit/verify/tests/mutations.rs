@@ -1,5 +1,5 @@
-//! Mutates bundles, receipts and trust policies without a key, bytewise and structurally. Each mutant must be rejected,
-//! or mean the same to every parser.
+//! Mutates bundles, receipts and trust policies, as an attacker without signing keys could. Each
+//! mutated file must be rejected or have the same meaning as the original.
 
 use serde_json::{Value, json};
 
@@ -217,7 +217,8 @@ fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
     }
 }
 
-/// A trust policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
+/// If the parser accepts a trust policy, it must find exactly the keys and rules that a person
+/// reading the file would see.
 #[test]
 fn a_mutated_trust_policy_cannot_contain_hidden_keys_or_rules() {
     let policy = cluster(10).policy(true);

@@ -57,7 +57,7 @@ fn fail(probe: &mut Probe, failure: Failure) {
     probe.clock = None;
 }
 
-/// Makes node `observer` report a finding about `node`.
+/// Makes node `observer` report a health problem that concerns `node`.
 fn report(
     probes: &mut [Probe],
     observer: usize,
@@ -139,7 +139,7 @@ fn a_non_voter_does_not_count_towards_redundancy() {
 }
 
 #[test]
-fn status_names_the_node_that_a_broken_link_makes_indispensable() {
+fn status_names_the_node_that_the_quorum_depends_on_when_a_peer_link_is_broken() {
     let mut probes = healthy(3);
     node_seen_by(&mut probes, 3, 2).role = Role::Unreachable;
     let needs = "The cluster cannot lose a node now: it needs node 1.";
@@ -156,7 +156,7 @@ fn status_names_the_node_that_a_broken_link_makes_indispensable() {
 }
 
 #[test]
-fn a_broken_link_is_found_through_the_only_node_that_responds() {
+fn status_detects_a_broken_peer_link_when_only_one_node_responds() {
     let mut probes = healthy(3);
     probes.truncate(1);
     node_seen_by(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
@@ -168,7 +168,7 @@ fn a_broken_link_is_found_through_the_only_node_that_responds() {
 }
 
 #[test]
-fn status_merges_the_findings_of_all_nodes() {
+fn status_merges_the_health_findings_of_all_nodes() {
     let mut probes = healthy(3);
     for observer in 1..=3 {
         report(&mut probes, observer, FindingKind::QuotaNear, None, "near");
@@ -185,7 +185,7 @@ fn status_merges_the_findings_of_all_nodes() {
 }
 
 #[test]
-fn findings_from_peers_are_shown_only_for_nodes_that_did_not_respond() {
+fn status_shows_second_hand_health_findings_only_for_nodes_that_did_not_respond() {
     let mut probes = healthy(3);
     report(&mut probes, 1, FindingKind::DiskFilling, Some(3), "filling");
     assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
@@ -194,7 +194,7 @@ fn findings_from_peers_are_shown_only_for_nodes_that_did_not_respond() {
 }
 
 #[test]
-fn a_member_that_only_its_peers_reach_is_not_down() {
+fn status_does_not_show_a_node_as_down_if_its_peers_can_reach_it() {
     let mut probes = healthy(3);
     fail(&mut probes[2], refused());
     assert_report(&probes, 1, &["critical: node 3: other nodes reach it", CAN_LOSE_A_NODE]);
@@ -243,7 +243,7 @@ fn status_uses_the_newest_membership() {
 }
 
 #[test]
-fn waiting_for_readiness_needs_no_token_and_ignores_other_problems() {
+fn waiting_for_readiness_succeeds_once_the_queried_nodes_are_ready_even_without_a_token() {
     let waiting = Context { is_waiting: true, ..CONTEXT };
     let mut probes = healthy(3);
     stop(&mut probes, 3, refused());
@@ -258,7 +258,7 @@ fn waiting_for_readiness_needs_no_token_and_ignores_other_problems() {
 }
 
 #[test]
-fn a_node_with_a_low_disk_does_not_count_towards_redundancy() {
+fn a_node_low_on_disk_space_does_not_count_towards_redundancy() {
     let mut probes = healthy(3);
     node_seen_by(&mut probes, 1, 1).disk = Some(Disk::Filling);
     assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
@@ -284,7 +284,7 @@ fn status_reports_skew_between_the_local_clock_and_the_nodes() {
 }
 
 #[test]
-fn status_warns_only_if_no_node_schedules_backups() {
+fn status_warns_about_backups_only_if_no_node_schedules_them() {
     let mut probes = healthy(3);
     (1..=2).for_each(|id| cluster(&mut probes, id).backups = None);
     assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);

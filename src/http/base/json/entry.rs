@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_valid_one_of_several_type_fields_is_used_and_the_others_are_renamed() {
+    fn duplicate_type_fields_are_renamed_except_for_the_valid_one() {
         assert_eq!(
             members(br#"{"type":"","action":"a","type":"t","type":null}"#),
             r##""type":"t","action":"a","details":{},"type#2":"","type#3":null,"altered":[{"path":"/type#2","how":"renamed"},{"path":"/type#3","how":"renamed"}]"##
@@ -389,7 +389,8 @@ mod tests {
             {
                 prop_assert_eq!(stored_form.as_deref(), term.as_deref());
                 let Some(stored_form) = stored_form else { continue };
-                // Filters take only strings and numbers. Other values are found by their stored text.
+                // Query filters accept only strings and numbers, so search for any other value by
+                // its stored text.
                 let stored = serde_json::to_vec(&stored_form).unwrap();
                 let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
@@ -402,7 +403,8 @@ mod tests {
             prop_assert_eq!(&super::super::parse_import(&exported).unwrap().body[..], &exported);
         }
 
-        /// If `altered` lists nothing, only white space was changed.
+        /// If an entry's `altered` field lists nothing, the stored entry may differ from the input
+        /// only in white space.
         #[test]
         fn every_alteration_of_an_entry_is_listed([spaced, tight] in json()) {
             let sent = [&br#"{"type":"t","action":"a","more":"#[..], &spaced, b"}"].concat();

@@ -126,7 +126,8 @@ mod tests {
         assert_eq!(parse_query_body(br#"{"limit":0}"#).unwrap().limit, 0);
     }
 
-    /// A filter finds an entry by the text that was sent, and by the text that is stored.
+    /// Logging may alter a value, so a filter must match whether it contains the original or the
+    /// stored value.
     #[test]
     fn query_filters_are_normalized_like_entry_fields() {
         let long = format!("{{\"userId\":\"{}\"}}", "m".repeat(600));

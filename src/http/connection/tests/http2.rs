@@ -137,8 +137,8 @@ async fn oversized_http2_headers_are_rejected_without_closing_the_connection() {
     }
 }
 
-/// A client that reads nothing is disconnected even if it acks pings, and so is one that does not acknowledge the
-/// shutdown.
+/// The server must disconnect a client that reads no response data, even if the client acknowledges
+/// pings or ignores the shutdown.
 #[tokio::test]
 async fn an_http2_client_that_stops_reading_is_disconnected() {
     let moment = Duration::from_millis(50);
@@ -155,7 +155,7 @@ async fn an_http2_client_that_stops_reading_is_disconnected() {
             got_goaway |= frame.kind == GOAWAY;
             data |= frame.kind == DATA;
             if frame.kind == PING && !reads_body {
-                // The server may just have closed the connection.
+                // Ignore write errors, because the server may have just closed the connection.
                 let _ = client.write_all(&self::frame(PING, ACK, 0, &frame.payload)).await;
             }
         }
@@ -191,7 +191,7 @@ async fn draining_sends_goaway_immediately() {
 }
 
 #[tokio::test]
-async fn a_connection_with_a_pending_request_is_not_idle() {
+async fn a_connection_with_a_pending_request_is_not_closed_as_idle() {
     let idle = Duration::from_millis(50);
     let running = start_with(ServerOptions { idle, stall: idle, ..options(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_export_is_gzipped_on_request_and_still_reports_failures() {
+    async fn a_gzipped_export_still_signals_failure_to_the_client() {
         let whole = gzip_response(true).await;
         assert_eq!(header(&whole, "content-encoding"), "gzip");
         assert_eq!(header(&whole, "content-type"), "application/x-ndjson");

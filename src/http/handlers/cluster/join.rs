@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_needs_links_to_and_from_each_live_member() {
+    fn joining_requires_two_way_connectivity_with_every_live_member() {
         use Role::{Follower, Joining, Leader, Learner, Unreachable};
         let check = |second, new, replaces| {
             let nodes = [node(1, Leader, &[2, 3]), second, new];

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_policy_lists_the_limits_whose_counts_start_from_zero() {
+    fn creating_a_policy_returns_the_limits_whose_counts_start_from_zero() {
         let limits = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
         assert_eq!(first_policy_response("web/path", &limits).from_zero, ["a=5/1h,metered"]);
         assert_eq!(

@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_leader_only_operators_are_authenticated() {
+    async fn without_a_leader_only_operator_tokens_are_authenticated() {
         let dir = tempfile::tempdir().unwrap();
         let operator = Secret::generate(OPERATOR).unwrap();
         let guard = guard(dir.path(), Some(&[operator.sha256()])).await;
@@ -566,7 +566,8 @@ mod tests {
             let get = |token| admit(&guard, Method::GET, path, token);
             assert_eq!(get(None), Some("unauthenticated"), "{path}");
             assert_eq!(get(Some(operator.text())), None, "{path}");
-            // This node may not know the token yet.
+            // The token may be valid but not yet replicated to this node, so the error is
+            // `no_leader` instead of `unauthenticated`.
             assert_eq!(get(Some(unknown.text())), Some("no_leader"), "{path}");
             assert_eq!(get(Some(wrong.text())), Some("no_leader"), "{path}");
         }
@@ -591,7 +592,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_tokens_admin_changes_are_still_recorded() {
+    async fn admin_changes_are_audited_even_when_authentication_is_disabled() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), None).await;
         assert_eq!(guard.check_ready(), Ok(()));
@@ -641,7 +642,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_is_limited_to_its_scopes_bindings_and_names() {
+    async fn a_token_is_limited_to_its_scopes_bindings_and_object_names() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let check = |token: &Token, method: Method, path: &str| {
@@ -675,7 +676,7 @@ mod tests {
             assert_eq!(post(&named, path), Some("name_not_allowed"), "{path}");
         }
         assert_eq!(post(&named, "/admin/tokens"), Some("binding_not_allowed"));
-        // The path is badly encoded. The route itself rejects it.
+        // This path has invalid percent-encoding. Authorization leaves it to the route to reject.
         assert_eq!(post(&named, "/do/RATE_LIMITER/name/%zz/check"), None);
     }
 }

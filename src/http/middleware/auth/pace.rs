@@ -64,7 +64,7 @@ mod tests {
             let began = limiter.began;
             let rate = usize::try_from(rate).unwrap();
             assert_eq!(count_accepted(&limiter, began, rate + 10), rate);
-            // Rejected requests do not count.
+            // The rejected requests above must not use up the next second's allowance.
             let later = began + Duration::from_secs(1);
             assert_eq!(count_accepted(&limiter, later, rate + 10), rate, "{rate}");
             // Even after a long pause, only one second's worth is accepted at once.

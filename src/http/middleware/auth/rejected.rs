@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_rejected_logins_is_aggregated_without_hiding_known_tokens() {
+    fn a_flood_of_anonymous_login_failures_does_not_hide_failures_of_known_tokens() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, None));
         reject(&logins, 2000, label(1));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn guessed_operator_tokens_are_aggregated_like_anonymous_logins() {
+    fn failed_operator_token_guesses_are_aggregated_like_anonymous_login_failures() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, Some((OPERATOR.to_owned(), None))));
         let operator = Some((OPERATOR.to_owned(), Some("operator-00".to_owned())));

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn with_tokens_only_cross_origin_posts_without_a_preflight_are_rejected() {
+    fn with_authentication_enabled_cross_origin_posts_are_rejected_only_if_not_preflighted() {
         let evil = ("origin", "https://evil.example");
         let cross = ("sec-fetch-site", "cross-site");
         let plain = ("content-type", "text/plain");

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn token_usage_is_reported_once_a_day_and_retried_until_recorded() {
+    fn the_last_use_of_a_token_is_recorded_once_a_day_with_retries_on_failure() {
         let table = TokenTable::new(&[]);
         let id = TokenId([1; 8]);
         let secret = Secret::generate(&hex::encode(id.0)).unwrap();
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn only_current_and_removed_token_ids_get_a_login_label() {
+    fn a_failed_login_is_attributed_only_to_a_token_id_that_exists_or_once_existed() {
         let table = TokenTable::new(&[]);
         let secret = Secret::generate(&hex::encode([0xaa; 8])).unwrap();
         table.replace(|| Ok::<_, Infallible>(vec![stored([0xaa; 8], &secret, None)])).unwrap();

@@ -175,11 +175,13 @@ impl ReservedLevels {
 mod tests {
     use super::*;
 
-    /// The oracle does not cover merged marks, because it opens only a few reservations at a time.
+    /// Low-water marks are merged only when many reservations are open. The model-based test opens
+    /// too few to reach that case.
     #[test]
-    fn merged_low_water_marks_delay_refunds_but_never_increase_them() {
+    fn refunds_may_be_delayed_but_are_never_too_large_when_many_reservations_are_open() {
         const MANY: u64 = 1000;
-        // Each reservation of 100 is followed by a check of 1, and by a refill of 3.
+        // Computes the exact bucket level, given that each reservation of 100 tokens is followed by
+        // a check that costs 1 and a refill of 3.
         let exact = |is_open: &dyn Fn(u64) -> bool| {
             let reserved = (0..MANY).map(|number| if is_open(number) { 100 } else { 0 });
             reserved.fold(50u128, |level, reserved| (level + reserved + 1).saturating_sub(3)) + 7

@@ -1,4 +1,4 @@
-//! The script commands that change the state, and their conversion into commands of the machine.
+//! The script commands that change the state, and their conversion into commands of the state machine.
 
 use sha2::{Digest, Sha256};
 
@@ -17,7 +17,7 @@ use crate::audit::{EntryRecord, ledger};
 use crate::cluster::token::{JoinScope, TokenClaim};
 use crate::*;
 
-/// A script command that is sent to the machine. An `author` is the name of the token that sent it.
+/// A script command that is sent to the state machine. An `author` is the name of the token that sent it.
 #[derive(goldenscript::Command)]
 #[rustfmt::skip] // Keeps each attribute on the line of its field.
 pub(super) enum MachineCommand {
@@ -27,7 +27,7 @@ pub(super) enum MachineCommand {
     Tick,
     /// Raises the cluster's version.
     Raise { #[arg(key)] to: u8 },
-    /// Starts the clock at the given Unix time. `cluster` is the incarnation.
+    /// Starts the cluster's clock at the given Unix time. `cluster` is the id of the cluster's incarnation.
     Start { at_ms: u64, #[arg(key)] cluster: Option<u128> },
     /// Sets the clock to the given Unix time.
     Set(u64),
@@ -43,7 +43,7 @@ pub(super) enum MachineCommand {
         #[arg(key)] archive: Option<String>,
         #[arg(key)] revision: Option<u64>,
     },
-    /// Reports the configuration file of a node. Each policy has the form `TYPE:LIMIT`.
+    /// Submits the settings in a node's configuration file to the cluster. Each policy has the form `TYPE:LIMIT`.
     Seed {
         #[arg(optional)] policies: Vec<String>,
         #[arg(key)] node: u64,
@@ -116,22 +116,23 @@ pub(super) enum MachineCommand {
         #[arg(key, optional)] repeat: u64,
         #[arg(key, optional)] confirm: bool,
     },
-    /// Changes the terms of an identifier. An override looks like `"calls=5,soft"`.
+    /// Changes the customer terms (plan, overrides and so on) of an identifier. An override looks like
+    /// `"calls=5,soft"`.
     Terms {
         identifier: Name,
         #[arg(optional)] overrides: Vec<String>,
         #[arg(key = "type")] type_: Option<String>,
         #[arg(key, optional)] block: bool,
-        /// The time at which the overrides and the block expire.
+        /// The time at which the overrides expire and the identifier is unblocked.
         #[arg(key)] until: Option<u64>,
         #[arg(key)] plan: Option<Name>,
-        /// The next plan, or `none`. It takes effect at `from`, or else at the end of the period.
+        /// The next plan, or `none`. It takes effect at `from`, or else at the end of the billing period.
         #[arg(key)] pending: Option<String>,
         #[arg(key)] from: Option<TimeMs>,
         #[arg(key)] anchor: Option<u64>,
         #[arg(key)] zone: Option<TimeZone>,
         #[arg(key, optional)] confirm: bool,
-        /// A term to remove, such as `pendingPlan`.
+        /// The field of the customer terms to remove, such as `pendingPlan`.
         #[arg(key)] remove: Option<String>,
         /// A limit whose override is removed.
         #[arg(key)] restore: Option<Name>,
@@ -150,13 +151,13 @@ pub(super) enum MachineCommand {
     Redact { log: String, entries: Vec<String> },
     /// Requests an erasure, which removes all redacted text.
     Erase,
-    /// Records the tree head of a log in the ledger.
+    /// Records the Merkle tree head of an audit log in the audit ledger.
     Head(String),
-    /// Records the tree heads of all logs that had changed by the given time.
+    /// Records the Merkle tree heads of all audit logs that had changed by the given time.
     Heads(u64),
     /// Places a legal hold on a time range, or releases the hold if no range is given.
     Hold { name: String, #[arg(key)] from: Option<u64>, #[arg(key)] to: Option<u64> },
-    /// Reports that the entries `from..size` of a log, or of `ledger`, are archived.
+    /// Marks the entries `from..size` of an audit log as archived. The name `ledger` selects the audit ledger.
     Archived {
         log: String,
         #[arg(key, optional)] shard: u64,
@@ -172,9 +173,9 @@ pub(super) enum MachineCommand {
         #[arg(key)] until: u64,
         #[arg(key)] generation: Option<u64>,
     },
-    /// Advances the archive's cursor over the redactions in the ledger.
+    /// Advances the cursor that tracks which redactions have been applied to the archive.
     Erased { until: u64, #[arg(key, optional)] rewinds: u64 },
-    /// Moves the archive's cursor over the redactions back.
+    /// Rewinds the archive's redaction cursor, so that later redactions are applied to the archive again.
     Rewind(u64),
 
     /// Any other command is a [`super::requests::Request`].
@@ -198,7 +199,7 @@ impl MachineCommand {
 }
 
 impl Runner {
-    /// Converts a script command into the commands of one group.
+    /// Converts a script command into state machine commands, which are sent together as one group.
     pub(super) fn build_commands(&mut self, command: MachineCommand) -> Result<Vec<Command>> {
         let namespace = self.namespace.id();
         let command = match command {

@@ -40,7 +40,8 @@ pub(super) fn format_settings(record: &SettingsRecord) -> String {
     let Settings { retention_ms, retention_locked, archive, idempotency, quotas, .. } = settings;
     let format = |max: Option<u64>| max.map_or("any".to_owned(), |max| max.to_string());
     let quotas = quotas.values().map(|quota| {
-        let (bytes, objects) = (format(quota.object_max_bytes), format(quota.objects_max));
+        let bytes = format(quota.object_max_bytes);
+        let objects = format(quota.objects_max);
         let exempt = if quota.exempt.is_some() { " but one" } else { "" };
         format!(" quota={bytes}/{objects}{exempt}")
     });
@@ -215,7 +216,8 @@ pub(super) fn format_reservation(record: &ReservationRecord) -> String {
             });
         format!(" {identifier}{}", unmetered.chain(metered).collect::<String>())
     });
-    let (state, parts) = (format_state(&record.state), parts.collect::<String>());
+    let state = format_state(&record.state);
+    let parts = parts.collect::<String>();
     let alarm = record.alarm_ms.map_or(String::new(), |alarm_ms| format!(" alarm={alarm_ms}"));
     format!("{state} expires={}{alarm}{parts}", record.expires_ms)
 }
@@ -240,7 +242,7 @@ fn format_retry(preposition: &str, retry_ms: u64) -> String {
     }
 }
 
-/// Formats a field that is omitted if it is 0.
+/// Formats a named count, or returns an empty string if the count is 0.
 pub(super) fn format_count(name: &str, count: impl Into<u128>) -> String {
     match count.into() {
         0 => String::new(),

@@ -1,4 +1,5 @@
-//! Golden tests of the machine. Each file in `tests/scripts` is one test: a list of commands and their expected output.
+//! Golden tests of the state machine. Each file in `tests/scripts` is one test: a list of commands and their expected
+//! output.
 //!
 //! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh --lib golden` writes the new output into the scripts. Review
 //! the diff before you commit it.
@@ -79,7 +80,7 @@ enum RunnerCommand {
     Begin,
     /// Applies the batch that `begin` has started.
     Apply,
-    /// Applies this number of empty groups, each in its own batch.
+    /// Applies this number of empty command groups, each in its own batch.
     Groups(u64),
     /// Prints the rows of the given tables, or else of all tables except `register` and `outcome`.
     Dump(#[arg(optional)] Vec<String>),
@@ -96,13 +97,13 @@ enum RunnerCommand {
     Machine(goldenscript::Command),
 }
 
-/// The arguments that describe the group in which a command is sent.
+/// The script arguments that set the session and sequence numbers of a command group.
 struct GroupOptions {
     /// `s=` is the session. It defaults to the newest one, except for commands that are sent outside a session.
     session: Option<u64>,
     /// `q=` is the sequence number. It defaults to the session's next one.
     sequence: Option<u64>,
-    /// `below=` acknowledges all groups with a lower sequence number.
+    /// `below=` acknowledges all command groups with a lower sequence number.
     acked_below: u64,
 }
 
@@ -116,7 +117,7 @@ where
     Ok(value)
 }
 
-/// Runs a script against a machine, and tracks the defaults of omitted arguments.
+/// Runs a script against a state machine, and tracks the defaults of omitted arguments.
 struct Runner {
     machine: Machine,
     rows: Memory,
@@ -251,7 +252,7 @@ impl Runner {
         Ok(output)
     }
 
-    /// Prints the outcome of a group, and records the sessions and reservations that it has created.
+    /// Prints the outcome of a command group, and records the sessions and reservations that the group created.
     fn record_outcome(&mut self, output: &mut String, outcome: &GroupOutcome) -> Result<()> {
         let GroupOutcome::Done(outcomes) = outcome else {
             return Ok(writeln!(output, "{outcome:?}")?);

@@ -7,7 +7,7 @@ use tallykeep_primitives::terms::{LimitChange, LimitChanges};
 use super::{Result, Runner, pad, take_argument, unpad};
 use crate::*;
 
-/// The policy type of grants, and the default one of plans and terms.
+/// The policy type that `grant` always uses, and that `plan` and `terms` use by default.
 pub(super) const DEFAULT_TYPE: &str = "api";
 
 /// A client's request. A limit looks like `3/1s`, and a cost like `2` or `"a=2,b=1"`. `policy` is the type of a stored

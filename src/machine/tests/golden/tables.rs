@@ -22,7 +22,7 @@ use crate::*;
 
 impl Runner {
     pub(super) fn format_effects(&self, output: &mut String, effects: &Effects) -> Result<()> {
-        // Every batch writes the machine's registers, so that write is omitted.
+        // Omit the write to the state machine's registers, because it would appear in every batch.
         let is_shown = |write: &&Write| !matches!(write, Write::Put { table: Table::Register, key, .. } if key == keys::MACHINE);
         let writes = effects.writes.iter().filter(is_shown);
         let before = output.len();
@@ -35,7 +35,8 @@ impl Runner {
                     writeln!(output, "  delete {} {}", table.name(), self.format_key(*table, key))?;
                 }
                 Write::DeleteRange { table, from, to } => {
-                    let (from, to) = (hex::encode(from), hex::encode(to));
+                    let from = hex::encode(from);
+                    let to = hex::encode(to);
                     writeln!(output, "  delete {} {from}..{to}", table.name())?;
                 }
             }
@@ -166,7 +167,8 @@ impl Runner {
             }
             Table::Register => {
                 let registers: Registers = codec::decode(value)?;
-                let (now_ms, Registers { sessions, shards, .. }) = (registers.now_ms(), registers);
+                let now_ms = registers.now_ms();
+                let Registers { sessions, shards, .. } = registers;
                 format!("now={now_ms} sessions={sessions} shards={shards}")
             }
             Table::Key => {

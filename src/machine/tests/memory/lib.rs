@@ -1,4 +1,4 @@
-//! The state's tables in memory, for the tests of all crates.
+//! An in-memory implementation of the state machine's tables, for the tests of all crates.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +35,8 @@ impl Memory {
         self.apply(&Effects { writes: rows.into_writes(), events: Vec::new() });
     }
 
-    /// Returns the encoded record of every audit entry, packed or not, by its [`keys::entry`].
+    /// Returns the encoded record of every audit entry, keyed by [`keys::entry`]. Entries that are stored packed
+    /// together are unpacked.
     pub fn entries(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut all = BTreeMap::new();
         for (table, count) in [(Table::Entry, 1), (Table::Summary, BLOCK_ENTRIES)] {

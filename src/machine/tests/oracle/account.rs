@@ -1,4 +1,4 @@
-//! The periods and credits of one metered limit of one identifier: rules 15 to 23 of `counting.md`.
+//! Models the billing periods and credits of one customer's metered limit (rules 15 to 23 of `counting.md`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,13 +18,13 @@ pub(super) struct Period {
     limit: Limit,
     pub(super) allowance: u64,
     paid: Payment,
-    /// Each amount, with the time at which it counts and its field in the statement.
+    /// The billed amounts, as tuples of usage time, statement field and amount.
     amounts: Vec<(u64, &'static str, u64)>,
     is_reserved: bool,
-    /// Whether Envoy's peeks are denied (rule 23).
+    /// Whether Envoy's zero-cost checks are denied (rule 23 of `counting.md`).
     is_exhausted: bool,
     has_ended: bool,
-    /// Whether all its usage was reported after its end.
+    /// Whether all usage in this billing period was submitted after the period had ended.
     pub(super) is_late: bool,
 }
 
@@ -45,11 +45,12 @@ pub(super) struct Account {
     /// The grants in the order of their creation.
     pub(super) grants: Vec<Grant>,
     returned: u64,
-    /// The held cost of each open reservation, keyed by its number.
+    /// The reserved cost of each open reservation, keyed by reservation number.
     holds: BTreeMap<usize, u64>,
-    /// The remaining amount after the last operation, or `None` if there is no open period, credit or hold.
+    /// The remaining amount after the last operation, or `None` if the account has no open billing period, credits or
+    /// reservations.
     last_remaining: Option<u64>,
-    /// The threshold and the remainder of each `low_balance`.
+    /// The threshold and the remaining amount of each expected `low_balance` alert.
     pub(super) alerts: Vec<(u64, u64)>,
 }
 
@@ -72,7 +73,8 @@ impl Account {
         self.periods.iter().position(|period| period.range_ms.contains(&at_ms))
     }
 
-    /// Returns the period that contains `at_ms`. If there is none, it opens one that overlaps no other.
+    /// Returns the billing period that contains `at_ms`. If necessary, opens a new period that overlaps no existing
+    /// period.
     fn open(&mut self, at_ms: u64) -> &mut Period {
         let at = self.find(at_ms).unwrap_or_else(|| {
             let mut range_ms = find_period(&self.limit, at_ms);
@@ -114,9 +116,11 @@ impl Account {
         History::count_key(limit) == History::count_key(&self.limit)
     }
 
-    /// Adopts the limit that applies now. Returns true if that ends the open period (rule 17).
+    /// Switches the account to `limit`. Returns true if the switch ends the open billing period (rule 17 of
+    /// `counting.md`).
     pub(super) fn adopt(&mut self, limit: &Limit) -> bool {
-        let (now_ms, is_same) = (self.now_ms, *limit == self.limit || self.has_period_of(limit));
+        let now_ms = self.now_ms;
+        let is_same = *limit == self.limit || self.has_period_of(limit);
         self.limit = limit.clone();
         let has_ended = self.current().is_some_and(|period| {
             let new = if is_same { period.range_ms.clone() } else { find_period(limit, now_ms) };
@@ -133,7 +137,7 @@ impl Account {
         has_ended
     }
 
-    /// Records an alert for each low-balance threshold that has been crossed (rule 22).
+    /// Records an alert for each low-balance threshold that has been crossed (rule 22 of `counting.md`).
     fn check_low_balance(&mut self) {
         let remaining = self.remaining();
         let before = self.last_remaining.replace(remaining).unwrap_or(remaining);
@@ -142,8 +146,8 @@ impl Account {
         self.alerts.extend(reached.map(|amount| (*amount, remaining)));
     }
 
-    /// Removes a period that was opened only by a denial that no longer applies. Such a period must not determine where
-    /// others begin.
+    /// Removes unused billing periods that were opened only by a denied request, so that they do not affect where other
+    /// periods begin.
     fn remove_unused_periods(&mut self) {
         self.periods.retain(|period| {
             period.has_ended
@@ -161,7 +165,7 @@ impl Account {
         }
     }
 
-    /// Advances the time under this limit. Returns true if credits have expired or a period has ended.
+    /// Advances the time to `now_ms`. Returns true if credits have expired or a billing period has ended.
     pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit) -> bool {
         let mut has_changed = false;
         for at in self.order_grants() {
@@ -183,7 +187,7 @@ impl Account {
         has_changed
     }
 
-    /// Returns the positions of the grants by their expiry, and then by their age.
+    /// Returns the indexes of the grants in spending order: by expiry, and then by age.
     fn order_grants(&self) -> Vec<usize> {
         let mut grants = Vec::from_iter(0..self.grants.len());
         grants.sort_by_key(|at| self.grants[*at].expires_ms);
@@ -223,7 +227,7 @@ impl Account {
         self.holds.remove(&number);
     }
 
-    /// Bills usage at `at_ms`, one unit at a time (rule 15).
+    /// Bills usage at `at_ms`, one unit at a time (rule 15 of `counting.md`).
     pub(super) fn bill(&mut self, at_ms: u64, cost: u64) {
         for _ in 0..cost {
             let period = self.open(at_ms);
@@ -256,7 +260,7 @@ impl Account {
         true
     }
 
-    /// Refunds usage at `at_ms`, and returns how it had been paid (rule 19).
+    /// Refunds usage at `at_ms`, and returns how it had been paid (rule 19 of `counting.md`).
     pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
         let mut refunded = Payment::default();
         let Some(at) = self.find(at_ms) else { return refunded };
@@ -286,7 +290,7 @@ impl Account {
         self.open(self.now_ms).is_exhausted = false;
     }
 
-    /// Lowers the amount of a grant, and returns the credits that this removes (rule 20).
+    /// Lowers the amount of a grant, and returns the credits that this removes (rule 20 of `counting.md`).
     pub(super) fn revoke(&mut self, at: usize, amount: u64) -> u64 {
         let grant = &mut self.grants[at];
         let removed = grant.balance.min(grant.amount - amount);
@@ -295,7 +299,7 @@ impl Account {
         removed
     }
 
-    /// Records that a request from Envoy with this cost was denied (rule 23).
+    /// Records that a request from Envoy with this cost was denied (rule 23 of `counting.md`).
     pub(super) fn deny(&mut self, cost: u64) {
         if !self.limit.soft && (1..cost).contains(&self.remaining()) {
             self.open(self.now_ms).is_exhausted = true;
@@ -306,12 +310,13 @@ impl Account {
         self.find(self.now_ms).is_some_and(|at| self.periods[at].is_exhausted)
     }
 
-    /// Returns the statements, with their corrections added (rules 16 and 21).
+    /// Returns the statements, with their corrections added (rules 16 and 21 of `counting.md`).
     pub(super) fn build_statements(&self) -> Vec<(&Period, Figures)> {
         let mut periods =
             Vec::from_iter(self.periods.iter().filter(|period| !period.amounts.is_empty()));
         periods.sort_by_key(|period| period.range_ms.start);
-        let (mut statements, mut balance) = (Vec::new(), 0);
+        let mut statements = Vec::new();
+        let mut balance = 0;
         for period in periods {
             let mut figures = Figures::new();
             let mut add = |name: &str, amount: i64| {

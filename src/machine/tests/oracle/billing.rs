@@ -1,5 +1,5 @@
-//! The oracle for policies with metered limits. It predicts every decision of one customer and, after all periods have
-//! ended, the usage log. Rule numbers refer to `docs/reference/counting.md`.
+//! The test oracle for metered limits. It predicts every decision for one customer, and the contents of the usage log
+//! after all billing periods have ended. Rule numbers refer to `docs/reference/counting.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,18 +20,19 @@ use super::{Retry, build_check, decisions, verify_summary};
 use crate::tests::server::{HOUR_MS, Server, TYPE, TestResult, locate, parse_limits, run_cases};
 use crate::*;
 
-/// How long after its expiry a reservation becomes final: the five minutes of rule 12, and ten seconds for late ticks.
+/// Time after which an expired reservation can no longer be settled: five minutes (rule 12 of `counting.md`), plus ten
+/// seconds for late ticks.
 const GRACE_MS: u64 = 310_000;
 
 #[test]
-fn statements_equal_the_sum_of_allowed_costs() {
+fn billing_statements_equal_the_total_cost_of_allowed_requests() {
     run_cases(10_000, (start_ms(), scenario()), |(start_ms, (policy, steps))| {
         verify_steps(start_ms, &policy, steps)
     });
 }
 
 #[test]
-fn period_opened_only_by_a_denial_does_not_affect_late_usage() {
+fn denied_request_does_not_affect_the_billing_period_of_backdated_usage() {
     let steps = vec![
         Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"),
         Step::Terms(Change::Override { change: "b=6".to_owned(), duration_ms: Some(HOUR_MS) }),
@@ -42,7 +43,7 @@ fn period_opened_only_by_a_denial_does_not_affect_late_usage() {
 }
 
 #[test]
-fn pending_plan_starts_at_month_end_even_if_a_weekly_period_ends_later() {
+fn scheduled_plan_starts_at_month_end_even_if_a_weekly_billing_period_ends_later() {
     let steps = vec![
         Step::Terms(Change::Plan(Some("pro"))),
         Step::Terms(Change::SchedulePlan { plan: None, after_ms: None }),
@@ -99,7 +100,7 @@ enum Step {
     Revoke { id: u8, amount: u64 },
 }
 
-/// Returns a policy and steps. The limits `a` and `b` are metered, and `u` is not.
+/// Generates a policy and random steps. The limits `a` and `b` are metered, and `u` is not.
 fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
     const PERIODS: [&[&str]; 5] = [
         &["day"],
@@ -110,7 +111,8 @@ fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
     ];
     (select(&PERIODS[..]), select(&["day", "week", "5h"][..])).no_shrink().prop_flat_map(
         |(periods, other)| {
-            // The rules do not say which allowance remains between a policy's change of period and the next request.
+            // Disable low-balance alerts if the billing period can change, because the remaining allowance is
+            // unspecified between such a change and the next request.
             let changes_periods = periods.len() > 1;
             let alerts = if changes_periods { "" } else { ",alert-remaining=0,alert-remaining=4" };
             let terms = || (select(&[0, 3, 6, 20][..]), select(&["", "", "", ",soft"][..]));
@@ -185,11 +187,11 @@ struct KnownReservation {
     id: [u8; 16],
     created_ms: u64,
     on_expiry: OnExpiry,
-    /// When it expires or, after that, when it becomes final; `None` once it is final.
+    /// When the reservation expires or, once expired, when its grace period ends. `None` after the grace period.
     due_ms: Option<u64>,
     is_expired: bool,
     costs: Vec<(Limit, u64)>,
-    /// The cost that it has reserved in the unmetered limit.
+    /// The cost that is reserved in the unmetered limit.
     held: u64,
 }
 
@@ -203,7 +205,8 @@ struct Oracle {
 
 impl Oracle {
     fn new(start_ms: u64, policy: &str) -> TestResult<Self> {
-        let (mut server, mut catalog) = (Server::new(start_ms), Catalog::default());
+        let mut server = Server::new(start_ms);
+        let mut catalog = Catalog::default();
         let limits = parse_limits(policy);
         catalog.set_policy(&mut server, Some(limits.clone()));
         for (name, changes) in PLANS.into_iter().zip(["a=3 b=3", "a=20,soft b=20"]) {
@@ -213,7 +216,8 @@ impl Oracle {
             .iter()
             .map(|limit| (limit.name.clone().unwrap(), Account::new(limit, start_ms)))
             .collect();
-        let (unmetered, reservations) = (History::new(&limits[2]), Vec::new());
+        let unmetered = History::new(&limits[2]);
+        let reservations = Vec::new();
         Ok(Self { server, catalog, accounts, unmetered, reservations })
     }
 
@@ -221,7 +225,7 @@ impl Oracle {
         self.catalog.terms(0).unwrap()
     }
 
-    /// Returns the account of a limit, for an operation that applies the current terms to it.
+    /// Returns the account of the named limit, after updating it to the customer's current plan and overrides.
     fn account(&mut self, name: &str) -> &mut Account {
         let limit = self.terms().limits.into_iter().find(|limit| limit.key() == name).unwrap();
         let account = self.accounts.get_mut(name).unwrap();
@@ -238,7 +242,8 @@ impl Oracle {
 
     fn step(&mut self, step: Step) -> TestResult {
         if matches!(step, Step::Policy(_) | Step::Anchor { .. }) {
-            // A reservation from the millisecond in which its period is cut off could belong to either period.
+            // Advance by 1 ms, because a reservation made in the millisecond in which a billing period is cut short
+            // could belong to either period.
             self.wait_until(self.server.now_ms + 1);
         }
         let now_ms = self.server.now_ms;
@@ -251,13 +256,14 @@ impl Oracle {
                 self.refund(amount, ago_ms.map(|ms| now_ms - ms), is_billed)?;
             }
             Step::Reset { limit } => {
-                // A metered limit cannot be reset (rule 11).
+                // A metered limit cannot be reset (rule 11 of `counting.md`).
                 let is_metered = limit.is_some_and(|name| self.accounts.contains_key(name));
                 if !is_metered {
                     self.unmetered = History::new(self.unmetered.limit());
                 }
                 let (object, identifier) = locate(0);
-                let (type_, limit) = (Some(TYPE.into()), limit.map(str::to_owned));
+                let type_ = Some(TYPE.into());
+                let limit = limit.map(str::to_owned);
                 let reset = Reset { object, identifier, type_, limit };
                 let rejection = find_rejection(&self.server.send(Operation::Reset(reset)));
                 prop_assert_eq!(rejection, is_metered.then_some(Rejection::NotResettable));
@@ -300,9 +306,10 @@ impl Oracle {
         Ok(())
     }
 
-    /// Sends a refund, and verifies the amounts that it returns (rules 18 and 19).
+    /// Sends a refund, and verifies the amounts that it returns (rules 18 and 19 of `counting.md`).
     fn refund(&mut self, amount: Cost, at_ms: Option<u64>, is_billed: bool) -> TestResult {
-        let (now_ms, mut returned) = (self.server.now_ms, BTreeMap::new());
+        let now_ms = self.server.now_ms;
+        let mut returned = BTreeMap::new();
         for limit in self.terms().limits {
             match (find_cost(&amount, &limit), limit.metered) {
                 (Some(amount), false) if at_ms.is_none() => self.unmetered.refund(now_ms, amount),
@@ -356,7 +363,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Revokes a grant down to `amount`, and verifies the outcome (rule 20).
+    /// Revokes a grant down to `amount`, and verifies the outcome (rule 20 of `counting.md`).
     fn revoke(&mut self, id: u8, amount: u64) -> TestResult {
         let outcome = self.server.change_grant(id, GrantAction::Revoke { amount }, None);
         let Some((name, at)) = self.find_grant(id) else {
@@ -382,20 +389,22 @@ impl Oracle {
         Ok(())
     }
 
-    /// Advances the time, and stops at each point where a reservation ends or a term changes.
+    /// Advances the time, and stops at each point where a reservation ends or the customer's terms change.
     fn wait_until(&mut self, until_ms: u64) {
         while self.server.now_ms < until_ms {
             let due = self.reservations.iter().filter_map(|reservation| reservation.due_ms);
             let now_ms = due.chain(self.catalog.next_change_ms(0)).fold(until_ms, u64::min);
             self.server.wait_until(now_ms);
-            let (before, mut has_changed) = (self.terms(), false);
+            let before = self.terms();
+            let mut has_changed = false;
             for (account, limit) in self.accounts.values_mut().zip(&before.limits) {
                 has_changed |= account.wait_until(now_ms, limit);
             }
             self.catalog.wait_until(now_ms);
             let after = self.terms();
             for (account, limit) in self.accounts.values_mut().zip(&after.limits) {
-                // Only a request moves the end of a period (rule 17).
+                // Do not adopt a limit with a different billing period yet, because only a request applies that change
+                // (rule 17 of `counting.md`).
                 if has_changed && account.has_period_of(limit) {
                     account.adopt(limit);
                 }
@@ -419,7 +428,9 @@ impl Oracle {
     }
 
     fn request(&mut self, kind: Kind, cost: Cost) -> TestResult {
-        let (now_ms, number, terms) = (self.server.now_ms, self.reservations.len(), self.terms());
+        let now_ms = self.server.now_ms;
+        let number = self.reservations.len();
+        let terms = self.terms();
         let consulted = terms.applicable_limits(&cost);
         let is_peek = matches!(kind, Kind::Check | Kind::Envoy(_)) && cost == Cost::new(0);
         let check = build_check(&Request { identifier: 0, config: None, cost: cost.clone() });
@@ -452,12 +463,13 @@ impl Oracle {
         let is_admitted = !is_blocked && full.iter().all(|limit| limit.soft);
         let would_deny = is_admitted && full.iter().any(|limit| !limit.metered);
         prop_assert_eq!(decision.limit_decision.allowed, is_admitted, "{:?}", decision);
-        // Rule 23: unmetered limits count a cost that Envoy states, even if they deny it.
+        // Unmetered limits count an explicit cost from Envoy even if they deny the request (rule 23 of `counting.md`).
         let is_stated = matches!(kind, Kind::Envoy(GatewayMode::StatedCost | GatewayMode::Report));
         let is_overridden = is_stated && (!is_admitted || would_deny);
         let is_billed = is_admitted || kind == Kind::Envoy(GatewayMode::Report);
 
-        // Rule 22: even a denied request logs the alert of a lower allowance.
+        // If a reduced allowance triggers a low-balance alert, even a denied request logs that alert (rule 22 of
+        // `counting.md`).
         let metered = || consulted.iter().map(|(limit, _)| limit).filter(|limit| limit.metered);
         let has_alert =
             |limit: &Limit| self.preview(limit).alerts != self.accounts[&*limit.key()].alerts;
@@ -467,7 +479,8 @@ impl Oracle {
 
         let mut costs = consulted.clone();
         if let Kind::Reserve { .. } = kind {
-            // Rule 13: a limit that is not checked is still reserved.
+            // A limit with a cost of 0 is part of the reservation even if it was not checked (rule 13 of
+            // `counting.md`).
             let named = terms.limits.iter().filter(|limit| find_cost(&cost, limit) == Some(0));
             let unchecked =
                 named.filter(|limit| !consulted.iter().any(|(other, _)| other == *limit));
@@ -480,7 +493,8 @@ impl Oracle {
             }
         });
         for (limit, cost) in &costs {
-            let (name, cost) = (limit.key(), *cost);
+            let name = limit.key();
+            let cost = *cost;
             match (kind, limit.metered) {
                 (Kind::Reserve { .. }, true) => self.account(&name).reserve(number, cost),
                 (Kind::Late { ago_ms }, true) => {
@@ -500,7 +514,8 @@ impl Oracle {
         ) = (kind, &outcome)
         {
             let held = costs.iter().find(|(limit, _)| !limit.metered).map_or(0, |(_, cost)| *cost);
-            let (id, due_ms) = (new.id, Some(new.expires_ms));
+            let id = new.id;
+            let due_ms = Some(new.expires_ms);
             self.reservations.push(KnownReservation {
                 id,
                 on_expiry,
@@ -512,7 +527,7 @@ impl Oracle {
             });
         }
 
-        // The rules do not say what these responses report besides the decision.
+        // For late usage and denied Envoy requests, only the decision is specified, so skip the other fields.
         if matches!((kind, is_admitted), (Kind::Late { .. }, _) | (Kind::Envoy(_), false)) {
             return Ok(());
         }
@@ -543,9 +558,10 @@ impl Oracle {
     ) -> TestResult {
         let open = self.reservations.iter().filter(|reservation| reservation.due_ms.is_some());
         let retry = Retry::new(&self.server, operation, open.map(|reservation| reservation.id));
-        let (retry_ms, changes_ms) =
-            (denial.limit_decision.retry_ms, self.catalog.list_changes_ms(0));
-        let (now_ms, has_stable_terms) = (self.server.now_ms, changes_ms.is_empty());
+        let retry_ms = denial.limit_decision.retry_ms;
+        let changes_ms = self.catalog.list_changes_ms(0);
+        let now_ms = self.server.now_ms;
+        let has_stable_terms = changes_ms.is_empty();
         let is_covered = |(limit, cost): &(Limit, u64)| match limit.metered {
             true => limit.soft || self.preview(limit).remaining() >= (*cost).max(1),
             false => limit.soft || self.remaining(limit) >= (*cost).max(1),
@@ -565,7 +581,8 @@ impl Oracle {
             return retry.verify_never_admitted(&changes_ms, probes_ms);
         }
         for at_ms in retry.list_times_ms(retry_ms) {
-            // The retry time accounts for expiring credits only up to the end of the period that the request waits for.
+            // The retry may still be denied if credits expire first, because the retry time accounts for expiries only
+            // up to the end of the awaited billing period.
             let is_unforeseen = |(index, limit_cost): (usize, &(Limit, u64))| {
                 let is_foreseen = has_stable_terms
                     && !is_covered(limit_cost)
@@ -613,7 +630,8 @@ impl Oracle {
         };
         let metered = reservation.costs.iter().filter(|(limit, _)| limit.metered);
         let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
-        // A commit may name only reserved limits, and a plain number is ambiguous if their costs differ (rule 13).
+        // A commit may name only reserved limits, and a plain number is ambiguous if their costs differ (rule 13 of
+        // `counting.md`).
         let rejection = cost.as_ref().and_then(|cost| match cost.by_name.is_empty() {
             true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
             false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
@@ -626,7 +644,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Applies the actual cost of a reservation (rules 13 and 14).
+    /// Applies the actual cost of a reservation (rules 13 and 14 of `counting.md`).
     fn bill(&mut self, number: usize, cost: Option<&Cost>) {
         let now_ms = self.server.now_ms;
         let KnownReservation { created_ms, held, ref costs, .. } = self.reservations[number];
@@ -697,7 +715,8 @@ impl Oracle {
 
 fn add_figures(figures: &mut Figures, statement: Statement) {
     let Statement { admitted, refunded, total, overage, days, credits, .. } = statement;
-    let (admitted, refunded) = (admitted.cast_signed(), refunded.cast_signed());
+    let admitted = admitted.cast_signed();
+    let refunded = refunded.cast_signed();
     let sums =
         [("admitted", admitted), ("refunded", refunded), ("total", total), ("overage", overage)];
     let credits = serde_json::to_value(credits.unwrap_or_default()).unwrap();

@@ -34,12 +34,12 @@ struct Record {
 #[derive(Clone, Debug)]
 pub(super) struct History {
     limit: Limit,
-    /// The lowest and the highest rate of all limits that have used this history.
+    /// The lowest and the highest refill rate of all limits that have shared this count.
     rates: Bounds,
-    /// The start time and value of each rate up to the last counted request, or `None` if the rules leave them
-    /// unspecified.
+    /// The token bucket's refill rates up to the last counted request, as pairs of start time and rate. `None` if the
+    /// documented rules do not determine them.
     timeline: Option<Vec<(u64, i64)>>,
-    /// The start time and value of the rate for the request that is being decided.
+    /// The refill rate for the request that is being decided, as a pair of start time and rate.
     current: Option<(u64, i64)>,
     has_config: bool,
     records: Vec<Record>,
@@ -78,8 +78,8 @@ impl History {
         self.rates.min < self.rates.max
     }
 
-    /// Determines the refill rate for a request (rule 10 of `counting.md`). `changed_ms` is the latest change of its
-    /// terms, or `None` for a `config`.
+    /// Determines the refill rate for a request (rule 10 of `counting.md`). `changed_ms` is when the customer's limits
+    /// last changed, or `None` if the request specifies its own limits.
     pub(super) fn select_rate(&mut self, now_ms: u64, limit: &Limit, changed_ms: Option<u64>) {
         let last_ms = self
             .records
@@ -90,12 +90,14 @@ impl History {
             Some((changed_ms.unwrap_or(0).max(last_ms), limit.requests.max(1).cast_signed()));
         self.has_config |= changed_ms.is_none();
         if self.has_config && last_ms + limit.window_ms <= now_ms && !self.records.is_empty() {
-            // The machine may have discarded the idle bucket.
+            // The state machine may have discarded the idle token bucket, so the exact refill rates are no longer
+            // known.
             self.discard_timeline();
         }
     }
 
-    /// Falls back to the bounds of the slowest and the fastest rate, if there are several.
+    /// Discards the exact refill rates if the rate has varied. Counts are then only bounded by the slowest and the
+    /// fastest rate.
     pub(super) fn discard_timeline(&mut self) {
         if self.has_several_rates() {
             self.timeline = None;
@@ -134,10 +136,11 @@ impl History {
         Bounds { min: exact, max: exact }
     }
 
-    /// Returns the used part of a bucket, in units of 1/`window_ms` request.
+    /// Returns the number of tokens missing from a token bucket, multiplied by `window_ms` to avoid fractions.
     fn level(&self, now_ms: u64, rate: i64, bound: fn(Bounds) -> i64) -> i64 {
         let records = self.records.iter().map(|record| (record.at_ms, bound(record.requests)));
-        let (mut level, mut last_ms) = (0, 0);
+        let mut level = 0;
+        let mut last_ms = 0;
         for (at_ms, requests) in records.chain([(now_ms, 0)]) {
             level = (level - self.refill(last_ms, at_ms, rate)).max(0);
             level = (level + requests * self.limit.window_ms.cast_signed()).max(0);
@@ -185,7 +188,8 @@ impl History {
     /// Refunds requests. A sliding window refunds from its current window first.
     pub(super) fn refund(&mut self, now_ms: u64, amount: u64) {
         self.discard_timeline();
-        let (mut amount, ends_ms) = (amount.cast_signed(), self.window_ends_ms(now_ms));
+        let mut amount = amount.cast_signed();
+        let ends_ms = self.window_ends_ms(now_ms);
         let before_ms = ends_ms - self.limit.window_ms;
         let windows = match self.limit.algorithm {
             Algorithm::Concurrency => vec![],
@@ -216,7 +220,8 @@ impl History {
         let found = self.records.iter().position(|record| record.reservation == Some(reservation));
         let Some(at) = found else { return Bounds::default() };
         let Record { window_ends_ms: ends_ms, requests: reserved, .. } = self.records[at];
-        let (before, counts) = (self.sum(ends_ms), self.count(now_ms).max > 0);
+        let before = self.sum(ends_ms);
+        let counts = self.count(now_ms).max > 0;
         self.records[at].requests = cost.min(reserved.max.cast_unsigned()).into();
         self.records[at].reservation = None;
         let lowered = (before - self.sum(ends_ms)).cast_unsigned().into();

@@ -5,7 +5,7 @@
 //! - A soft limit reports what it would deny, and affects neither the decision nor its top-level fields.
 //! - Units are conserved. Peeks and denials change no count, so the oracle records neither ([`history`]).
 //! - A denied request is admitted at its retry time if all open reservations are released, and not before. Without a
-//!   retry time, it stays denied. Both are tested on a copy of the machine.
+//!   retry time, it stays denied. Both are tested on a copy of the state machine.
 //! - A retried reservation is never reported as active after it has ended.
 //!
 //! [`billing`] covers metered limits, credits and statements.
@@ -74,7 +74,7 @@ fn token_bucket_regains_the_tokens_of_all_released_reservations() {
 }
 
 #[test]
-fn commit_under_a_replaced_limit_does_not_change_the_new_count() {
+fn committing_a_reservation_of_a_replaced_limit_does_not_count_against_the_new_limit() {
     let commit = Settlement::Commit { cost: Some(Cost::new(2)) };
     verify_steps(vec![
         policy("100/1s"),
@@ -89,7 +89,7 @@ fn commit_under_a_replaced_limit_does_not_change_the_new_count() {
 }
 
 #[test]
-fn tokens_committed_after_a_reset_refill_at_the_current_rate() {
+fn token_bucket_refills_at_its_new_rate_when_a_reservation_is_committed_after_a_reset() {
     verify_steps(vec![
         policy("6/10s,token-bucket"),
         reserve(1),
@@ -103,7 +103,7 @@ fn tokens_committed_after_a_reset_refill_at_the_current_rate() {
 }
 
 #[test]
-fn reservation_charged_on_expiry_no_longer_shortens_the_retry_time() {
+fn retry_time_treats_a_reservation_charged_on_expiry_as_spent() {
     verify_steps(vec![
         policy("6/24h"),
         Step::All { requests: vec![request_with_cost(5)], reserve: Some((1000, OnExpiry::Charge)) },
@@ -114,7 +114,7 @@ fn reservation_charged_on_expiry_no_longer_shortens_the_retry_time() {
 }
 
 #[test]
-fn plan_can_be_deleted_after_an_override_expires_and_its_customer_leaves() {
+fn plan_can_be_deleted_once_a_scheduled_change_moves_its_last_customer_off_it() {
     let terms = |change| Step::Terms { identifier: 0, change };
     verify_steps(vec![
         policy("6/1s"),
@@ -128,7 +128,7 @@ fn plan_can_be_deleted_after_an_override_expires_and_its_customer_leaves() {
 }
 
 #[test]
-fn temporary_rate_override_keeps_the_monthly_count() {
+fn temporary_override_of_a_per_second_limit_does_not_reset_the_monthly_count() {
     let change = Change::Override { change: "1s=5".to_owned(), duration_ms: Some(3000) };
     verify_steps(vec![
         policy("1000/month 1000/1s"),
@@ -179,7 +179,7 @@ fn is_concurrent(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::Concurrency
 }
 
-/// A denied request, on a copy of the machine in which all open reservations have been released.
+/// A denied request, on a copy of the state machine in which all open reservations have been released.
 struct Retry<'a> {
     server: Server,
     operation: &'a Operation,
@@ -193,7 +193,8 @@ impl<'a> Retry<'a> {
         operation: &'a Operation,
         open: impl Iterator<Item = [u8; 16]>,
     ) -> Self {
-        let (mut server, mut had_reservations) = (server.clone(), false);
+        let mut server = server.clone();
+        let mut had_reservations = false;
         for id in open {
             had_reservations |=
                 matches!(server.settle(id, Settlement::Release, None), Outcome::Settled(_));
@@ -217,18 +218,15 @@ impl<'a> Retry<'a> {
 
     /// Returns the times at which clients retry: after `retryAfterMs`, and after `retryAfter` if that differs.
     fn list_times_ms(&self, retry_ms: u64) -> Vec<u64> {
-        let (now_ms, wait_ms) = (self.server.now_ms, (retry_ms - self.server.now_ms).max(1));
+        let now_ms = self.server.now_ms;
+        let wait_ms = (retry_ms - self.server.now_ms).max(1);
         let mut times_ms = vec![now_ms + wait_ms, now_ms + wait_ms.next_multiple_of(1000)];
         times_ms.dedup();
         times_ms
     }
 
     /// Verifies that the request is not admitted at the times `soon_ms`, nor a year after the last of `changes_ms`.
-    fn verify_never_admitted(
-        &self,
-        changes_ms: &[u64],
-        soon_ms: Vec<u64>,
-    ) -> TestResult {
+    fn verify_never_admitted(&self, changes_ms: &[u64], soon_ms: Vec<u64>) -> TestResult {
         let last_ms = changes_ms.iter().copied().fold(self.server.now_ms, u64::max);
         for at_ms in soon_ms.into_iter().chain([last_ms + 367 * 24 * HOUR_MS]) {
             prop_assert_ne!(
@@ -326,7 +324,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records the current rate of each policy limit in its history.
+    /// Records the refill rate that now applies to each of the policy's limits in that limit's [`History`].
     fn record_rates(&mut self) {
         for (identifier, histories) in (0..).zip(&mut self.histories) {
             for limit in self.catalog.terms(identifier).into_iter().flat_map(|terms| terms.limits) {
@@ -366,7 +364,8 @@ impl Oracle {
                 }
             }
         }
-        // A reservation that is charged on expiry is committed when it is removed. The time of that depends on ticks.
+        // A reservation that is charged on expiry becomes committed when a tick removes it. The oracle does not model
+        // ticks, so it queries the server.
         for (number, reservation) in self.reservations.iter_mut().enumerate() {
             let is_charged = reservation.state == ReservationState::Expired
                 && reservation.on_expiry == OnExpiry::Charge;
@@ -401,7 +400,8 @@ impl Oracle {
 
     /// Sends checks, a charge or a reservation, verifies the outcome, and records what was admitted.
     fn send_and_verify(&mut self, operation: Operation, requests: &[Request]) -> TestResult {
-        let (now_ms, number) = (self.server.now_ms, self.reservations.len());
+        let now_ms = self.server.now_ms;
+        let number = self.reservations.len();
         let is_charge = matches!(operation, Operation::Charge(_));
         let reserve = if let Operation::CheckAll(all) = &operation { all.reserve } else { None };
         let id = (number as u128).to_be_bytes();
@@ -439,8 +439,10 @@ impl Oracle {
                     // The outcome reflects costs that were rolled back, so only the retry time is verified.
                     continue;
                 }
-                let (cost, max) = (*cost, limit.capacity().cast_signed());
-                // If another identifier was denied, the outcome shows what the next request would get.
+                let cost = *cost;
+                let max = limit.capacity().cast_signed();
+                // If the atomic request was denied because of another identifier, this decision only shows whether a
+                // cost of 1 would fit.
                 let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = history.count(now_ms);
@@ -477,8 +479,11 @@ impl Oracle {
         if let (Outcome::CheckedAll { reservation: Some(new), .. }, Some(reserve)) =
             (&outcome, reserve)
         {
-            let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
-            let (request, state) = ((key, operation), ReservationState::Active);
+            let id = new.id;
+            let expires_ms = new.expires_ms;
+            let on_expiry = reserve.on_expiry;
+            let request = (key, operation);
+            let state = ReservationState::Active;
             let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
             let reservation = KnownReservation {
                 id,
@@ -552,16 +557,17 @@ impl Oracle {
             _ => reservation.state == ReservationState::Active,
         });
         let retry = Retry::new(&self.server, operation, open.map(|reservation| reservation.id));
-        let (now_ms, is_single) = (self.server.now_ms, requests.len() == 1);
+        let now_ms = self.server.now_ms;
+        let is_single = requests.len() == 1;
         let by_policy = requests.iter().filter(|request| request.config.is_none());
         let changes_ms = Vec::from_iter(
             by_policy.flat_map(|request| self.catalog.list_changes_ms(request.identifier)),
         );
-        // The retry time is not always the earliest possible one. With several checks, the wait is never shortened by a
-        // change of terms. A reservation that blocks the request after such a change adds a second.
+        // The retry time may be later than necessary if the customer's limits are about to change, and the request
+        // either has several checks or competes with open reservations.
         let is_earliest = changes_ms.is_empty() || (is_single && !retry.had_reservations);
         if retry_ms == LimitDecision::NEVER_MS {
-            // The request has its best chance in the last whole second before each change.
+            // Probe the last whole second before each change of limits, because admission is likeliest then.
             let last_ms =
                 changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
             let probes_ms = if is_earliest { last_ms.collect() } else { Vec::new() };
@@ -575,8 +581,8 @@ impl Oracle {
         let has_limit = |request: &Request, predicate: fn(&Limit) -> bool| {
             self.terms(request).is_some_and(|terms| terms.limits.iter().any(predicate))
         };
-        // If a soft and an enforced check share a count, the soft check may consume the capacity that the other waits
-        // for.
+        // Skip requests in which a soft and an enforced check may share a count, because the soft check can consume the
+        // capacity that the enforced check waits for.
         if requests
             .iter()
             .any(|request| is_mixed(request) && has_limit(request, |limit| limit.soft))
@@ -590,7 +596,8 @@ impl Oracle {
             let is_impossible = is_single && result == Err(Rejection::CostExceedsLimit);
             prop_assert!(!is_impossible, "an impossible cost has the retry time {at_ms}");
         }
-        // After a refill or a refund, a count may overestimate what would remain without its open reservations.
+        // With open reservations, the retry time is only an estimate after a token bucket refill or a refund, so it may
+        // be later than necessary.
         let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
         let is_estimate = retry.had_reservations
             && (self.has_refunded || requests.iter().any(|request| has_limit(request, is_bucket)));
@@ -600,7 +607,8 @@ impl Oracle {
             false => times_ms[times_ms.len() - 1] - 1000,
         };
         let soonest_ms = now_ms + if retry.had_reservations { 100 } else { 1 };
-        // If a request uses one bucket at two rates, its retry time may be based on the slower rate.
+        // Skip requests that use one token bucket at two rates, because their retry time may be based on the slower
+        // rate.
         if is_earliest && !is_estimate && !requests.iter().any(is_mixed) && before_ms >= soonest_ms
         {
             prop_assert_ne!(retry.is_admitted(before_ms), Ok(true), "before its retry time");
@@ -610,7 +618,8 @@ impl Oracle {
 
     fn settle(&mut self, back: usize, settlement: Settlement) -> TestResult {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
-        let (now_ms, reservation) = (self.server.now_ms, &mut self.reservations[number]);
+        let now_ms = self.server.now_ms;
+        let reservation = &mut self.reservations[number];
         let is_open =
             matches!(reservation.state, ReservationState::Active | ReservationState::Expired);
         let is_uncertain = |(_, limit, _, refunded): &(u8, Limit, u64, Bounds)| {
@@ -640,7 +649,8 @@ impl Oracle {
         for (identifier, limit, reserved, refunded) in std::mem::take(&mut reservation.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            // After a reset, the new history contains only the reservation's rate, so add the current rates.
+            // After a reset, the limit's history knows only the refill rate from the time of the reservation, so add
+            // the rates that apply now.
             self.history(identifier, &limit);
             self.record_rates();
             let history = self.history(identifier, &limit);

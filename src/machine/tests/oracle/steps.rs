@@ -57,7 +57,7 @@ pub(super) enum Step {
         identifier: u8,
     },
     Policy(Option<Limits>),
-    /// `None` deletes the plan.
+    /// Stores a plan, or deletes the plan if `changes` is `None`.
     Plan {
         name: &'static str,
         changes: Option<String>,
@@ -79,7 +79,8 @@ const WINDOWS: [(&[&str], u64); 6] = [
     (&["/month,timezone=America/Havana", "/day,timezone=Australia/Lord_Howe", "/1s"], HOUR_MS),
 ];
 
-/// Start times shortly before the daylight saving changes of those zones in 2027, and one on a day without a change.
+/// Start times shortly before the 2027 daylight saving changes of the time zones in [`WINDOWS`], plus one on an
+/// ordinary day.
 const STARTS: [&str; 7] = [
     "2027-03-13T12:00Z",
     "2027-03-27T12:00Z",
@@ -100,7 +101,8 @@ pub(super) fn start_ms() -> impl Strategy<Value = u64> {
 }
 
 pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
-    // Some scenarios use a single rate, because only then can the oracle predict a bucket with settlements exactly.
+    // Some scenarios use a single refill rate, because only then can the oracle predict a token bucket exactly after
+    // reservations are settled.
     let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
     (select(&WINDOWS[..]), requests, start_ms()).no_shrink().prop_flat_map(
         |(windows, all, start_ms)| {
@@ -119,7 +121,8 @@ pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
 }
 
 fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<Limits> {
-    let (name, soft) = (select(&["", "", "a=", "b="][..]), prop::bool::weighted(0.15));
+    let name = select(&["", "", "a=", "b="][..]);
+    let soft = prop::bool::weighted(0.15);
     let limit = (name, select(requests), select(windows), soft).prop_map(
         |(name, requests, window, soft)| {
             format!("{name}{requests}{window}{}", if soft { ",soft" } else { "" })
@@ -153,8 +156,8 @@ fn cost() -> impl Strategy<Value = Cost> {
 
 fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> BoxedStrategy<Step> {
     let identifier = || select(&[0, 0, 0, 1][..]);
-    // An unnamed fixed window adopts the length of each request. `model.rs` tests that, so only one length is used
-    // here.
+    // Use only one window length for unnamed fixed-window limits. Their window follows each request's length, which
+    // `model.rs` tests instead.
     let is_long_unnamed_window = |limits: &Limits| matches!(&limits[..], [limit] if *limit == Limit::new(limit.requests, limit.window_ms) && limit.window_ms > 1000);
     let config =
         prop::option::weighted(if windows.len() == 1 { 0.01 } else { 0.2 }, limits(windows, all))

@@ -1,4 +1,5 @@
-//! Checks that the machine decides like the clients' in-process fallback, for the cases in `tests/data/vectors.json`.
+//! Checks that the state machine decides like the clients' in-process fallback, for the cases in
+//! `tests/data/vectors.json`.
 
 #[path = "../../../../tests/support/vectors.rs"]
 #[allow(dead_code, reason = "these cases have no long values")]
@@ -13,7 +14,7 @@ use crate::{Check, CheckLimits, LimitDecision, Operation};
 const START_MS: u64 = 1_800_000_000_123;
 
 #[test]
-fn machine_decisions_match_the_client_fallback_vectors() {
+fn state_machine_makes_the_same_decisions_as_the_client_fallback_limiter() {
     for case in file::cases("fallback").iter().filter(|case| case["server"] == true) {
         let mut server = Server::new(START_MS);
         for step in case["steps"].as_array().unwrap() {

@@ -38,7 +38,8 @@ struct Scenario {
 enum DiskFault {
     #[default]
     Wiped,
-    /// The disk reverts to its initial state, while the peers remember a later watermark for it.
+    /// The disk reverts to its initial state, while the peers remember that the node had made more
+    /// progress.
     OldCopy,
 }
 
@@ -49,7 +50,8 @@ enum PlantedBug {
     GrantWithoutMajority,
     /// A grant contains the leader's commit index instead of its last log index.
     GrantOfCommitIndex,
-    /// Peers do not record the faulty node's watermark.
+    /// Peers do not record the faulty node's progress, so they cannot detect that its disk is
+    /// stale.
     NoMemory,
 }
 
@@ -58,9 +60,9 @@ struct Disk {
     record: JoinRecord,
     term: u8,
     vote: Option<usize>,
-    /// The term of each entry.
+    /// The Raft term of each log entry.
     log: Vec<u8>,
-    /// This node's record of the node with the faulty disk.
+    /// The progress that this node has recorded for the node with the faulty disk.
     memory: DurableWatermark,
 }
 
@@ -68,7 +70,7 @@ struct Disk {
 struct Node {
     disk: Disk,
     join: Join,
-    /// The first peer's reply, in the middle of a round.
+    /// The first peer's reply, kept until the rest of the polling round completes.
     early_reply: Option<PeerReply>,
     role: Role,
     committed: usize,
@@ -92,9 +94,9 @@ struct World {
     crashes: u8,
     /// The node whose disk has had the fault.
     faulty: Option<usize>,
-    /// The terms that have had a leader, as bits.
+    /// A bit set of the Raft terms in which a leader was elected.
     terms_with_leader: u8,
-    /// The cluster that has had a leader.
+    /// The incarnation of the cluster that has elected a leader, if any.
     cluster: Option<Incarnation>,
     committed: Vec<u8>,
     violation: Option<&'static str>,
@@ -104,7 +106,7 @@ struct World {
 enum Step {
     Crash(usize),
     DiskFault(usize),
-    /// A founding node gets its first peer's reply ahead of the rest of the round.
+    /// A bootstrapping node receives its first peer's reply before the rest of the polling round.
     QueryFirstPeer(usize),
     QueryPeers {
         node: usize,
@@ -458,7 +460,7 @@ impl Model for Scenario {
             Property::always(ONE_LEADER, |_, it: &World| it.violation != Some(ONE_LEADER)),
             Property::always(NOTHING_LOST, |_, it: &World| it.violation != Some(NOTHING_LOST)),
             Property::always(HEALS, |scenario: &Self, world: &World| {
-                // A disk that is lost in the moment of founding can leave a node in a cluster of its own.
+                // Losing a disk during bootstrap can leave a node in a separate cluster.
                 let is_split =
                     |[a, b, c]: &[Node; 3]| !(a.reaches(b) && b.reaches(c) && c.reaches(a));
                 let mut healed = world.clone();

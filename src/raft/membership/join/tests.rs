@@ -57,7 +57,7 @@ fn a_restored_cluster_forms_only_if_all_nodes_share_the_backup_and_member_list()
 }
 
 #[test]
-fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
+fn a_restored_node_joins_only_a_cluster_restored_from_the_same_backup() {
     let own = node(JoinState::New, Some("a"));
     let begun = peer(2, JoinState::Member, Some("a"));
     let (late, _) = run_rounds(&own, 1, std::slice::from_ref(&begun));
@@ -70,7 +70,7 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
 }
 
 #[test]
-fn a_sole_voter_waits_for_the_configured_nodes_unless_an_operator_removed_them() {
+fn a_sole_voter_does_not_vote_without_its_configured_peers_unless_they_were_removed() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
     let listed = &Members::all_voters(&members.nodes);
     let replies = &BTreeMap::new();
@@ -94,7 +94,7 @@ fn a_diverged_peer_is_ignored_for_stale_data_detection_and_quorum() {
 }
 
 #[test]
-fn a_process_waits_while_its_predecessor_may_run_and_rejoins_if_it_did() {
+fn a_node_does_not_vote_while_an_older_process_with_its_id_may_be_running() {
     let with = |memory| [(2, PeerReply { memory, ..peer(2, JoinState::Member, None).1 })];
     let own = node(JoinState::Member, None);
     let unsure = with(PeerRecord { may_run_twice: true, ..PeerRecord::default() });
@@ -110,7 +110,7 @@ fn a_process_waits_while_its_predecessor_may_run_and_rejoins_if_it_did() {
 }
 
 #[test]
-fn a_rejected_process_is_superseded_only_if_a_later_one_is_running() {
+fn a_process_exits_as_superseded_only_if_a_newer_process_with_its_node_id_is_running() {
     let rejected = |join: &Join, is_running, has_majority| {
         join.step(Event::Rejected { start: 8, is_running, has_majority }).0
     };

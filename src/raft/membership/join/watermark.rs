@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_watermark_is_detected() {
+    fn a_stale_data_directory_is_detected_by_its_progress_watermark() {
         let known = watermark(3, 7, 100);
         for old in [watermark(2, 9, 900), watermark(3, 6, 100), watermark(3, 7, 99)] {
             assert!(known.is_ahead_of(&old), "{old:?}");
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_watermark_never_decreases_within_one_process_start() {
+    fn merging_progress_watermarks_of_the_same_process_never_lowers_them() {
         let mut known = watermark(3, 7, 100);
         known.merge(&watermark(3, 8, 50));
         assert_eq!(known, watermark(3, 8, 100));

@@ -123,7 +123,8 @@ impl History {
         let number = self.entries.len();
         let details = json!({"number": number, "padding": padding(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
-        // With the filler entries, every 32 requests complete a block, so crashes also occur while blocks are packed.
+        // Add filler entries, so that the node packs entries into a storage block every 32 requests and crashes also
+        // hit that code.
         let mut entries = vec![json!({"type": "filler", "action": "entry"}); 8];
         entries[0] = body;
         let outcome = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
@@ -133,7 +134,8 @@ impl History {
             self.entries.push(Some(id));
             return true;
         }
-        // An entry that was not applied must not exist. The next entry has the same number, so `verify` would find two.
+        // Record a failed entry only if it may have been applied. Otherwise its number is reused, so `verify` finds a
+        // duplicate if the entry was wrongly stored.
         if matches!(outcome, Outcome::Unknown) {
             self.entries.push(None);
         }

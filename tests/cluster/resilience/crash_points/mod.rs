@@ -33,7 +33,7 @@ use single_node::{Scenario, SingleNode};
 use crate::support::Shim;
 pub use traces::{Traces, borrow_environment};
 
-/// The library that counts steps.
+/// The source of the `LD_PRELOAD` library that counts disk operations and crashes the node.
 const SHIM_SOURCE: &str = "resilience/crash_points/steps.c";
 /// Number of single-node clusters that are tested in parallel. They spend most of their time waiting.
 const PARALLEL_NODES: usize = 3;

@@ -1,4 +1,4 @@
-//! Crash points, and their selection from the recorded steps.
+//! Selects crash points from a node's recorded disk operations, which are called steps.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -83,7 +83,7 @@ impl FromStr for Point {
     }
 }
 
-/// The recorded steps of a node.
+/// The disk operations (steps) that a node performed in one scenario.
 pub struct Steps {
     /// The name of the scenario that the node ran.
     pub scenario: String,
@@ -93,7 +93,7 @@ pub struct Steps {
     pub first_eligible: usize,
 }
 
-/// The points to try, as set in the environment.
+/// The crash points to test, as selected by environment variables.
 pub struct Plan {
     requested: Option<Point>,
     /// The number of points to test, or `None` to test all of them.

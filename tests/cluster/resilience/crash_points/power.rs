@@ -51,7 +51,8 @@ pub fn simulate_failure(data: &Path, undo: &Path, seed: u64) {
     let first_lost = find_first_lost(&changes, seed);
     let lost: Vec<&Change> = (0..changes.len())
         .filter(|position| {
-            // A rename replaces an existing name in one step, or not at all.
+            // A rename replaces an existing file atomically, so the removal and the rename must be kept or undone
+            // together.
             let position = position + usize::from(is_replaced(&changes[*position..]));
             !changes[position].owners().iter().any(|owner| position < first_lost[owner])
         })
@@ -110,7 +111,7 @@ fn open(path: &Path) -> File {
     File::options().write(true).open(path).expect("a file of the node")
 }
 
-/// For each file and directory, the position of the first change that it has lost.
+/// Returns, for each file and directory, the journal position of the first change that the power failure undoes.
 fn find_first_lost(changes: &[Change], seed: u64) -> BTreeMap<FileId, usize> {
     let mut unsynced = BTreeMap::<FileId, Vec<usize>>::new();
     for (position, change) in changes.iter().enumerate() {

@@ -86,7 +86,7 @@ impl Subject for RestoredNode {
             assert_eq!(code, Some(1), "{stderr}");
             assert!(stderr.contains("restore the backup again"), "{stderr}");
         }
-        // Without the marker, the data is complete or there is none.
+        // The restore is incomplete if it left its in-progress marker, or crashed before it wrote any state.
         if has_marker || !data.join("state").exists() {
             let (code, _, stderr) = run(&self.arguments()).output().await;
             assert_eq!(code, Some(0), "{stderr}");

@@ -23,8 +23,8 @@ impl Results {
         Rc::new(Self { remaining, tried: RefCell::default(), failures: RefCell::default() })
     }
 
-    /// Tests a subject at one point after another. Returns the subject when no point is left, or `None` after a
-    /// failure.
+    /// Crashes the cluster `subject` at each queued crash point. Returns the cluster when the queue is empty, or `None`
+    /// after a failure.
     pub async fn check_points<S: Subject + 'static>(self: Rc<Self>, mut subject: S) -> Option<S> {
         while let Some(point) = self.next() {
             let tried = point.clone();

@@ -435,7 +435,7 @@ int fallocate(int file, int mode, off_t offset, off_t bytes) {
   const char *path = watched_path_of(file, absolute);
   if (!path) return syscall(SYS_fallocate, file, mode, offset, bytes);
   enum when timing = begin_step("allocate", path);
-  // It changes the file's size at most.
+  // This call can change only the file's size, so no old bytes need to be saved.
   record_old_bytes(file, -1, 0);
   return end_step(timing, syscall(SYS_fallocate, file, mode, offset, bytes));
 }

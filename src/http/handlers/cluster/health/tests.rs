@@ -159,13 +159,13 @@ fn routine_events_produce_no_health_finding() {
     let mut fixture = Fixture::healthy();
     fixture.cluster.view.leader = None;
     fixture.backups().newest_time = None;
-    // This node cannot reach the witness, but another node can.
+    // This node cannot reach the witness, but another node can, so no warning is expected.
     fixture.fail_witness(WitnessFailure::Unavailable);
     assert_eq!(fixture.kinds(), [""; 0]);
 }
 
 #[test]
-fn a_partitioned_node_reports_no_findings_from_stale_state() {
+fn a_partitioned_node_derives_no_health_findings_from_its_stale_state() {
     let mut fixture = Fixture::healthy();
     fixture.own.not_ready = Some("why".into());
     fixture.own.reaches_majority = false;

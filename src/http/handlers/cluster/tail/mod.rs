@@ -121,7 +121,7 @@ mod tests {
     use crate::routes::ROUTER;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_whose_filter_rejects_all_requests_gets_heartbeats() {
+    async fn a_tail_client_gets_heartbeats_even_if_its_filter_matches_nothing() {
         let tail = Tail::new(1, || 0);
         let watcher = tail.subscribe(Client::from_address([10, 0, 0, 1].into())).unwrap();
         let (sender, mut pieces) = mpsc::channel(1);
