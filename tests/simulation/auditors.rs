@@ -1,8 +1,8 @@
 //! Auditors: clients that log secrets, request receipts, checkpoints and bundles, and redact entries. Each response is
 //! verified immediately.
 //!
-//! Invariants: whatever is signed verifies under the trust policy. After the last fault, signing, witnessing and erasure finish within a
-//! bounded time.
+//! Invariants: every signed response verifies under the trust policy. After the last fault, signing, witnessing and
+//! erasure finish within a bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,18 +37,20 @@ use crate::invariants::liveness::RECOVERY_TIMEOUT;
 use crate::invariants::{erased, trees};
 
 pub const AUDITORS: u64 = 2;
-pub const VERIFIES: &str = "what is signed verifies under the trust policy";
+pub const VERIFIES: &str = "every signed response verifies under the trust policy";
 pub const SIGNING_FINISHES: &str = "signing finishes";
 pub const WITNESSING_FINISHES: &str = "witnessing finishes";
 pub const ERASURE_FINISHES: &str = "erasure finishes";
 
 /// The longest time between two requests of an auditor.
 const THINK_MS_MAX: u64 = 600;
-/// A node keeps the files of an interrupted snapshot transfer for up to two minutes.
+/// The time allowed for erasure. It is long because a node keeps the files of an interrupted snapshot transfer for up
+/// to two minutes.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
-/// A node pauses for up to 30 s after the witness was silent.
+/// The time allowed for the witness to cosign. It exceeds the 30 s for which a node may back off after a failed
+/// request.
 const WITNESSING_MAX: Duration = Duration::from_secs(45);
-/// A request is sent again after this time, in which most erasures are done.
+/// The delay before a log request is retried. It is long enough for most erasures to finish.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -65,7 +67,7 @@ pub struct Secrets {
 struct Redaction {
     /// The number of the erasure that removes the text from the nodes.
     erasure: u64,
-    /// The index of the ledger's event.
+    /// The index of the event in the audit ledger that records the redaction.
     event: u64,
 }
 
@@ -84,7 +86,7 @@ fn text(number: u64) -> String {
 /// A request of an auditor.
 #[derive(Clone, Copy, Debug)]
 pub enum AuditRequest {
-    /// Logs a secret, in the day's log or in a named one.
+    /// Logs a secret, either in the daily audit log or in a named audit log.
     Log {
         is_named: bool,
     },
@@ -94,7 +96,7 @@ pub enum AuditRequest {
     /// Requests a bundle of the log that contains the secret, or of the ledger if `None`. If the flag is set, the
     /// bundle starts at the secret.
     Bundle(Option<(Secret, bool)>),
-    /// Queries whether the witness has cosigned this many events of the ledger.
+    /// Queries whether the witness has cosigned this many events of the audit ledger.
     Witnessed(u64),
     Redact(Secret),
     /// Logs a secret, redacts it, retries the same log request, and redacts it again.
@@ -118,17 +120,17 @@ pub async fn run(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, stop
 }
 
 fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<AuditRequest> {
-    let some = secrets.logged.choose(rng).copied();
+    let random = secrets.logged.choose(rng).copied();
     let last = secrets.logged.last().copied();
     Some(match rng.random_range(0..100) {
         0..30 => AuditRequest::Log { is_named: rng.random() },
-        30..40 => AuditRequest::Receipt(some?),
+        30..40 => AuditRequest::Receipt(random?),
         40..52 => AuditRequest::Receipt(last?),
-        52..58 => AuditRequest::Checkpoint(some),
+        52..58 => AuditRequest::Checkpoint(random),
         58..66 => AuditRequest::Checkpoint(None),
-        66..69 => AuditRequest::Redact(some?),
+        66..69 => AuditRequest::Redact(random?),
         69..72 => AuditRequest::Redact(last?),
-        72..78 => AuditRequest::Bundle(Some((some?, rng.random()))),
+        72..78 => AuditRequest::Bundle(Some((random?, rng.random()))),
         78..80 => AuditRequest::Bundle(None),
         80..82 => AuditRequest::RedactRetried { is_named: rng.random() },
         _ => AuditRequest::Pending(
@@ -160,13 +162,13 @@ pub async fn send_audit_request(
     result == Ok(true)
 }
 
-/// Waits until every node proves the last secret and signs the ledger, and until all redactions are done. Call this after
-/// the last fault.
+/// Waits until every node returns a receipt for the last secret and a signed checkpoint of the audit ledger, and until
+/// all redactions are done. Call this after the last fault.
 ///
 /// # Errors
-/// The invariant and an explanation, if that takes too long.
+/// Returns the violated invariant and an explanation if a step times out.
 pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, String)> {
-    let until = async |host: &Host, request, invariant, deadline: Instant| {
+    let poll_until_done = async |host: &Host, request, invariant, deadline: Instant| {
         while !send_audit_request(world, hosts, host, request).await {
             if Instant::now() > deadline {
                 return Err((
@@ -179,33 +181,43 @@ pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, 
         Ok(())
     };
     let members: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let last = lock(&world.secrets).logged.last().copied();
     for host in &members {
         for request in
             last.map(AuditRequest::Receipt).into_iter().chain([AuditRequest::Checkpoint(None)])
         {
-            until(host, request, SIGNING_FINISHES, began + RECOVERY_TIMEOUT).await?;
+            poll_until_done(host, request, SIGNING_FINISHES, started_at + RECOVERY_TIMEOUT).await?;
         }
     }
     let events = lock(&world.trees).size(ledger::NUMBER);
     for host in &members {
-        until(host, AuditRequest::Witnessed(events), WITNESSING_FINISHES, began + WITNESSING_MAX)
-            .await?;
+        poll_until_done(
+            host,
+            AuditRequest::Witnessed(events),
+            WITNESSING_FINISHES,
+            started_at + WITNESSING_MAX,
+        )
+        .await?;
     }
     let redacted = lock(&world.secrets).redacted.clone();
     let by_erasure = redacted.iter().max_by_key(|(_, redaction)| redaction.erasure);
     let by_event = redacted.iter().max_by_key(|(_, redaction)| redaction.event);
     for (secret, _) in by_erasure.into_iter().chain(by_event) {
-        until(members[0], AuditRequest::Pending(*secret), ERASURE_FINISHES, began + ERASURE_MAX)
-            .await?;
+        poll_until_done(
+            members[0],
+            AuditRequest::Pending(*secret),
+            ERASURE_FINISHES,
+            started_at + ERASURE_MAX,
+        )
+        .await?;
     }
     Ok(())
 }
 
-/// The secret that was acknowledged last.
+/// Returns the most recently acknowledged secret.
 pub fn last_secret(world: &World) -> Secret {
-    *lock(&world.secrets).logged.last().expect("one was logged")
+    *lock(&world.secrets).logged.last().expect("a secret was logged")
 }
 
 fn namespace() -> Namespace {
@@ -216,7 +228,7 @@ fn named_log() -> ObjectRef {
     namespace().object("named")
 }
 
-/// An auditor who talks to one process.
+/// An auditor that sends its requests to one process.
 struct Auditor<'a> {
     world: &'a World,
     hosts: &'a [Host],
@@ -273,13 +285,14 @@ impl Auditor<'_> {
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
         let mut terms = Terms::default();
         terms[Field::Type as usize] = Some("secret".into());
-        terms[Field::Action as usize] = Some("told".into());
-        let members =
-            format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
-        let entry = NewEntry { shard, terms, fields: Bytes::from(members) };
-        // Now and then, further entries complete a block, so that secrets are also proven, redacted and expired in blocks.
+        terms[Field::Action as usize] = Some("sent".into());
+        let fields =
+            format!(r#""type":"secret","action":"sent","details":{{"text":"{}"}}"#, text(number));
+        let entry = NewEntry { shard, terms, fields: Bytes::from(fields) };
+        // Occasionally add enough entries that storage packs them into a block, so that erasure of packed entries is
+        // tested too.
         let filler =
-            NewEntry { fields: r#""type":"secret","action":"told""#.into(), ..entry.clone() };
+            NewEntry { fields: r#""type":"secret","action":"sent""#.into(), ..entry.clone() };
         let fillers = vec![filler; if number % 32 == 4 { BLOCK_ENTRIES as usize } else { 0 }];
         let operations = [entry].into_iter().chain(fillers).map(Operation::Log).collect();
         let id = u128::from(number).to_be_bytes();
@@ -290,7 +303,7 @@ impl Auditor<'_> {
         };
         match outcome {
             Outcome::Logged { id } => Ok(Secret { number, id: Uuid::from_bytes(id), is_named }),
-            other => Err(Error::internal(format!("a secret came to {other:?}"))),
+            other => Err(Error::internal(format!("a secret returned {other:?}"))),
         }
     }
 
@@ -302,13 +315,13 @@ impl Auditor<'_> {
         };
         let id = secret.id.to_string();
         let found = tree::find(&*snapshot, &scope, time_ms(secret), &id).map_err(internal_error)?;
-        found.ok_or_else(|| self.missing(secret))
+        found.ok_or_else(|| self.missing_entry_error(secret))
     }
 
-    /// The error for an entry that the cluster does not have.
-    fn missing(&self, secret: Secret) -> Error {
+    /// Returns the error for a missing entry, which is expected only in a run with an archive.
+    fn missing_entry_error(&self, secret: Secret) -> Error {
         match self.world.plan.retention_ms {
-            Some(_) => Error::new(Code::UnknownEntry, "it is in the archive"),
+            Some(_) => Error::new(Code::UnknownEntry, "the entry was archived"),
             None => Error::internal(format!("{secret:?} is missing")),
         }
     }
@@ -317,9 +330,9 @@ impl Auditor<'_> {
         let found = self.find(secret).await?;
         let before = self.trust_policy().await?;
         let receipt = self.cosign.prove(found).await?.to_text();
-        let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("a bad receipt"))?;
+        let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("malformed receipt"))?;
         let extra = ReceiptPayload::parse(&receipt.extra)
-            .ok_or_else(|| Error::internal("a bad receipt"))?;
+            .ok_or_else(|| Error::internal("malformed receipt"))?;
         let leaf = extra.entry.leaf().map_err(Error::internal)?;
         if leaf.id != secret.id.to_string() || !receipt.proves_inclusion(leaf.to_text().as_bytes())
         {
@@ -367,12 +380,13 @@ impl Auditor<'_> {
     async fn trust_policy(&self) -> Result<TrustPolicy> {
         let ledger = self.shard(&ledger::object_ref()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
-        // The ledger's own policy also demands the witness, which may be silent.
+        // Use the trust policy of an ordinary log, because the audit ledger's policy requires the witness, which may be
+        // unreachable.
         self.cosign.trust_policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
-    /// Verifies signed checkpoints against the reference model and `before`, the trust policy from before the request.
-    /// Keys and members change, so a rejection counts only if that trust policy is still current.
+    /// Verifies signed checkpoints against the reference model and against `before`, the trust policy read before the
+    /// request. A rejected signature is a violation only if the trust policy has not changed since then.
     async fn verify_checkpoints(
         &self,
         all: impl IntoIterator<Item = &SignedCheckpoint>,
@@ -395,7 +409,7 @@ impl Auditor<'_> {
         Ok(())
     }
 
-    /// Checks that `receipts` prove these events of the ledger.
+    /// Checks that `receipts` prove that these events are in the audit ledger.
     fn verify_events(&self, events: impl IntoIterator<Item = u64>, receipts: &[Proof]) {
         for event in events {
             let proves = |receipt: &Proof| {
@@ -421,9 +435,9 @@ impl Auditor<'_> {
                 RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => {
                     Ok(Redaction { erasure, event: ledger })
                 }
-                RedactStatus::Rejected(_) => Err(self.missing(secret)),
+                RedactStatus::Rejected(_) => Err(self.missing_entry_error(secret)),
             },
-            other => Err(Error::internal(format!("a redaction came to {other:?}"))),
+            other => Err(Error::internal(format!("a redaction returned {other:?}"))),
         }
     }
 
@@ -434,8 +448,8 @@ impl Auditor<'_> {
         self.is_erased(secret).await
     }
 
-    /// Returns whether the node reports the secret's redaction as done. If so, checks that all earlier redactions are
-    /// done too.
+    /// Returns whether the node reports the secret's redaction as done. If so, checks that this secret and all secrets
+    /// redacted earlier are really erased.
     async fn is_erased(&self, secret: Secret) -> Result<bool> {
         let redacted = lock(&self.world.secrets).redacted.clone();
         let Redaction { erasure, event } = redacted[&secret];
@@ -455,7 +469,8 @@ impl Auditor<'_> {
         if !self.cosign.nodes_pending_erasure(erasure).await.is_empty() {
             return Ok(false);
         }
-        // The disk of a process that has exited may have been replaced since it replied.
+        // Skip processes that have exited, because a fault may have replaced their disks since they confirmed the
+        // erasure.
         for (host, _) in running.iter().filter(|(_, process)| !process.lifecycle.has_ended()) {
             if let Err(details) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
                 self.world.violate(erased::INVARIANT, details);
@@ -465,7 +480,7 @@ impl Auditor<'_> {
     }
 }
 
-/// The time of an entry, in ms since the Unix epoch, with which its id begins.
+/// Extracts an entry's timestamp from the first 48 bits of its id, in ms since the Unix epoch.
 fn time_ms(secret: Secret) -> u64 {
     (secret.id.as_u128() >> 80) as u64
 }

@@ -1,4 +1,4 @@
-//! Clients: each sends one request after another, to any node.
+//! Simulated clients. Each sends one request at a time to a random node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ use crate::history::{Request, Response};
 use crate::workload;
 
 /// Maximum number of attempts for a request with an idempotency key.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// Sends requests until `stop` is set.
 pub async fn run(
@@ -37,8 +37,8 @@ pub async fn run(
         let enlisted: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
         let host = enlisted[rng.random_range(0..enlisted.len())];
         let Some(request) = choose(&world, &mut rng) else { continue };
-        let is_change = !matches!(request, Request::ReadCount { .. } | Request::ReadLog { .. });
-        if is_change && rng.random_ratio(1, 4) {
+        let is_write = !matches!(request, Request::ReadCount { .. } | Request::ReadLog { .. });
+        if is_write && rng.random_ratio(1, 4) {
             send_with_retries(&world, &enlisted, client, request, &mut rng).await;
         } else {
             send_request(&world, host, client, request).await;
@@ -63,9 +63,9 @@ async fn send_with_retries(
     let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
     let mut is_unknown = false;
     let mut response = Response::Unknown;
-    for host in std::iter::once(first).chain(hosts.iter().copied().cycle()).take(TRIES) {
+    for host in std::iter::once(first).chain(hosts.iter().copied().cycle()).take(ATTEMPTS_MAX) {
         response = match host.process() {
-            None => Response::Unchanged("not_there"),
+            None => Response::Unchanged("node_down"),
             Some(process) => tokio::select! {
                 biased;
                 () = process.lifecycle.wait_for_end() => Response::Unknown,
@@ -99,10 +99,10 @@ fn choose(world: &World, rng: &mut StdRng) -> Option<Request> {
     Some(match rng.random_range(0..100) {
         0..35 => Request::Count { key: rng.random_range(0..workload::COUNTERS) },
         35..50 => Request::Limited { key: rng.random_range(0..workload::LIMITERS) },
-        50..60 => Request::Contended { key: rng.random_range(0..workload::CONTENDED) },
-        60..63 => Request::Reset { key: rng.random_range(0..workload::CONTENDED) },
-        63..66 => Request::Refund { key: rng.random_range(0..workload::CONTENDED) },
-        66..70 => Request::Reserve { key: rng.random_range(0..workload::RESERVERS) },
+        50..60 => Request::Contended { key: rng.random_range(0..workload::CONTENDED_LIMITERS) },
+        60..63 => Request::Reset { key: rng.random_range(0..workload::CONTENDED_LIMITERS) },
+        63..66 => Request::Refund { key: rng.random_range(0..workload::CONTENDED_LIMITERS) },
+        66..70 => Request::Reserve { key: rng.random_range(0..workload::RESERVATION_LIMITERS) },
         70..75 => {
             let history = lock(&world.history);
             // Choose among the latest reservations, so that some are committed twice and some never.
@@ -111,7 +111,7 @@ fn choose(world: &World, rng: &mut StdRng) -> Option<Request> {
         }
         75..84 => Request::Log { number: lock(&world.history).next_number() },
         84..93 => Request::ReadCount { key: rng.random_range(0..workload::COUNTERS) },
-        // The entry may have expired.
+        // Do not read entries in a run with a short retention, because they may have expired.
         _ if world.plan.retention_ms.is_some() => return None,
         _ => {
             let history = lock(&world.history);
@@ -135,7 +135,9 @@ pub async fn send_request(
         biased;
         // The process was killed, so no response will arrive.
         () = process.lifecycle.wait_for_end() => Response::Unknown,
-        response = execute(world, &process, &request, None) => response.unwrap_or_else(|error| classify_error(world, &error)),
+        response = execute(world, &process, &request, None) => {
+            response.unwrap_or_else(|error| classify_error(world, &error))
+        }
     };
     let node = host.id;
     world.record_event(format_args!("client {client} at node {node}: {request:?} {response:?}"));
@@ -149,7 +151,7 @@ pub fn classify_error(world: &World, error: &Error) -> Response {
         Code::UnknownOutcome => Response::Unknown,
         code if matches!(code.status(), 503 | 507) => Response::Unchanged(code.as_str()),
         _ => {
-            world.violate("no other error than those that are promised", error.message.clone());
+            world.violate("only documented errors occur", error.message.clone());
             Response::Unknown
         }
     }
@@ -163,15 +165,21 @@ async fn execute(
 ) -> Result<Response> {
     let proposer = &process.proposer;
     let result = match *request {
-        Request::Count { key: of } => proposer.check(key, workload::count_check(of)).await?,
-        Request::Limited { key: of } => proposer.check(key, workload::limited_check(of)).await?,
-        Request::Contended { key: of } => {
-            proposer.check(key, workload::contended_check(of)).await?
+        Request::Count { key: limiter } => {
+            proposer.check(key, workload::count_check(limiter)).await?
         }
-        Request::Reset { key: of } => proposer.execute(key, workload::reset(of)).await?,
-        Request::Refund { key: of } => proposer.execute(key, workload::refund(of)).await?,
-        Request::Reserve { key: of } => {
-            proposer.execute(key, Operation::CheckAll(workload::reserve(of))).await?
+        Request::Limited { key: limiter } => {
+            proposer.check(key, workload::limited_check(limiter)).await?
+        }
+        Request::Contended { key: limiter } => {
+            proposer.check(key, workload::contended_check(limiter)).await?
+        }
+        Request::Reset { key: limiter } => proposer.execute(key, workload::reset(limiter)).await?,
+        Request::Refund { key: limiter } => {
+            proposer.execute(key, workload::refund(limiter)).await?
+        }
+        Request::Reserve { key: limiter } => {
+            proposer.execute(key, Operation::CheckAll(workload::reserve(limiter))).await?
         }
         Request::Commit { id } => proposer.execute(key, workload::commit(id)).await?,
         Request::Log { number } => proposer.execute(key, workload::log(number)).await?,
@@ -198,20 +206,20 @@ async fn execute(
             Err(Error::unknown_outcome())
         }
         Outcome::Settled(_) => Ok(Response::Committed),
-        other => Err(Error::internal(format!("{request:?} came to {other:?}"))),
+        other => Err(Error::internal(format!("{request:?} returned {other:?}"))),
     }
 }
 
 async fn snapshot(world: &World, process: &Process) -> Result<Box<dyn Snapshot>> {
-    let leads = matches!(process.node.leadership(), Leadership::Local { .. });
-    if world.planted.reads_without_quorum && leads {
-        // The planted bug: the node may no longer be the leader, without knowing it.
+    let is_leader = matches!(process.node.leadership(), Leadership::Local { .. });
+    if world.planted.reads_without_quorum && is_leader {
+        // The planted bug: read locally without confirming leadership, so that a deposed leader returns stale data.
         return Ok(process.node.state().snapshot_without_cells());
     }
     process.node.reads().snapshot().await
 }
 
-/// The count of a counter in a snapshot.
+/// Reads the value of the counter `key` from a snapshot.
 pub fn read_count(snapshot: &dyn Snapshot, key: u64) -> Result<u64> {
     let check = workload::count_check(key);
     let key = keys::cell(&check.object, &check.identifier);

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tallykeep_machine::Decision;
 
-/// A request.
+/// A request that a simulated client can send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// A check that is always admitted: its `remaining` shows its position among all of `key`.
+    /// A check that is always admitted: its `remaining` shows its position among all checks of `key`.
     Count { key: u64 },
     /// A check against a small limit that is never reset.
     Limited { key: u64 },
-    /// A check against a small limit with a long window.
+    /// A check against a small limit that other clients concurrently reset and refund.
     Contended { key: u64 },
     /// Resets a contended limiter.
     Reset { key: u64 },
@@ -26,7 +26,7 @@ pub enum Request {
     Log { number: u64 },
     /// Reads the count of `key`.
     ReadCount { key: u64 },
-    /// Reads whether an entry exists that was acknowledged before.
+    /// Looks up an audit entry that was acknowledged earlier.
     ReadLog { number: u64 },
 }
 
@@ -68,7 +68,7 @@ impl fmt::Display for Call {
         let end_event = end_event.map_or_else(String::new, |at| format!(", ended as event {at}"));
         write!(
             f,
-            "client {client} at node {node} after {} ms: {request:?} (event {start_event}{end_event}) came to \
+            "client {client} at node {node} after {} ms: {request:?} (event {start_event}{end_event}) returned \
              {response:?}",
             started.as_millis()
         )
@@ -127,7 +127,7 @@ impl History {
         }
     }
 
-    /// Returns a number for the next entry.
+    /// Returns a unique number for the next audit entry.
     pub fn next_number(&self) -> u64 {
         self.calls.len() as u64
     }

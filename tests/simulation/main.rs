@@ -9,14 +9,16 @@
 //! | `scenarios/` | tests that inject specific faults instead of random ones |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests, and the recorded responses |
 //! | `auditors.rs` | clients that request receipts, bundles and redactions, and verify the responses |
+//! | `customers.rs` | clients that grant, debit, reserve and refund under a metered policy |
 //! | `run.rs`, `many.rs` | the runners for one seed and for many seeds |
 //!
-//! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
+//! `SIMULATION_SEEDS=1000` sets the number of seeds, and `TEST_SEED` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the test runner reads the output")]
 
 mod auditors;
 mod clients;
+mod customers;
 mod environment;
 mod faults;
 mod history;
@@ -28,7 +30,7 @@ mod workload;
 
 use std::time::Instant;
 
-use faults::planted::Planted;
+use invariants::billing;
 
 /// The number of seeds, unless `SIMULATION_SEEDS` is set.
 const SEEDS: u64 = 50;
@@ -36,26 +38,34 @@ const SEEDS: u64 = 50;
 const PLANTED_SEEDS: u64 = 300;
 
 #[test]
-fn every_seed_holds_every_invariant() {
+fn invariants_hold_for_every_seed() {
     if let Some(seed) = many::seed_from_env() {
         return many::run_in_process(seed);
     }
-    let began = Instant::now();
-    let (mut sum, mut failures) = (many::Totals::default(), Vec::new());
+    let started_at = Instant::now();
+    let mut totals = many::Totals::default();
+    let mut failures = Vec::new();
     many::run_each(many::seed_range(SEEDS), |result| {
-        sum.add(&result);
+        totals.add(&result);
         if !result.passed {
             println!("{}\n", result.failure());
             failures.push(result.seed);
         }
     });
     failures.sort_unstable();
-    println!("{}", sum.summary(began.elapsed()));
+    println!("{}", totals.summary(started_at.elapsed()));
     assert!(failures.is_empty(), "seeds that failed: {failures:?}");
+
+    // A shorter run may miss a case by chance.
+    if totals.seeds >= SEEDS {
+        for case in billing::REQUIRED_CASES {
+            assert!(totals.get(&format!("billing:{case}")) > 0, "no seed covers {case}");
+        }
+    }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_reproduces_the_same_run() {
     for seed in [1, 2] {
         let (first, second) = (many::run_in_child(seed, ""), many::run_in_child(seed, ""));
         assert!(first.number("events") > 1_000, "{}", first.failure());
@@ -63,11 +73,11 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// Runs seeds until one detects the planted bug. Without the bug, the same seed must pass.
+/// Runs seeds until one detects the planted bug, and returns its result. Without the bug, the same seed must pass.
 ///
-/// `first_seed` is the seed that detected it last time. Any change of the product can alter the runs, which only makes
-/// the search longer: the test prints the seed to put here.
-fn assert_detected(planted: &str, first_seed: u64) {
+/// `first_seed` is the seed that last detected the bug. A change to the product can alter the runs, which only makes the
+/// search longer. To shorten it again, pass the seed that the test prints.
+fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
     let found =
         (first_seed..first_seed + PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));
     let Some(found) = found.into_iter().find(|result| !result.passed) else {
@@ -75,26 +85,34 @@ fn assert_detected(planted: &str, first_seed: u64) {
     };
     println!("seed {} finds the planted bug {planted}", found.seed);
     assert!(found.number("events") > 0, "the run did not end:\n{}", found.failure());
-    let without = many::run_in_child(found.seed, "");
-    assert!(without.passed, "{}", without.failure());
+    let without_bug = many::run_in_child(found.seed, "");
+    assert!(without_bug.passed, "{}", without_bug.failure());
+    found
 }
 
 #[test]
-fn an_acknowledgement_before_the_disk_has_it_is_found() {
-    assert_detected(Planted::NAMES[0], 54);
+fn simulation_detects_acknowledgement_before_fsync() {
+    assert_detected("ack-before-sync", 54);
 }
 
 #[test]
-fn a_retry_that_counts_twice_is_found() {
-    assert_detected(Planted::NAMES[1], 7);
+fn simulation_detects_retry_that_is_applied_twice() {
+    assert_detected("no-sessions", 7);
 }
 
 #[test]
-fn a_read_from_a_deposed_leader_is_found() {
-    assert_detected(Planted::NAMES[2], 1);
+fn simulation_detects_stale_read_from_deposed_leader() {
+    assert_detected("read-without-quorum", 1);
 }
 
 #[test]
-fn a_disk_rollback_that_no_peer_notices_is_found() {
-    assert_detected(Planted::NAMES[3], 11);
+fn simulation_detects_data_loss_from_unnoticed_disk_rollback() {
+    assert_detected("no-peer-progress", 11);
+}
+
+#[test]
+fn billing_invariant_detects_double_debit() {
+    let result = assert_detected("double-debit", 0);
+    assert!(result.output.contains(billing::INVARIANT), "{}", result.failure());
+    assert!(result.output.contains("billed but never acknowledged"), "{}", result.failure());
 }

@@ -14,10 +14,10 @@ use crate::run::{self, RunResult};
 const SEED: &str = "SIMULATION_SEED";
 const SEEDS: &str = "SIMULATION_SEEDS";
 const PLANTED: &str = "SIMULATION_PLANTED";
-/// The test that runs a seed.
-pub const TEST: &str = "every_seed_holds_every_invariant";
+/// The name of the test that a child process executes to run its seed.
+pub const TEST: &str = "invariants_hold_for_every_seed";
 /// The start of the line in which a process reports the result of its seed.
-const MARK: &str = "simulated:";
+const RESULT_PREFIX: &str = "simulated:";
 
 /// Returns the seed selected in this process's environment, if any.
 pub fn seed_from_env() -> Option<u64> {
@@ -31,7 +31,7 @@ pub fn seed_range(default_count: u64) -> Range<u64> {
         let value = std::env::var(name).ok();
         value.map_or(default_count, |value| value.parse().expect("a number of seeds"))
     };
-    let from = number("SIMULATION_FROM", 0);
+    let from = number("TEST_SEED", 0);
     from..from + number(SEEDS, default_count)
 }
 
@@ -44,15 +44,18 @@ pub fn run_in_process(seed: u64) {
     let result = run::run(seed, Planted::named(&planted));
     let RunResult { trace, events, simulated, operations, acknowledged, unknown, .. } = &result;
     let mut line = format!(
-        "{MARK} seed={seed} trace={trace:016x} events={events} ms={} operations={operations} \
-         acknowledged={acknowledged} unknown={unknown} entries={} terms={} given-up={}",
+        "{RESULT_PREFIX} seed={seed} trace={trace:016x} events={events} ms={} operations={operations} \
+         acknowledged={acknowledged} unknown={unknown} entries={} terms={} abandoned-searches={}",
         simulated.as_millis(),
         result.entries,
         result.terms,
-        result.searches_given_up,
+        result.abandoned_searches,
     );
     for (kind, count) in &result.faults {
         line.push_str(&format!(" fault:{}={count}", kind.replace(' ', "-")));
+    }
+    for (case, count) in &result.billing_cases {
+        line.push_str(&format!(" billing:{case}={count}"));
     }
     println!("\n{line}");
     if let Some(violation) = result.violation {
@@ -64,30 +67,29 @@ pub fn run_in_process(seed: u64) {
 pub struct SeedResult {
     pub seed: u64,
     pub passed: bool,
-    /// The line after [`MARK`], as names and values.
+    /// The `name=value` pairs that follow [`RESULT_PREFIX`] in the output.
     pub values: BTreeMap<String, String>,
     pub output: String,
 }
 
 /// Runs one seed in a process of its own.
 pub fn run_in_child(seed: u64, planted: &str) -> SeedResult {
-    let this = std::env::current_exe().expect("a test has a file");
-    let mut child = Command::new(this);
+    let executable = std::env::current_exe().expect("the test executable has a path");
+    let mut child = Command::new(executable);
     child.args(["--exact", TEST, "--nocapture", "--test-threads=1"]);
     child.env(SEED, seed.to_string()).env(PLANTED, planted);
-    let ended = child.output().expect("this program starts again");
+    let exited = child.output().expect("the child process starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let output = text(&ended.stdout) + &text(&ended.stderr);
-    let line = output.lines().find_map(|line| line.strip_prefix(MARK)).unwrap_or_default();
+    let output = text(&exited.stdout) + &text(&exited.stderr);
+    let line = output.lines().find_map(|line| line.strip_prefix(RESULT_PREFIX)).unwrap_or_default();
     let values = line.split_whitespace().filter_map(|part| part.split_once('='));
     let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    SeedResult { seed, passed: ended.status.success(), values, output }
+    SeedResult { seed, passed: exited.status.success(), values, output }
 }
 
-/// Runs each seed in a separate process, and calls `on_result` as each one finishes. Uses all cores only if
-/// `SIMULATION_SEEDS` is set, because otherwise other tests need them.
+/// Runs each seed in a separate process, and calls `on_result` as each one finishes. Uses all cores.
 pub fn run_each(seeds: Range<u64>, on_result: impl FnMut(SeedResult)) {
-    let cores = std::env::var_os(SEEDS).and_then(|_| thread::available_parallelism().ok());
+    let cores = thread::available_parallelism();
     let seeds = Mutex::new(seeds);
     let next = || seeds.lock().expect("no thread panics with the lock").next();
     let (results, receiver) = mpsc::channel();
@@ -113,8 +115,8 @@ impl SeedResult {
         let tail: Vec<&str> = self.output.lines().rev().take(40).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
         format!(
-            "{}\nreplay with: {SEED}={} scripts/test.sh --test simulation {TEST} \
-             (SIMULATION_TRACE=1 and --no-capture show every event)",
+            "{}\nreplay with: {SEED}={} scripts/test.sh --all --test simulation {TEST} \
+             (SIMULATION_TRACE=1 and `-- --nocapture` show every event)",
             tail.join("\n"),
             self.seed
         )
@@ -124,7 +126,7 @@ impl SeedResult {
 /// The sums over the results of many seeds.
 #[derive(Default)]
 pub struct Totals {
-    seeds: u64,
+    pub seeds: u64,
     values: BTreeMap<String, u64>,
 }
 
@@ -136,26 +138,36 @@ impl Totals {
         }
     }
 
-    /// Formats the totals as one line.
-    pub fn summary(&self, elapsed: std::time::Duration) -> String {
-        let value = |name: &str| self.values.get(name).copied().unwrap_or(0);
-        let faults = self
+    /// Returns the sum of the value `name` over all seeds.
+    pub fn get(&self, name: &str) -> u64 {
+        self.values.get(name).copied().unwrap_or(0)
+    }
+
+    /// Formats the totals whose names start with `prefix` as a list.
+    fn format_group(&self, prefix: &str) -> String {
+        let items = self
             .values
             .iter()
-            .filter_map(|(name, count)| Some(format!("{} {count}", name.strip_prefix("fault:")?)));
+            .filter_map(|(name, count)| Some(format!("{} {count}", name.strip_prefix(prefix)?)));
+        items.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Formats the totals as one line.
+    pub fn summary(&self, elapsed: std::time::Duration) -> String {
         format!(
             "{} seeds in {:.1} s: {} s simulated, {} operations ({} acknowledged, {} unknown), \
-             {} log entries, {} terms, {} searches given up; faults: {}",
+             {} log entries, {} terms, {} searches abandoned; faults: {}; billing: {}",
             self.seeds,
             elapsed.as_secs_f64(),
-            value("ms") / 1000,
-            value("operations"),
-            value("acknowledged"),
-            value("unknown"),
-            value("entries"),
-            value("terms"),
-            value("given-up"),
-            faults.collect::<Vec<_>>().join(", "),
+            self.get("ms") / 1000,
+            self.get("operations"),
+            self.get("acknowledged"),
+            self.get("unknown"),
+            self.get("entries"),
+            self.get("terms"),
+            self.get("abandoned-searches"),
+            self.format_group("fault:"),
+            self.format_group("billing:"),
         )
     }
 }

@@ -1,4 +1,4 @@
-//! One run: a cluster, its clients and its faults, all from one seed, on one thread.
+//! Runs one simulation on one thread. The seed determines the cluster's settings, the clients' requests and the faults.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use tallykeep_runtime::metrics::metrics;
 
+use crate::customers::BillingClients;
 use crate::environment::host::{Host, NODES, SPARES};
 use crate::environment::network::Network;
 use crate::environment::world::{Violation, World, lock};
@@ -21,11 +22,13 @@ use crate::faults::Faults;
 use crate::faults::planted::Planted;
 use crate::faults::{lasting, membership};
 use crate::history::Response;
-use crate::invariants::{archived, clocks, limits, linearizable, liveness, once, reserved, search};
+use crate::invariants::{
+    archived, billing, clocks, limits, linearizable, liveness, once, reserved, search,
+};
 use crate::{auditors, clients, workload};
 
-/// How long the cluster is watched after the last fault.
-const WATCHED: Duration = Duration::from_secs(5);
+/// How long the cluster is observed after the last fault.
+const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 /// Maximum real time for a run. Runs normally take less than a tenth of it.
 const REAL_TIME_MAX: Duration = Duration::from_secs(150);
 
@@ -40,8 +43,9 @@ pub struct RunResult {
     pub unknown: u64,
     pub entries: u64,
     pub terms: u64,
-    pub searches_given_up: u64,
+    pub abandoned_searches: u64,
     pub faults: BTreeMap<&'static str, u64>,
+    pub billing_cases: BTreeMap<String, u64>,
     pub violation: Option<Violation>,
 }
 
@@ -70,14 +74,14 @@ pub fn in_simulated_time<T: Send + 'static, F: Future<Output = T>>(
     thread.expect("a thread").join().expect("the simulation itself does not panic")
 }
 
-/// The first panic of any task, because tokio would not report it.
+/// The first panic of any task. It is recorded here because tokio catches the panics of spawned tasks.
 static PANIC: Mutex<Option<String>> = Mutex::new(None);
 
 fn watch_panics() {
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         PANIC.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(panic.to_string());
-        usual(panic);
+        default_hook(panic);
     }));
 }
 
@@ -85,7 +89,7 @@ fn watch_panics() {
 fn watch_real_time(seed: u64) {
     std::thread::spawn(move || {
         std::thread::sleep(REAL_TIME_MAX);
-        eprintln!("seed {seed}: no end after {REAL_TIME_MAX:?}");
+        eprintln!("seed {seed}: still running after {REAL_TIME_MAX:?}");
         std::process::abort();
     });
 }
@@ -106,7 +110,7 @@ fn init_logging() {
 
 async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> RunResult {
     let world = Arc::new(World::new(seed, planted, dir));
-    let given_up = tokio::select! {
+    let abandoned = tokio::select! {
         biased;
         _ = world.wait_for_violation() => 0,
         ended = run_phases(&world) => ended.unwrap_or_else(|(invariant, details)| {
@@ -118,9 +122,10 @@ async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> RunResult {
         world.violate("nothing panics", panic);
     }
     let history = lock(&world.history);
-    let count = |is: fn(&Response) -> bool| {
-        history.calls.iter().filter(|call| is(&call.response)).count() as u64
+    let count = |predicate: fn(&Response) -> bool| {
+        history.calls.iter().filter(|call| predicate(&call.response)).count() as u64
     };
+    let billing = lock(&world.billing);
     let (trace, events) = world.trace();
     RunResult {
         trace,
@@ -133,8 +138,9 @@ async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> RunResult {
         unknown: count(|response| *response == Response::Unknown),
         entries: lock(&world.replicas).entries() as u64,
         terms: lock(&world.leaders).terms() as u64,
-        searches_given_up: given_up,
+        abandoned_searches: abandoned,
         faults: world.faults(),
+        billing_cases: billing.cases.clone(),
         violation: world.violation(),
     }
 }
@@ -151,6 +157,7 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     }
     liveness::wait_for_service(world, &hosts).await.map_err(violates("a cluster starts"))?;
 
+    let billing_clients = BillingClients::start(world, &hosts).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut client_tasks = JoinSet::new();
     for client in 1..=world.plan.clients {
@@ -165,14 +172,14 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
             stop.clone(),
         ));
     }
-    let has_changed = tokio::select! {
+    let membership_changed = tokio::select! {
         biased;
-        has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run() => has_changed,
-        () = outside::inject_faults(world), if world.plan.has_evidence => unreachable!("it runs forever"),
+        changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run() => changed,
+        () = outside::inject_faults(world), if world.plan.has_evidence => unreachable!("the loop never ends"),
     };
     outside::heal(world);
-    if has_changed {
-        membership::settle(&hosts).await.map_err(violates("the members come to rest"))?;
+    if membership_changed {
+        membership::settle(&hosts).await.map_err(violates("the membership stabilizes"))?;
     }
 
     if world.plan.has_lasting_faults {
@@ -184,37 +191,42 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
 
     let first =
         liveness::wait_for_service(world, &hosts).await.map_err(violates("service returns"))?;
-    sleep(WATCHED).await;
+    // Stop the billing clients first, so that their abandoned reservations expire before the final checks.
+    billing_clients.stop().await.map_err(violates("service returns"))?;
+    sleep(OBSERVATION_TIME).await;
     let last =
-        liveness::wait_for_service(world, &hosts).await.map_err(violates("service goes on"))?;
+        liveness::wait_for_service(world, &hosts).await.map_err(violates("service continues"))?;
     stop.store(true, Ordering::Relaxed);
     while client_tasks.join_next().await.is_some() {}
     if world.plan.has_evidence {
         auditors::finish(world, &hosts).await?;
     }
-    liveness::wait_for_agreement(&hosts).await.map_err(violates("the nodes come to agree"))?;
-    let end =
-        liveness::read_final_state(&hosts).await.map_err(violates("everything can be read"))?;
+    liveness::wait_for_agreement(&hosts).await.map_err(violates("the nodes converge"))?;
+    let end = liveness::read_final_state(&hosts)
+        .await
+        .map_err(violates("the final state is readable"))?;
 
-    clocks::check_advances(first, last).map_err(violates("the clock goes on"))?;
-    let searches_given_up = check_history(world, &end)?;
+    clocks::check_advances(first, last).map_err(violates("the clock advances"))?;
+    let abandoned_searches = check_history(world, &end)?;
     clocks::check_accuracy(world, &hosts, &end)
         .await
-        .map_err(violates("the clock is right in the end"))?;
+        .map_err(violates("the clock is eventually correct"))?;
+    billing::check(world, &hosts).await.map_err(violates(billing::INVARIANT))?;
     if world.plan.retention_ms.is_some() {
         archived::finish(world, &hosts).await?;
     }
     check_alarms(world).map_err(violates("no false alarm"))?;
-    Ok(searches_given_up)
+    Ok(abandoned_searches)
 }
 
-/// Checks that no node has reported a forgery. The metrics are process-wide, and this process executes only one run.
+/// Checks that no node has raised an alarm about a forged audit log. Reading the process-wide metrics is safe, because
+/// each run has its own process.
 fn check_alarms(world: &World) -> Result<(), String> {
     let conflicts = metrics().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
     if conflicts.get() > 0 {
         return Err("a node has reported a conflict with the witness".to_owned());
     }
-    // A file that cannot be read is reported in the same way.
+    // An unreadable file increments the same metric, so runs with injected corruption are exempt.
     if metrics().audit_differences.get() > 0 && !world.faults().contains_key("corrupt file") {
         return Err("a node has reported that an audit log differs".to_owned());
     }
@@ -226,12 +238,12 @@ fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'st
     let violates = |invariant| move |details| (invariant, details);
     let history = lock(&world.history);
     clocks::check_order(&history).map_err(violates("the clock never goes back"))?;
-    limits::check(&history).map_err(violates("never over a limit"))?;
+    limits::check(&history).map_err(violates("no limit is exceeded"))?;
     once::check_counts(&history, &end.counts).map_err(violates("exactly once"))?;
     for (stored, now_ms) in &end.reserved {
         reserved::check(&history, stored, *now_ms).map_err(violates("settled exactly once"))?;
     }
-    // With an archive, entries have left the nodes. `invariants/archived.rs` checks where they are.
+    // The nodes no longer store archived entries, so use the recorded writes. `invariants/archived.rs` checks the archive.
     let logged = world.plan.retention_ms.map(|_| logged_by_clients(world));
     for (node, entries) in &end.entries {
         let entries = logged.as_ref().unwrap_or(entries);

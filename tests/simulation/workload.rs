@@ -1,4 +1,4 @@
-//! The limiters and entries in the clients' requests.
+//! Builds the rate limit operations and audit entries that the clients send.
 
 use bytes::Bytes;
 
@@ -18,15 +18,15 @@ const LONG_MS: u64 = 24 * 60 * 60 * 1000;
 
 pub const COUNTERS: u64 = 2;
 /// Number of limiters that clients create reservations on.
-pub const RESERVERS: u64 = 2;
+pub const RESERVATION_LIMITERS: u64 = 2;
 /// Number of requests in each reservation.
-pub const RESERVED: u64 = 3;
+pub const RESERVED_COST: u64 = 3;
 /// Time to live of a reservation. Most reservations are committed sooner.
-const RESERVED_MS: u64 = 4_000;
+const RESERVATION_TTL_MS: u64 = 4_000;
 pub const LIMITERS: u64 = 6;
-pub const CONTENDED: u64 = 4;
-/// The amount of a refund. It exceeds the limit of some limiters.
-pub const REFUNDED: u64 = 2;
+pub const CONTENDED_LIMITERS: u64 = 4;
+/// The amount of each refund. It exceeds the limit of some limiters, so that oversized refunds are tested too.
+pub const REFUND_AMOUNT: u64 = 2;
 
 /// Returns the limit and the window, in ms, of a limiter that is never reset.
 pub fn limit_and_window(key: u64) -> (u64, u64) {
@@ -69,28 +69,28 @@ pub fn contended_check(key: u64) -> Check {
 }
 
 pub fn reserved_check(key: u64) -> Check {
-    Check { cost: Cost::new(RESERVED), ..check("reserved", key, COUNT_LIMIT, LONG_MS) }
+    Check { cost: Cost::new(RESERVED_COST), ..check("reserved", key, COUNT_LIMIT, LONG_MS) }
 }
 
 pub fn reserve(key: u64) -> CheckAll {
     let on_expiry = OnExpiry::Release;
-    let reserve = Reserve { client: [0; 16], ttl_ms: RESERVED_MS, on_expiry };
+    let reserve = Reserve { client: [0; 16], ttl_ms: RESERVATION_TTL_MS, on_expiry };
     CheckAll { checks: vec![reserved_check(key)], reserve: Some(reserve) }
 }
 
 /// Returns the key of the limiter that a reservation belongs to.
 pub fn reservation_key(record: &ReservationRecord) -> Option<usize> {
-    (0..RESERVERS).position(|key| record.object == Some(reserved_check(key).object.id))
+    (0..RESERVATION_LIMITERS).position(|key| record.object == Some(reserved_check(key).object.id))
 }
 
 /// Returns the actual cost of a reservation: zero, or less or more than was reserved.
-pub fn real_cost(id: &[u8; 16]) -> u64 {
+pub fn actual_cost(id: &[u8; 16]) -> u64 {
     id.iter().map(|byte| u64::from(*byte)).sum::<u64>() % 5
 }
 
 pub fn commit(id: [u8; 16]) -> Operation {
     let namespace = reserved_check(0).object.namespace;
-    let settlement = Settlement::Commit { cost: Some(Cost::new(real_cost(&id))) };
+    let settlement = Settlement::Commit { cost: Some(Cost::new(actual_cost(&id))) };
     Operation::Settle(Settle { namespace, object: None, id, settlement, author: None })
 }
 
@@ -105,7 +105,7 @@ pub fn refund(key: u64) -> Operation {
         scope: RefundScope::All(None),
         object,
         identifier,
-        amount: Cost::new(REFUNDED),
+        amount: Cost::new(REFUND_AMOUNT),
     })
 }
 
@@ -129,14 +129,14 @@ pub fn log(number: u64) -> Operation {
     let mut terms = Terms::default();
     terms[Field::Type as usize] = Some("simulated".into());
     terms[Field::Action as usize] = Some(action(number).into());
-    // Some entries need more than one packet.
+    // Make every eighth entry larger than a packet, so that MTU faults affect it.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
-    let members = format!(
+    let fields = format!(
         r#""type":"simulated","action":"{}","details":{{"x":"{text}","n":{number}}}"#,
         action(number)
     );
     let shard = ShardRef::Day { key: *namespace.key() };
-    Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) })
+    Operation::Log(NewEntry { shard, terms, fields: Bytes::from(fields) })
 }
 
 /// Returns the query scope that covers all of the clients' entries.

@@ -34,9 +34,9 @@ pub struct Bucket {
     corrupt: BTreeSet<Path>,
 }
 
-/// The result of a call to [`InMemory`], which never waits.
+/// Returns the result of a call to [`InMemory`], whose futures are always ready.
 fn expect_ready<T>(call: impl Future<Output = Result<T>>) -> T {
-    call.now_or_never().expect("it does not wait").expect("it does not fail")
+    call.now_or_never().expect("the future is ready").expect("the in-memory store never fails")
 }
 
 impl Bucket {
@@ -46,18 +46,18 @@ impl Bucket {
         listed.into_iter().map(|file| (file.location.clone(), bytes(&file.location))).collect()
     }
 
-    /// Removes all files, without marking their entries as allowed to be lost.
+    /// Removes all files. Unlike an injected fault, this does not exempt their entries from the check for data loss.
     pub fn clear(&mut self) {
         self.store = Arc::default();
     }
 
     /// Deletes a file, truncates it, or flips one of its bits.
     fn corrupt_file(&mut self, world: &World, path: &Path, bytes: &Bytes, rng: &mut StdRng) {
-        // Skip the gzip header, some of whose bytes are ignored.
-        let (mut bytes, place) = (bytes.to_vec(), rng.random_range(10..bytes.len().max(11)));
+        // Skip the gzip header, because corruption of some of its bytes has no effect.
+        let (mut bytes, offset) = (bytes.to_vec(), rng.random_range(10..bytes.len().max(11)));
         match rng.random_range(0..3) {
-            0 if place < bytes.len() => bytes[place] ^= 1,
-            1 => bytes.truncate(place),
+            0 if offset < bytes.len() => bytes[offset] ^= 1,
+            1 => bytes.truncate(offset),
             _ => {
                 world.record_fault("lost archive file", format_args!("{path}"));
                 return expect_ready(self.store.delete(path));
@@ -109,7 +109,7 @@ impl Client {
     fn put(&self, path: &Path, bytes: Bytes) -> PutResult {
         let world = &self.0.world;
         let mut bucket = lock(&world.bucket);
-        world.record_event(format_args!("the bucket gets {path}"));
+        world.record_event(format_args!("the bucket stores {path}"));
         if world.planted.keeps_old_versions
             && let Some(old) = bucket.files().remove(path)
         {
@@ -118,7 +118,8 @@ impl Client {
         let result = expect_ready(bucket.store.put(path, bytes.clone().into()));
         bucket.corrupt.remove(path);
         if world.now() < bucket.lossy_until {
-            // This write replaces a file that a node has relied on.
+            // A node that has read the earlier version of this file may have deleted its entries, so their loss is
+            // allowed.
             if bucket.read.contains(path) {
                 archived::allow_loss(world, &bytes);
             }
@@ -163,11 +164,11 @@ impl ObjectStore for Client {
         _: &Path,
         _: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        unreachable!("no file of a simulation is that large")
+        unreachable!("no simulated file is large enough for a multipart upload")
     }
 
     fn list(&self, _: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        unreachable!("nodes list one folder at a time")
+        unreachable!("nodes list one directory at a time")
     }
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {

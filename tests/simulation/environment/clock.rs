@@ -1,4 +1,4 @@
-//! A node's clocks: simulated time, and how far its wall clock is off.
+//! A node's simulated monotonic and wall clocks. Faults can offset the wall clock from the true time.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -7,25 +7,27 @@ use tokio::time::Instant;
 
 use tallykeep_runtime::clock::Clock;
 
+/// The end of the UTC day on which a simulation begins, in ms since the Unix epoch.
+pub const MIDNIGHT_MS: u64 = 1_700_006_400_000;
 /// The true time when a simulation begins, in ms since the Unix epoch: twelve seconds before the end
-/// of a day, so that entries go to more than one shard.
-pub const START_MS: u64 = 1_700_006_388_000;
+/// of a day, so that entries go to more than one shard and a billing period ends.
+pub const START_MS: u64 = MIDNIGHT_MS - 12_000;
 
 pub struct NodeClock {
     started: Instant,
-    off_ms: AtomicI64,
+    offset_ms: AtomicI64,
     paused_ms: AtomicI64,
 }
 
 impl NodeClock {
-    /// Call this when the simulation begins.
+    /// Creates a clock that starts at [`START_MS`]. Call this when the simulation begins.
     pub fn new() -> Self {
-        Self { started: Instant::now(), off_ms: AtomicI64::new(0), paused_ms: AtomicI64::new(0) }
+        Self { started: Instant::now(), offset_ms: AtomicI64::new(0), paused_ms: AtomicI64::new(0) }
     }
 
-    /// Offsets the wall clock by `off_ms` from the true time.
-    pub fn set_offset(&self, off_ms: i64) {
-        self.off_ms.store(off_ms, Ordering::Relaxed);
+    /// Offsets the wall clock by `offset_ms` from the true time.
+    pub fn set_offset(&self, offset_ms: i64) {
+        self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
     /// Advances the monotonic clock, like a machine suspension that the clock counts.
@@ -36,7 +38,8 @@ impl NodeClock {
 
 impl Clock for NodeClock {
     fn wall_ms(&self) -> u64 {
-        true_ms(self.started.elapsed()).saturating_add_signed(self.off_ms.load(Ordering::Relaxed))
+        true_ms(self.started.elapsed())
+            .saturating_add_signed(self.offset_ms.load(Ordering::Relaxed))
     }
 
     fn monotonic(&self) -> Duration {
@@ -45,7 +48,7 @@ impl Clock for NodeClock {
     }
 }
 
-/// The true time, in ms since the Unix epoch, at this time of the simulation.
-pub fn true_ms(passed: Duration) -> u64 {
-    START_MS + u64::try_from(passed.as_millis()).expect("a simulation is short")
+/// Converts the elapsed simulation time to the true time, in ms since the Unix epoch.
+pub fn true_ms(elapsed: Duration) -> u64 {
+    START_MS + u64::try_from(elapsed.as_millis()).expect("a simulation is short")
 }

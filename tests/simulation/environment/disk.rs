@@ -1,8 +1,8 @@
-//! A node's simulated disk: what is durable, what is only written so far, and what a crash leaves.
+//! A node's simulated disk. It tracks durable data and unsynced writes separately, so that a crash can lose the latter.
 //!
 //! The log is one ordered stream of writes, as in `storage/log/mod.rs`: a sync makes everything durable that was written
 //! before it began. The state on disk is that of the last flush, or of a later commit. A crash keeps what was durable
-//! and a random part of the later writes, from the first one on, because the system may have written them back or not.
+//! and a random prefix of the later writes, because the operating system may already have written some of them back.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use tallykeep_storage::{StatePosition, SyncCallback};
 
 use crate::environment::world::{World, lock};
 
-/// A disk. It outlives the processes that use it. Clones share it.
+/// A handle to a simulated disk, which outlives the processes that use it. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct Disk {
     pub(crate) node: u64,
@@ -36,10 +36,11 @@ pub struct Disk {
 pub(crate) struct LogImage {
     pub(crate) entries: BTreeMap<u64, Vec<u8>>,
     pub(crate) metas: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The last entry purged, and its mark.
+    /// The index of the last purged entry, and the marker that Raft stored with the purge.
     pub(crate) purged: Option<(u64, Vec<u8>)>,
-    /// Purged and truncated entries that remain in the files.
-    pub(crate) remains: Vec<(u64, Vec<u8>)>,
+    /// Purged and truncated entries whose bytes are still on disk. The erasure invariant searches them for redacted
+    /// text.
+    pub(crate) remnants: Vec<(u64, Vec<u8>)>,
 }
 
 /// One write to the log.
@@ -48,7 +49,7 @@ pub(crate) enum LogWrite {
     Append(u64, Vec<u8>),
     Truncate(u64),
     Purge(u64, Vec<u8>),
-    EraseRemains,
+    EraseRemnants,
     Meta(Vec<u8>, Vec<u8>),
 }
 
@@ -59,14 +60,14 @@ impl LogImage {
                 self.entries.insert(index, entry);
             }
             LogWrite::Truncate(index) => {
-                self.remains.extend(self.entries.split_off(&index));
+                self.remnants.extend(self.entries.split_off(&index));
             }
             LogWrite::Purge(index, mark) => {
                 let kept = self.entries.split_off(&(index + 1));
-                self.remains.extend(std::mem::replace(&mut self.entries, kept));
+                self.remnants.extend(std::mem::replace(&mut self.entries, kept));
                 self.purged = Some((index, mark));
             }
-            LogWrite::EraseRemains => self.remains.clear(),
+            LogWrite::EraseRemnants => self.remnants.clear(),
             LogWrite::Meta(meta, bytes) => {
                 self.metas.insert(meta, bytes);
             }
@@ -74,7 +75,7 @@ impl LogImage {
     }
 }
 
-/// The log as readers see it, its durable contents, and the unsynced writes between the two.
+/// The Raft log on a simulated disk. Reads see all writes, but only synced writes are certain to survive a crash.
 #[derive(Default)]
 pub(crate) struct LogDisk {
     pub(crate) read: LogImage,
@@ -82,7 +83,7 @@ pub(crate) struct LogDisk {
     pub(crate) written: VecDeque<LogWrite>,
     /// Number of writes that have become durable.
     kept: usize,
-    /// The callbacks of the next sync.
+    /// The callbacks to invoke when the next sync completes.
     waiting: Vec<SyncCallback>,
     is_syncing: bool,
     slow_ms: u64,
@@ -105,18 +106,18 @@ impl LogDisk {
     }
 }
 
-/// The contents of the state, and its marks. Clones are cheap.
+/// The rows of the state machine, and the log position that they reflect. Clones are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct StateImage {
     pub(crate) rows: Memory,
-    pub(crate) marks: StatePosition,
-    /// Overwritten audit entries that remain in the files.
-    pub(crate) remains: Arc<Vec<(u8, Row)>>,
-    /// The number that `StateStorage` reports for this state. It increases with each installed checkpoint.
-    pub(crate) number: u64,
+    pub(crate) position: StatePosition,
+    /// Overwritten audit entries whose bytes are still on disk. The erasure invariant searches them for redacted text.
+    pub(crate) remnants: Arc<Vec<(u8, Row)>>,
+    /// The value of `StateStorage::generation`. It increases with each installed checkpoint.
+    pub(crate) generation: u64,
 }
 
-/// One commit to the state.
+/// One atomic write to the state machine's storage.
 #[derive(Clone)]
 pub(crate) struct Commit {
     pub(crate) effects: Effects,
@@ -132,25 +133,25 @@ impl StateImage {
                 && store::TABLES.contains(table)
                 && let Ok(Some(old)) = self.rows.get(*table, key)
             {
-                Arc::make_mut(&mut self.remains).push((*table as u8, (key.clone(), old)));
+                Arc::make_mut(&mut self.remnants).push((*table as u8, (key.clone(), old)));
             }
         }
         self.rows.apply(&commit.effects);
-        self.marks.index = Some(commit.index);
-        self.marks.applied = Some(commit.applied.clone());
+        self.position.index = Some(commit.index);
+        self.position.applied = Some(commit.applied.clone());
         if let Some(membership) = &commit.membership {
-            self.marks.membership = Some(membership.clone());
+            self.position.membership = Some(membership.clone());
         }
     }
 }
 
-/// The state as readers see it, its durable contents, and the unflushed commits between the two.
+/// The state machine's storage. Reads see all commits, but only flushed commits are certain to survive a crash.
 #[derive(Default)]
 pub(crate) struct StateDisk {
     pub(crate) read: StateImage,
     pub(crate) durable: StateImage,
     pub(crate) written: VecDeque<Commit>,
-    /// On disk as soon as it is set.
+    /// The id of the data directory. Unlike commits, it is durable as soon as it is set.
     pub(crate) directory_id: Option<u128>,
 }
 
@@ -211,7 +212,7 @@ impl Disk {
         log.written.clear();
         log.is_syncing = false;
         log.crashes += 1;
-        // Dropped at the end, when no lock is held any more.
+        // The callbacks are dropped at the end of this function, after all locks are released.
         let waiting = std::mem::take(&mut log.waiting);
         drop(log);
         let mut state = lock(&self.state);
@@ -219,7 +220,7 @@ impl Disk {
         state.persist(commits);
         state.written.clear();
         state.read = state.durable.clone();
-        let index = state.durable.marks.index;
+        let index = state.durable.position.index;
         drop((state, rng));
         self.world.record_event(format_args!(
             "disk {}: {kept} writes kept, {lost} lost, state at {index:?}",
@@ -228,12 +229,12 @@ impl Disk {
         drop(waiting);
     }
 
-    /// Deletes everything on it.
+    /// Deletes everything on the disk.
     pub fn wipe(&self) {
         self.restore(DiskCopy::default());
     }
 
-    /// Deletes one part and keeps the other.
+    /// Deletes either the log or the state, and keeps the other.
     pub fn lose(&self, part: DiskPart) {
         let copy = self.copy();
         self.restore(match part {
@@ -244,7 +245,7 @@ impl Disk {
         });
     }
 
-    /// The durable contents, as in a snapshot of the disk.
+    /// Copies the durable contents, like a volume snapshot.
     pub fn copy(&self) -> DiskCopy {
         let (log, state) = (lock(&self.log), lock(&self.state));
         let (log, directory_id) = (log.durable.clone(), state.directory_id);
@@ -262,7 +263,7 @@ impl Disk {
             StateDisk { read, durable: state, directory_id, ..StateDisk::default() };
     }
 
-    /// Makes everything durable that was written, because the process has closed the disk.
+    /// Makes all log writes durable. Called when the process closes its log.
     pub(crate) fn sync_all(&self) {
         let mut log = lock(&self.log);
         let writes = log.written.len();
@@ -277,7 +278,7 @@ impl Disk {
     /// Calls `done` when everything that was written so far is on disk.
     pub(crate) fn sync(&self, done: SyncCallback) {
         if self.world.planted.acknowledges_before_sync {
-            // The planted bug: like a disk that reports a sync that it has not done.
+            // The planted bug: the disk acknowledges the sync before performing it.
             done(Ok(()));
             self.begin_sync(Box::new(|_| ()));
         } else {
@@ -297,7 +298,7 @@ impl Disk {
         loop {
             let (waiting, until, slow_ms) = {
                 let mut log = lock(&self.log);
-                // The process may have ended before this task first ran.
+                // Skip the sync if the process crashed before this task first ran.
                 if log.crashes != crashes {
                     return;
                 }
@@ -308,16 +309,16 @@ impl Disk {
                 rng.random_range(0..=self.world.plan.sync_ms_max) + rng.random_range(0..=slow_ms)
             };
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            let still_until = lock(&self.log).stalled_until;
-            if let Some(until) = still_until {
+            let stalled_until = lock(&self.log).stalled_until;
+            if let Some(until) = stalled_until {
                 tokio::time::sleep_until(until).await;
             }
             let mut log = lock(&self.log);
             if log.crashes != crashes {
-                // The process that requested this sync has ended.
+                // The process that requested this sync has ended, so the sync must not complete.
                 return;
             }
-            // An erasure may have made some of them durable meanwhile.
+            // An erasure may have made some of these writes durable meanwhile, so count only the remaining writes.
             let writes = until.saturating_sub(log.kept);
             log.persist(writes);
             let is_last = log.waiting.is_empty();

@@ -1,9 +1,9 @@
 //! The simulation's own source of randomness, instead of the operating system's.
 //!
-//! Everything random in a process begins with `getrandom`: `rand`'s generators, and with them openraft's election
+//! All randomness in a process comes from `getrandom`: `rand`'s generators, and with them openraft's election
 //! timeouts and the ids of entries, the hash seeds of the standard library, and tokio's choice among the ready branches
 //! of a `select!`. A program's own function of that name takes precedence over libc's. On a seeded thread it returns
-//! numbers of the seed, on any other thread those of the system.
+//! bytes derived from the seed. On any other thread it returns the operating system's random bytes.
 //!
 //! tokio also counts the generators that a process has created. So only the first run of a process is reproducible: see
 //! `tests/simulation/many.rs`.
@@ -16,7 +16,7 @@ thread_local! {
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on, this thread's randomness comes from `seed`. Call this before anything random.
+/// Derives all of this thread's randomness from `seed`. Call this before the thread uses any random number.
 pub fn seed_this_thread(seed: u64) {
     STATE.set(Some(seed));
 }
@@ -40,7 +40,7 @@ fn fill(bytes: &mut [u8]) {
         }
         None => File::open("/dev/urandom")
             .and_then(|mut system| system.read_exact(bytes))
-            .expect("the system gives randomness"),
+            .expect("/dev/urandom is readable"),
     }
 }
 
@@ -48,8 +48,8 @@ fn fill(bytes: &mut [u8]) {
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `length` bytes.
-#[expect(unsafe_code, reason = "it has the name and the form of the system's function")]
-// SAFETY: the name is libc's, and so is what the function does.
+#[expect(unsafe_code, reason = "it overrides libc's function of the same name")]
+// SAFETY: the function has the same signature and contract as the libc function that it overrides.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     let mut piece = [0; 256];
@@ -61,5 +61,5 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
         unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), buffer.add(done), bytes) };
         done += bytes;
     }
-    isize::try_from(length).expect("no buffer is larger")
+    isize::try_from(length).expect("a buffer's length fits in an isize")
 }

@@ -33,16 +33,16 @@ use crate::invariants::{clocks, leaders, settings};
 
 /// Initial number of nodes in the cluster.
 pub const NODES: u64 = 3;
-/// Machines that may be added later.
+/// Number of spare machines that may join the cluster later.
 pub const SPARES: u64 = 2;
-/// The machine number of a clone is its node's id plus this offset.
-const CLONE: u64 = 100;
+/// A cloned machine's number in the network is the original node's id plus this offset.
+const CLONE_OFFSET: u64 = 100;
 const CLUSTER: &str = "simulation";
-/// Delay between a change to a log and the recording of its head in the ledger.
+/// Delay between a change to an audit log and the recording of its Merkle tree head in the audit ledger.
 const HEAD_INTERVAL_MS: u64 = 2_000;
 
 pub struct Host {
-    /// The id of the node that runs on it.
+    /// The id of the node that runs on this machine.
     pub id: u64,
     /// The machine's number in the network. It equals the node's id, except for a clone.
     machine: u64,
@@ -51,20 +51,20 @@ pub struct Host {
     world: Arc<World>,
     network: Network,
     dir: PathBuf,
-    /// Whether it belongs to the cluster, or is about to.
+    /// Whether the machine is a member of the cluster, or is about to join it.
     is_enlisted: AtomicBool,
     /// Whether starts are blocked because an operator is working on the disk.
     is_held: AtomicBool,
-    /// The addresses in the machine's configuration, as each node's number of moves when it was written.
+    /// The peer addresses in the machine's configuration file. Each is stored as the `moves` argument of [`address`].
     listed: Mutex<BTreeMap<u64, u64>>,
-    /// The name cache of the last process. The real server persists the resolved addresses in a file.
+    /// The DNS cache of the most recent process. The real server persists the resolved addresses in a file.
     names: Mutex<DnsCache>,
     state: Mutex<State>,
 }
 
 enum State {
     Down,
-    /// A process starts or stops, so no other can start.
+    /// A process is starting or stopping, so no other process can start.
     Changing(Arc<Lifecycle>),
     Up(Arc<Process>),
 }
@@ -73,7 +73,7 @@ enum State {
 pub struct Process {
     pub node: Node,
     pub proposer: Proposer,
-    /// `None` unless the plan has evidence.
+    /// The signing service, or `None` if signing is disabled in this run.
     pub cosign: Option<Cosign>,
     pub lifecycle: Arc<Lifecycle>,
     tasks: Mutex<Option<(JoinSet<()>, Tasks)>>,
@@ -86,8 +86,12 @@ impl Host {
 
     /// Creates another machine with a copy of this machine's disk.
     pub fn clone_machine(&self) -> Self {
-        let clone =
-            Self::on_machine(self.id, CLONE + self.id, self.world.clone(), self.network.clone());
+        let clone = Self::on_machine(
+            self.id,
+            CLONE_OFFSET + self.id,
+            self.world.clone(),
+            self.network.clone(),
+        );
         clone.disk.restore(self.disk.copy());
         *lock(&clone.listed) = lock(&self.listed).clone();
         clone.enlist();
@@ -118,17 +122,17 @@ impl Host {
         }
     }
 
-    /// A node's address for clients, where nothing listens.
+    /// Returns a placeholder for a node's HTTP address. The simulation runs no HTTP server.
     pub fn http(id: u64) -> String {
         format!("node-{id}:2")
     }
 
-    /// Its address for peers.
+    /// Returns the address at which peers currently reach this machine.
     pub fn peer(&self) -> String {
         address(self.machine, self.network.moves(self.machine))
     }
 
-    /// Writes the current addresses of all nodes into its configuration.
+    /// Writes the current addresses of all nodes into this machine's configuration.
     pub fn reconfigure(&self) {
         let listed = (1..=NODES + SPARES).map(|id| (id, self.network.moves(id)));
         *lock(&self.listed) = listed.collect();
@@ -147,13 +151,13 @@ impl Host {
         self.is_enlisted.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the process, and allows no further start.
+    /// Kills the process and prevents it from restarting.
     pub fn retire(&self) {
         self.is_enlisted.store(false, Ordering::Relaxed);
         self.kill(true);
     }
 
-    /// The process, if it is up.
+    /// Returns the node's process if it is running.
     pub fn process(&self) -> Option<Arc<Process>> {
         match &*lock(&self.state) {
             State::Up(process) => Some(process.clone()),
@@ -166,7 +170,7 @@ impl Host {
         self.process().is_some_and(|process| process.lifecycle.is_superseded())
     }
 
-    /// Starts the process, unless it runs already or must not run.
+    /// Starts the process, unless it is already running or the machine is not allowed to start.
     pub async fn start(&self) {
         let lifecycle = Arc::new(Lifecycle::new());
         {
@@ -232,7 +236,7 @@ impl Host {
         Ok(Process { node, proposer, cosign, lifecycle, tasks })
     }
 
-    /// The dialer of a new process, which knows the addresses that the last one had resolved.
+    /// Creates the dialer of a new process, with the addresses that the previous process had resolved.
     fn dialer(&self, lifecycle: Arc<Lifecycle>) -> Arc<ResolvingDial> {
         let resolved = lock(&self.names).watch_addresses().borrow().clone();
         let names = DnsCache::new(self.network.clone(), resolved);
@@ -247,7 +251,7 @@ impl Host {
         let moves = |id| lock(&self.listed).get(&id).copied().unwrap_or(0);
         let peer = |id| if id == self.id { self.peer() } else { address(id, moves(id)) };
         let node = |id| (id, NodeAddress { http: Self::http(id), peer: peer(id) });
-        // A node that is added later lists itself too.
+        // The configuration of a node that joins later lists the initial members and the node itself.
         let listed = (1..=NODES).chain((self.id > NODES).then_some(self.id));
         RaftSettings {
             bootstrap: true,
@@ -265,7 +269,7 @@ impl Host {
         }
     }
 
-    /// Ends the process like `kill -9` or a power cut. Returns false if there is none.
+    /// Ends the process like `kill -9` or a power cut. Returns false if no process is running.
     pub fn kill(&self, without_power: bool) -> bool {
         let (lifecycle, process) = match std::mem::replace(&mut *lock(&self.state), State::Down) {
             State::Down => return false,
@@ -278,23 +282,23 @@ impl Host {
         if let Some(process) = process {
             process.end_tasks();
             let node = process.node.clone();
-            // The rest of it ends by itself, because its disk and its network are gone.
+            // The node's remaining tasks exit on their own, because their disk and network operations now fail.
             tokio::spawn(async move { node.shutdown().await.err() });
         }
         true
     }
 
-    /// Ends the process like SIGTERM. Returns false if there is none.
+    /// Ends the process like SIGTERM. Returns false if no process is running.
     pub async fn stop(&self) -> bool {
         let Some(process) = self.process() else { return false };
         process.node.start_draining();
         process.node.transfer_leadership(Duration::from_secs(1)).await;
-        // It may have been killed meanwhile.
+        // The process may have been killed during the leadership transfer.
         let Some(process) = self.take() else { return false };
         process.end_tasks();
         let stopped = process.node.shutdown().await;
         if process.lifecycle.has_ended() {
-            // It was killed while it stopped, and another may run by now.
+            // The process was killed during its shutdown, and a new process may already be running.
             return true;
         }
         process.lifecycle.end();
@@ -306,19 +310,19 @@ impl Host {
         true
     }
 
-    /// Ends the process, and prevents its start until [`Self::release`].
+    /// Kills the process, and prevents a restart until [`Self::release`] is called.
     pub fn kill_and_hold(&self, without_power: bool) {
         self.is_held.store(true, Ordering::Relaxed);
         self.kill(without_power);
     }
 
-    /// Starts the process, which was held.
+    /// Restarts the process after [`Self::kill_and_hold`].
     pub async fn release(&self) {
         self.is_held.store(false, Ordering::Relaxed);
         self.start().await;
     }
 
-    /// Opens the node's data for an operator. Call this while the process is held.
+    /// Opens the node's data for an operator. Call this after [`Self::kill_and_hold`].
     pub fn survivor(&self) -> io::Result<Survivor> {
         let lifecycle = Arc::new(Lifecycle::new());
         let state = ProcessState::open(self.disk.clone(), lifecycle.clone());
@@ -327,14 +331,15 @@ impl Host {
         Ok(Survivor { log: Arc::new(log), state: Arc::new(state), snapshots })
     }
 
-    /// Tries to start the held node, and records a violation unless it rejects the data on its disk.
+    /// Tries to start the node after [`Self::kill_and_hold`]. Records a violation unless the node rejects its data
+    /// directory.
     pub async fn expect_startup_error(&self) {
         match self.open(Arc::new(Lifecycle::new())).await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.world.record_event(format_args!("node {} rejects its data: {error}", self.id));
             }
             Err(error) => {
-                let details = format!("node {} ends with {error}", self.id);
+                let details = format!("node {} failed with {error}", self.id);
                 self.world.violate("a directory is rejected with a reason", details);
             }
             Ok(_) => {
@@ -350,9 +355,10 @@ impl Host {
         &self.dir
     }
 
-    /// Waits until the node's marked data may be quarantined, then quarantines it. Call this while the process is held.
+    /// Quarantines the node's untrusted data as soon as that is safe. Call this after [`Self::kill_and_hold`].
     pub async fn quarantine(&self) {
-        // The node does not listen meanwhile. If it cannot call any peer either, the operator has to correct its file.
+        // The node accepts no connections while it waits. If all its peer addresses are outdated, the operator must
+        // update its configuration.
         if !self.knows_any_peer_address() {
             self.reconfigure();
         }
@@ -364,7 +370,7 @@ impl Host {
         self.disk.wipe();
     }
 
-    /// Whether its configuration or its data directory contains the current address of another node.
+    /// Whether the machine's configuration or data directory contains the current address of another node.
     fn knows_any_peer_address(&self) -> bool {
         let stored = fs::read_to_string(self.dir.join("MEMBERS")).unwrap_or_default();
         self.settings().members.iter().filter(|(id, _)| **id != self.id).any(|(id, node)| {
@@ -373,7 +379,7 @@ impl Host {
         })
     }
 
-    /// Deletes everything on its disk. Call this while the process is down.
+    /// Deletes everything on the machine's disk. Call this while the process is down.
     pub fn wipe(&self) -> io::Result<()> {
         self.disk.wipe();
         fs::remove_dir_all(&self.dir)
@@ -416,19 +422,16 @@ async fn watch_for_divergence(world: Arc<World>, node: Node) {
     let id = node.id();
     match node.corruption_monitor().wait_for_fault().await {
         IntegrityFault::Diverged(details) => {
-            world.violate("no node finds that it has diverged", format!("node {id}: {details}"));
+            world.violate("no node reports divergence", format!("node {id}: {details}"));
         }
         IntegrityFault::Corrupt(details) if details.contains("audit log") => {
-            world.violate(
-                "no node takes its audit log for altered",
-                format!("node {id}: {details}"),
-            );
+            world.violate("no node reports an altered audit log", format!("node {id}: {details}"));
         }
         _ => {}
     }
 }
 
-/// A node may stop only because a later process runs as the same node, never because of the network or a crash.
+/// Records a violation if the node stops by itself for any reason other than corruption or a clone superseding it.
 async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>) {
     tokio::select! {
         biased;
@@ -441,7 +444,7 @@ async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>
         },
         why = node.wait_until_stopped() => {
             if node.corruption_monitor().fault().is_none() {
-                world.violate("a node goes on", format!("node {}: {why}", node.id()));
+                world.violate("a node keeps running", format!("node {}: {why}", node.id()));
             }
         }
     }

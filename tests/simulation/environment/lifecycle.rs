@@ -18,7 +18,7 @@ impl Lifecycle {
         Self { ended, superseded, notify: Notify::new() }
     }
 
-    /// Records that a later process runs as the same node.
+    /// Records that a newer process has started with the same node id.
     pub fn supersede(&self) {
         self.superseded.store(true, Ordering::Relaxed);
     }

@@ -12,22 +12,22 @@ use crate::environment::lifecycle::Lifecycle;
 use crate::environment::state_disk::ProcessState;
 use crate::environment::world::lock;
 
-/// See [`LogStorage`].
+/// Implements [`LogStorage`] on a simulated disk.
 pub struct ProcessLog {
     disk: Disk,
     lifecycle: Arc<Lifecycle>,
     flushed: Flushed,
-    damage: CorruptionMonitor,
+    corruption_monitor: CorruptionMonitor,
 }
 
 impl ProcessLog {
-    /// The log on `disk`, beside `state`.
+    /// Opens the log on `disk`. It shares the flushed index and the corruption monitor of `state`.
     pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>, state: &ProcessState) -> Self {
         Self {
             disk,
             lifecycle,
             flushed: state.flushed(),
-            damage: state.corruption_monitor().clone(),
+            corruption_monitor: state.corruption_monitor().clone(),
         }
     }
 
@@ -44,12 +44,12 @@ impl ProcessLog {
 
 /// The index that the next append must have; `None` if any is allowed.
 fn next_index(log: &LogDisk) -> Option<u64> {
-    let behind_last = log.read.entries.last_key_value().map(|(last, _)| last + 1);
-    behind_last.or(log.read.purged.as_ref().map(|(purged, _)| purged + 1))
+    let after_last = log.read.entries.last_key_value().map(|(last, _)| last + 1);
+    after_last.or(log.read.purged.as_ref().map(|(purged, _)| purged + 1))
 }
 
 fn invalid_index(index: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} may not come here"))
+    io::Error::new(io::ErrorKind::InvalidInput, format!("invalid log index {index}"))
 }
 
 impl LogStorage for ProcessLog {
@@ -67,7 +67,7 @@ impl LogStorage for ProcessLog {
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
         self.lifecycle.check()?;
-        self.disk.check(DiskPart::Log, &self.damage)?;
+        self.disk.check(DiskPart::Log, &self.corruption_monitor)?;
         let log = self.log();
         let (mut entries, mut bytes) = (Vec::new(), 0);
         if range.is_empty() {
@@ -135,7 +135,7 @@ impl LogStorage for ProcessLog {
         if self.disk.world.planted.keeps_purged_entries {
             return Ok(());
         }
-        self.write(LogWrite::EraseRemains)?;
+        self.write(LogWrite::EraseRemnants)?;
         let mut log = self.log();
         let writes = log.written.len();
         log.persist(writes);

@@ -18,7 +18,7 @@ const DELAY_MS_MAX: u64 = 60;
 /// Time after which a node stops waiting for a lost message.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The end time of a total, permanent outage. In other outages, half of the messages get through.
+/// The end time that marks an outage as total and permanent. In any other outage, half of the messages get through.
 pub const FOREVER: Duration = Duration::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,26 +11,26 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::environment::lifecycle::Lifecycle;
-use crate::environment::network::{Network, Pieces, PipeId};
+use crate::environment::network::{Network, Packets, PipeId};
 use crate::environment::world::lock;
 
 /// Bytes that may be in transit before the writer has to wait.
 const BYTES_MAX: usize = 256 * 1024;
 
-/// Bytes from one node to another, in order.
+/// An ordered byte stream from one node to another.
 pub struct Pipe {
     pub from: u64,
     pub to: u64,
     /// Whether the machine at one end has lost power, so that it sends and receives nothing more.
     pub is_silent: bool,
-    pieces: Pieces,
+    packets: Packets,
     bytes: usize,
-    /// Arrival time of the last piece. No piece may overtake another.
+    /// Arrival time of the last packet. No packet may overtake another.
     last_at: Option<Instant>,
-    /// The writer has finished.
-    is_finished: bool,
-    /// The reader is gone.
-    is_unread: bool,
+    /// Whether the sender has closed its end.
+    is_writer_closed: bool,
+    /// Whether the receiver has closed its end.
+    is_reader_closed: bool,
     is_broken: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -44,11 +44,11 @@ impl Pipe {
             from,
             to,
             is_silent: false,
-            pieces: VecDeque::new(),
+            packets: VecDeque::new(),
             bytes: 0,
             last_at: None,
-            is_finished: false,
-            is_unread: false,
+            is_writer_closed: false,
+            is_reader_closed: false,
             is_broken: false,
             reader: None,
             writer: None,
@@ -57,13 +57,13 @@ impl Pipe {
     }
 
     /// Returns the node that opened this pipe's connection and the node that accepted it.
-    pub fn endpoints(&self, (_, is_back): PipeId) -> (u64, u64) {
-        if is_back { (self.to, self.from) } else { (self.from, self.to) }
+    pub fn endpoints(&self, (_, is_reverse): PipeId) -> (u64, u64) {
+        if is_reverse { (self.to, self.from) } else { (self.from, self.to) }
     }
 
-    /// The size of the piece that arrives next.
+    /// The size of the packet that arrives next.
     pub fn next_bytes(&self) -> usize {
-        self.pieces.front().map_or(0, |(_, piece)| piece.len())
+        self.packets.front().map_or(0, |(_, packet)| packet.len())
     }
 
     pub fn wake(&mut self) {
@@ -71,9 +71,9 @@ impl Pipe {
     }
 
     /// Breaks the pipe, and discards the data in transit.
-    pub fn break_off(&mut self) {
+    pub fn reset(&mut self) {
         self.is_broken = true;
-        self.pieces.clear();
+        self.packets.clear();
         self.wake();
     }
 
@@ -82,9 +82,9 @@ impl Pipe {
         if silently {
             self.is_silent = true;
         } else if self.from == node {
-            self.is_finished = true;
+            self.is_writer_closed = true;
         } else {
-            self.is_unread = true;
+            self.is_reader_closed = true;
         }
         self.wake();
     }
@@ -95,7 +95,7 @@ pub struct Socket {
     network: Network,
     reads: PipeId,
     writes: PipeId,
-    /// A timer until the next piece arrives.
+    /// A timer until the next packet arrives.
     arrival: Option<Pin<Box<Sleep>>>,
     /// The lifecycle of the process that owns this socket.
     lifecycle: Option<Arc<Lifecycle>>,
@@ -124,12 +124,12 @@ impl AsyncRead for Socket {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check()?;
-        let Self { network, reads, arrival: waits, .. } = self.get_mut();
+        let Self { network, reads, arrival: timer, .. } = self.get_mut();
         loop {
-            let mut wires = lock(&network.wires);
-            let wires = &mut *wires;
-            let is_blocked = wires.is_blocked(*reads);
-            let Some(pipe) = wires.pipes.get_mut(reads) else { return Poll::Ready(Ok(())) };
+            let mut state = lock(&network.state);
+            let state = &mut *state;
+            let is_blocked = state.is_blocked(*reads);
+            let Some(pipe) = state.pipes.get_mut(reads) else { return Poll::Ready(Ok(())) };
             if pipe.is_broken {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
@@ -137,25 +137,25 @@ impl AsyncRead for Socket {
             if is_blocked {
                 return Poll::Pending;
             }
-            let Some((at, piece)) = pipe.pieces.front_mut() else {
-                let is_over = pipe.is_finished && !pipe.is_silent;
-                return if is_over { Poll::Ready(Ok(())) } else { Poll::Pending };
+            let Some((at, packet)) = pipe.packets.front_mut() else {
+                let is_eof = pipe.is_writer_closed && !pipe.is_silent;
+                return if is_eof { Poll::Ready(Ok(())) } else { Poll::Pending };
             };
             if *at <= Instant::now() {
-                let bytes = piece.len().min(into.remaining());
-                into.put_slice(&piece[..bytes]);
+                let bytes = packet.len().min(into.remaining());
+                into.put_slice(&packet[..bytes]);
                 network.world.record_event(format_args!("{}>{} {bytes}", pipe.from, pipe.to));
                 pipe.bytes -= bytes;
-                piece.drain(..bytes);
-                if piece.is_empty() {
-                    pipe.pieces.pop_front();
+                packet.drain(..bytes);
+                if packet.is_empty() {
+                    pipe.packets.pop_front();
                 }
                 pipe.writer.take().into_iter().for_each(Waker::wake);
                 return Poll::Ready(Ok(()));
             }
             let mut arrival = Box::pin(sleep_until(*at));
             if arrival.as_mut().poll(context).is_pending() {
-                *waits = Some(arrival);
+                *timer = Some(arrival);
                 return Poll::Pending;
             }
         }
@@ -169,16 +169,16 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check()?;
-        let mut wires = lock(&self.network.wires);
-        let wires = &mut *wires;
-        let gone = || Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        let Some(pipe) = wires.pipes.get(&self.writes) else { return gone() };
+        let mut state = lock(&self.network.state);
+        let state = &mut *state;
+        let broken_pipe = || Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        let Some(pipe) = state.pipes.get(&self.writes) else { return broken_pipe() };
         let (from, to) = (pipe.from, pipe.to);
-        let delay = wires.delay(from, to);
-        let back_is_cut = wires.cut.contains(&(to, from));
-        let Some(pipe) = wires.pipes.get_mut(&self.writes) else { return gone() };
-        if pipe.is_broken || (pipe.is_unread && !pipe.is_silent && !back_is_cut) {
-            return gone();
+        let delay = state.delay(from, to);
+        let back_is_cut = state.cut.contains(&(to, from));
+        let Some(pipe) = state.pipes.get_mut(&self.writes) else { return broken_pipe() };
+        if pipe.is_broken || (pipe.is_reader_closed && !pipe.is_silent && !back_is_cut) {
+            return broken_pipe();
         }
         if pipe.bytes >= BYTES_MAX {
             pipe.writer = Some(context.waker().clone());
@@ -188,7 +188,7 @@ impl AsyncWrite for Socket {
         if !pipe.is_silent {
             let at = pipe.last_at.into_iter().fold(Instant::now() + delay, Instant::max);
             pipe.last_at = Some(at);
-            pipe.pieces.push_back((at, bytes.to_vec()));
+            pipe.packets.push_back((at, bytes.to_vec()));
             pipe.reader.take().into_iter().for_each(Waker::wake);
         }
         Poll::Ready(Ok(bytes.len()))
@@ -199,8 +199,8 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(pipe) = lock(&self.network.wires).pipes.get_mut(&self.writes) {
-            pipe.is_finished = true;
+        if let Some(pipe) = lock(&self.network.state).pipes.get_mut(&self.writes) {
+            pipe.is_writer_closed = true;
             pipe.wake();
         }
         Poll::Ready(Ok(()))
@@ -209,18 +209,18 @@ impl AsyncWrite for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let mut wires = lock(&self.network.wires);
+        let mut state = lock(&self.network.state);
         for (id, is_writer) in [(self.writes, true), (self.reads, false)] {
-            let Some(pipe) = wires.pipes.get_mut(&id) else { continue };
+            let Some(pipe) = state.pipes.get_mut(&id) else { continue };
             if is_writer {
-                pipe.is_finished = true;
+                pipe.is_writer_closed = true;
             } else {
-                pipe.is_unread = true;
+                pipe.is_reader_closed = true;
             }
             pipe.wake();
             pipe.ends -= 1;
             if pipe.ends == 0 {
-                wires.pipes.remove(&id);
+                state.pipes.remove(&id);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The state of one process on its node's simulated disk. Checkpoints of it are real files.
+//! The state machine's storage on a node's simulated disk. Only its checkpoints are real files.
 
 use std::fs;
 use std::io;
@@ -21,12 +21,12 @@ use crate::environment::lifecycle::Lifecycle;
 use crate::environment::world::lock;
 use crate::invariants::trees;
 
-/// See [`StateStorage`].
+/// Implements [`StateStorage`] on a simulated disk.
 pub struct ProcessState {
     disk: Disk,
     lifecycle: Arc<Lifecycle>,
     flushed: Flushed,
-    damage: CorruptionMonitor,
+    corruption_monitor: CorruptionMonitor,
 }
 
 /// Name of the only file in a checkpoint.
@@ -36,7 +36,7 @@ const FILE: &str = "rows";
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     rows: Memory,
-    remains: Arc<Vec<(u8, Row)>>,
+    remnants: Arc<Vec<(u8, Row)>>,
     index: Option<u64>,
     applied: Option<Vec<u8>>,
     membership: Option<Vec<u8>>,
@@ -45,10 +45,10 @@ struct Checkpoint {
 impl ProcessState {
     pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>) -> Self {
         let flushed = Flushed::default();
-        if let Some(index) = lock(&disk.state).durable.marks.index {
+        if let Some(index) = lock(&disk.state).durable.position.index {
             flushed.advance_to(index);
         }
-        Self { disk, lifecycle, flushed, damage: CorruptionMonitor::default() }
+        Self { disk, lifecycle, flushed, corruption_monitor: CorruptionMonitor::default() }
     }
 
     /// Returns a handle to the index up to which the state is durable.
@@ -68,13 +68,13 @@ impl ProcessState {
 impl View for ProcessState {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.lifecycle.check()?;
-        self.disk.check(DiskPart::State, &self.damage)?;
+        self.disk.check(DiskPart::State, &self.corruption_monitor)?;
         self.rows().get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         self.lifecycle.check()?;
-        self.disk.check(DiskPart::State, &self.damage)?;
+        self.disk.check(DiskPart::State, &self.corruption_monitor)?;
         self.rows().scan(table, from, to, limit)
     }
 }
@@ -103,7 +103,7 @@ impl StateStorage for ProcessState {
         if let Err(details) = lock(&world.replicas).record(self.disk.node, &commit) {
             world.violate("replicas are equal at equal index", details);
         }
-        if let Err(details) = lock(&world.seeded).record(&world.plan, &commit) {
+        if let Err(details) = lock(&world.initial_settings).record(&world.plan, &commit) {
             world.violate("no file changes the settings", details);
         }
         if world.plan.has_evidence
@@ -118,11 +118,11 @@ impl StateStorage for ProcessState {
     }
 
     fn corruption_monitor(&self) -> &CorruptionMonitor {
-        &self.damage
+        &self.corruption_monitor
     }
 
     fn position(&self) -> StatePosition {
-        self.image().marks
+        self.image().position
     }
 
     fn data_dir_id(&self) -> io::Result<Option<u128>> {
@@ -138,8 +138,8 @@ impl StateStorage for ProcessState {
 
     fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])> {
         self.lifecycle.check()?;
-        let StateImage { rows, marks, .. } = self.image();
-        Ok((marks, Sha256::digest(codec::encode_versioned(1, &rows)).into()))
+        let StateImage { rows, position, .. } = self.image();
+        Ok((position, Sha256::digest(codec::encode_versioned(1, &rows)).into()))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -147,7 +147,7 @@ impl StateStorage for ProcessState {
         let mut state = lock(&self.disk.state);
         let commits = state.written.len();
         state.persist(commits);
-        if let Some(index) = state.durable.marks.index {
+        if let Some(index) = state.durable.position.index {
             self.flushed.advance_to(index);
         }
         Ok(())
@@ -155,12 +155,12 @@ impl StateStorage for ProcessState {
 
     fn checkpoint(&self, into: &Path) -> io::Result<StatePosition> {
         self.flush()?;
-        let StateImage { rows, marks, remains, .. } = self.image();
-        let StatePosition { index, applied, membership } = marks.clone();
+        let StateImage { rows, position, remnants, .. } = self.image();
+        let StatePosition { index, applied, membership } = position.clone();
         fs::create_dir_all(into)?;
-        let checkpoint = Checkpoint { rows, remains, index, applied, membership };
+        let checkpoint = Checkpoint { rows, remnants, index, applied, membership };
         fs::write(into.join(FILE), codec::encode_versioned(1, &checkpoint))?;
-        Ok(marks)
+        Ok(position)
     }
 
     fn load_machine(&self, checkpoint: &Path) -> io::Result<Machine> {
@@ -171,12 +171,13 @@ impl StateStorage for ProcessState {
     fn install(&self, verified: &Path) -> io::Result<()> {
         self.lifecycle.check()?;
         let checkpoint: Checkpoint = codec::decode_versioned(1, &fs::read(verified.join(FILE))?)?;
-        let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
-        if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
+        let Checkpoint { rows, remnants, index, applied, membership } = checkpoint;
+        if index.is_none_or(|index| lock(&self.disk.state).durable.position.index > Some(index)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));
         }
-        let (marks, number) = (StatePosition { index, applied, membership }, self.generation() + 1);
-        let image = StateImage { rows, marks, remains, number };
+        let position = StatePosition { index, applied, membership };
+        let generation = self.generation() + 1;
+        let image = StateImage { rows, position, remnants, generation };
         let mut state = lock(&self.disk.state);
         state.written.clear();
         state.durable = image.clone();
@@ -186,7 +187,7 @@ impl StateStorage for ProcessState {
     }
 
     fn generation(&self) -> u64 {
-        lock(&self.disk.state).read.number
+        lock(&self.disk.state).read.generation
     }
 
     fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
@@ -194,13 +195,14 @@ impl StateStorage for ProcessState {
             return Err(EraseError::Busy("a planted bug".to_owned()));
         }
         self.flush()?;
-        let is_in = |number: u8, key: &Vec<u8>| {
+        let is_in_ranges = |number: u8, key: &Vec<u8>| {
             let mut entries = ranges.iter().filter(|(table, ..)| *table as u8 == number);
             entries.any(|(_, from, to)| (from..to).contains(&key))
         };
         let mut state = lock(&self.disk.state);
-        Arc::make_mut(&mut state.durable.remains).retain(|(table, (key, _))| !is_in(*table, key));
-        state.read.remains = state.durable.remains.clone();
+        Arc::make_mut(&mut state.durable.remnants)
+            .retain(|(table, (key, _))| !is_in_ranges(*table, key));
+        state.read.remnants = state.durable.remnants.clone();
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! An honest external witness that is sometimes unreachable.
 //!
-//! Invariants: the witness never has to reject a checkpoint. After the last fault, it cosigns the whole ledger within a
-//! bounded time.
+//! Invariants: the witness never has to reject a checkpoint. After the last fault, it cosigns the whole audit ledger
+//! within a bounded time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use crate::invariants::trees;
 pub const NEVER_REJECTS: &str = "an honest witness never has to reject a checkpoint";
 pub const NAME: &str = "witness.example";
 
-/// The size and the root that the witness has cosigned last, by origin.
+/// The size and root hash of the last Merkle tree that the witness cosigned for each log, keyed by the log's origin.
 #[derive(Default)]
 pub struct Cosigned(BTreeMap<String, (u64, Hash)>);
 
@@ -52,7 +52,10 @@ fn respond(world: &World, request: &AddCheckpoint) -> (u16, String) {
         return (409, format!("{size}\n"));
     }
     if size > 0 && !verify_consistency((size, &root), (new.size, &new.root), proof) {
-        world.violate(NEVER_REJECTS, format!("{} events do not continue {size}", new.size));
+        world.violate(
+            NEVER_REJECTS,
+            format!("the tree of size {} does not extend that of size {size}", new.size),
+        );
         return (422, String::new());
     }
     cosigned.0.insert(new.origin.clone(), (new.size, new.root));

@@ -20,7 +20,8 @@ use crate::environment::outside::Outages;
 use crate::environment::witness::Cosigned;
 use crate::faults::planted::Planted;
 use crate::history::History;
-use crate::invariants::archived::Excused;
+use crate::invariants::archived::AllowedLosses;
+use crate::invariants::billing::BillingRecords;
 use crate::invariants::leaders::Leaders;
 use crate::invariants::replicas::Replicas;
 use crate::invariants::settings::InitialSettings;
@@ -28,24 +29,26 @@ use crate::invariants::trees::Trees;
 
 /// The shared state of one simulation run.
 pub struct World {
+    pub seed: u64,
     /// The directory for snapshots, which are the nodes' only real files.
     pub dir: PathBuf,
     pub planted: Planted,
     pub plan: Plan,
     pub history: Mutex<History>,
+    pub billing: Mutex<BillingRecords>,
     pub replicas: Mutex<Replicas>,
     pub leaders: Mutex<Leaders>,
-    pub seeded: Mutex<InitialSettings>,
+    pub initial_settings: Mutex<InitialSettings>,
     pub trees: Mutex<Trees>,
     pub secrets: Mutex<Secrets>,
     pub outages: Mutex<Outages>,
     pub cosigned: Mutex<Cosigned>,
     pub bucket: Mutex<Bucket>,
-    pub excused: Mutex<Excused>,
+    pub allowed_losses: Mutex<AllowedLosses>,
     started: Instant,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
-    counts: Mutex<BTreeMap<&'static str, u64>>,
+    fault_counts: Mutex<BTreeMap<&'static str, u64>>,
     violation: Mutex<Option<Violation>>,
     tolerated: Mutex<Vec<&'static str>>,
     violated: Notify,
@@ -55,9 +58,9 @@ pub struct World {
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Duration of the fault injection phase.
-    pub faulty: Duration,
+    pub fault_phase: Duration,
     /// The longest time between two faults.
-    pub calm_ms_max: u64,
+    pub fault_interval_ms_max: u64,
     /// See `RaftSettings::snapshot_log_bytes`.
     pub snapshot_log_bytes: u64,
     pub clients: u64,
@@ -69,9 +72,9 @@ pub struct Plan {
     pub has_lasting_faults: bool,
     /// The only node whose configuration file specifies the correct retention.
     pub node_with_retention: u64,
-    /// Minimum one-way latency between two nodes. If it is not 0, the nodes pipeline groups and batches.
+    /// Minimum one-way latency between two nodes. If it is not 0, the nodes keep several proposals in flight at once.
     pub distance: Duration,
-    /// Whether the run includes signing, erasure, a witness and auditors.
+    /// Whether the run also tests the signing, witnessing and erasure of audit logs.
     pub has_evidence: bool,
     /// Age at which entries move to the archive. `None` if there is no archive, in which case no entry expires.
     pub retention_ms: Option<u64>,
@@ -84,7 +87,7 @@ pub struct Violation {
     pub details: String,
 }
 
-/// A hash of all events.
+/// A running hash of all events, which shows whether two runs were identical.
 struct Trace {
     hash: DefaultHasher,
     events: u64,
@@ -95,8 +98,8 @@ impl World {
     pub fn new(seed: u64, planted: Planted, dir: PathBuf) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let plan = Plan {
-            faulty: Duration::from_secs(rng.random_range(10..=25)),
-            calm_ms_max: rng.random_range(400..=3_000),
+            fault_phase: Duration::from_secs(rng.random_range(10..=25)),
+            fault_interval_ms_max: rng.random_range(400..=3_000),
             snapshot_log_bytes: rng.random_range(20_000..=200_000),
             clients: rng.random_range(3..=8),
             think_ms_max: rng.random_range(30..=250),
@@ -109,40 +112,42 @@ impl World {
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {
+            seed,
             dir,
             planted,
             plan,
             history: Mutex::default(),
+            billing: Mutex::default(),
             replicas: Mutex::default(),
             leaders: Mutex::default(),
-            seeded: Mutex::default(),
+            initial_settings: Mutex::default(),
             trees: Mutex::default(),
             secrets: Mutex::default(),
             outages: Mutex::default(),
             cosigned: Mutex::default(),
             bucket: Mutex::default(),
-            excused: Mutex::default(),
+            allowed_losses: Mutex::default(),
             started: Instant::now(),
             rng: Mutex::new(rng),
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),
-            counts: Mutex::default(),
+            fault_counts: Mutex::default(),
             violation: Mutex::default(),
             tolerated: Mutex::default(),
             violated: Notify::new(),
         }
     }
 
-    /// The time since the simulation began.
+    /// Returns the time since the simulation began.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// The true time, in ms since the Unix epoch.
+    /// Returns the true time, in ms since the Unix epoch.
     pub fn true_ms(&self) -> u64 {
         clock::true_ms(self.now())
     }
 
-    /// A separate generator, so that the random numbers of one part do not affect another.
+    /// Creates a separate generator, so that the random numbers that one component draws do not affect the others.
     pub fn fork_rng(&self) -> StdRng {
         StdRng::seed_from_u64(lock(&self.rng).random())
     }
@@ -161,7 +166,7 @@ impl World {
 
     /// Records a fault of `kind`, and counts it.
     pub fn record_fault(&self, kind: &'static str, event: fmt::Arguments<'_>) {
-        *lock(&self.counts).entry(kind).or_default() += 1;
+        *lock(&self.fault_counts).entry(kind).or_default() += 1;
         self.record_event(format_args!("{kind}: {event}"));
     }
 
@@ -194,7 +199,7 @@ impl World {
         }
     }
 
-    /// The hash of all events so far, and their number.
+    /// Returns the hash and the number of all events so far.
     pub fn trace(&self) -> (u64, u64) {
         let trace = lock(&self.trace);
         (trace.hash.finish(), trace.events)
@@ -202,7 +207,7 @@ impl World {
 
     /// Returns the number of faults of each kind so far.
     pub fn faults(&self) -> BTreeMap<&'static str, u64> {
-        lock(&self.counts).clone()
+        lock(&self.fault_counts).clone()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Corruption of one kind of a node's files while another node must catch up. The node must keep its data while the
-//! others have no leader, and then rebuild itself, using the product's own recovery logic
+//! Corrupts one node's files while another node needs to catch up. The corrupt node must keep its data as long as the
+//! other nodes have no leader. It must then rebuild itself with the product's recovery logic
 //! (`raft/recovery/corruption.rs`).
 
 use std::fs;
@@ -28,17 +28,18 @@ use crate::run::in_simulated_time;
 use crate::scenarios::health::{Cluster, run_scenario};
 use crate::workload;
 
-/// Time allowed for detecting corruption. After that it is undone, as if a compaction had replaced the file.
-const FOUND_WITHIN: Duration = Duration::from_secs(6);
+/// Time allowed for detecting corruption. Undetected corruption is then undone, as if a compaction had replaced the
+/// file.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a node may take to rebuild itself once the others run.
-const REBUILT_WITHIN: Duration = Duration::from_secs(120);
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Which files are corrupted.
 #[derive(Clone, Copy, Debug)]
 enum CorruptionKind {
     /// Reads from this part of the disk fail.
     Rows(DiskPart),
-    /// A bit of the real file is flipped.
+    /// A bit is flipped in the file of the newest snapshot.
     Snapshot,
     /// A file that is read only at startup, such as the write-ahead log, is corrupt.
     Unopenable,
@@ -53,39 +54,45 @@ const KINDS: [CorruptionKind; 4] = [
 
 impl Disk {
     /// Reports the corruption and returns an error if `part` is corrupt.
-    pub(crate) fn check(&self, part: DiskPart, damage: &CorruptionMonitor) -> io::Result<()> {
+    pub(crate) fn check(
+        &self,
+        part: DiskPart,
+        corruption_monitor: &CorruptionMonitor,
+    ) -> io::Result<()> {
         match *lock(&self.corrupt_part) == Some(part) {
-            true => Err(damage.report_if_corrupt(Corruption::error(format!("{part:?}")))),
+            true => {
+                Err(corruption_monitor.report_if_corrupt(Corruption::error(format!("{part:?}"))))
+            }
             false => Ok(()),
         }
     }
 }
 
 impl Operator {
-    /// Corrupts the files of the node at `position`, while the node at `late` falls behind or loses its disk.
-    pub async fn corrupt_files(mut self, mut position: usize, mut late: usize) {
+    /// Corrupts the files of the node at `position`, while the node at `lagging` falls behind or loses its disk.
+    pub async fn corrupt_files(mut self, mut position: usize, mut lagging: usize) {
         if !self.wait_until_healthy().await {
             return;
         }
         let hosts = self.hosts.clone();
         if let Some(leader) = hosts.iter().position(is_leader).filter(|_| self.rng.random_bool(0.7))
         {
-            late = if late == leader { position } else { late };
+            lagging = if lagging == leader { position } else { lagging };
             position = leader;
         }
         let kind = KINDS[self.rng.random_range(0..KINDS.len())];
-        self.corrupt_and_rebuild(&hosts[position], &hosts[late], kind).await;
+        self.corrupt_and_rebuild(&hosts[position], &hosts[lagging], kind).await;
     }
 
     /// Corrupts `host` and lets it rebuild itself. Returns whether the corruption was detected.
     async fn corrupt_and_rebuild(
         &mut self,
         host: &Host,
-        late: &Host,
+        lagging: &Host,
         kind: CorruptionKind,
     ) -> bool {
         self.world.record_fault("corrupt file", format_args!("node {}: {kind:?}", host.id));
-        late.kill_and_hold(self.rng.random());
+        lagging.kill_and_hold(self.rng.random());
         sleep(self.random_pause()).await;
         let snapshot = newest_snapshot(host.dir());
         match kind {
@@ -93,7 +100,7 @@ impl Operator {
             CorruptionKind::Snapshot => {
                 snapshot.iter().for_each(|file| flip_bit(file));
                 // The cluster survives the loss of a second disk only if the corrupt node can keep voting.
-                self.wipe(late);
+                self.wipe(lagging);
             }
             CorruptionKind::Unopenable => {}
         }
@@ -101,23 +108,23 @@ impl Operator {
         let returning = async {
             sleep(pause).await;
             if host.dir().join("quarantine/1").exists() {
-                let details = format!("node {}, while node {} is down", host.id, late.id);
+                let details = format!("node {}, while node {} is down", host.id, lagging.id);
                 self.world
                     .violate("data is quarantined only while a majority runs without it", details);
             }
-            late.release().await;
+            lagging.release().await;
         };
         let rebuilding = async {
-            let is_found = self.handle_corruption(host, kind).await;
+            let is_detected = self.handle_corruption(host, kind).await;
             *lock(&host.disk.corrupt_part) = None;
-            if is_found {
+            if is_detected {
                 host.quarantine().await;
                 host.release().await;
             } else if let CorruptionKind::Snapshot = kind {
                 snapshot.iter().for_each(|file| flip_bit(file));
             }
         };
-        if timeout(REBUILT_WITHIN, async { tokio::join!(returning, rebuilding) }).await.is_err() {
+        if timeout(REBUILD_TIMEOUT, async { tokio::join!(returning, rebuilding) }).await.is_err() {
             self.world.violate("a corrupt node rebuilds itself", format!("node {}", host.id));
         }
         // Delete the quarantined data, as the alert instructs an operator to do.
@@ -129,16 +136,17 @@ impl Operator {
     async fn handle_corruption(&self, host: &Host, kind: CorruptionKind) -> bool {
         let Some(process) = host.process() else { return false };
         let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
-        let finding = match kind {
+        let fault = match kind {
             CorruptionKind::Unopenable => IntegrityFault::Corrupt("it cannot be opened".to_owned()),
-            _ => match timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_fault()).await {
-                Ok(finding) => finding,
+            _ => match timeout(DETECTION_TIMEOUT, node.corruption_monitor().wait_for_fault()).await
+            {
+                Ok(fault) => fault,
                 Err(_) => return false,
             },
         };
         self.world.record_fault("corruption found", format_args!("by node {}: {kind:?}", host.id));
-        if let Err(error) = quarantine.mark_untrusted(&finding) {
-            self.world.violate("the simulation has a disk", error.to_string());
+        if let Err(error) = quarantine.mark_untrusted(&fault) {
+            self.world.violate("the simulation's files are accessible", error.to_string());
         }
         if !matches!(kind, CorruptionKind::Unopenable) {
             tokio::select! {
@@ -168,7 +176,7 @@ fn flip_bit(file: &Path) {
     if let Ok(mut bytes) = fs::read(file) {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
-        fs::write(file, bytes).expect("an accessible file");
+        fs::write(file, bytes).expect("the file is accessible");
     }
 }
 
@@ -184,9 +192,9 @@ fn run_with_operator<F: Future<Output = ()>>(
         for host in &*hosts {
             host.start().await;
         }
-        let _turn = Arc::new(tokio::sync::Mutex::new(())).lock_owned().await;
+        let _guard = Arc::new(tokio::sync::Mutex::new(())).lock_owned().await;
         let (rng, writers) = (world.fork_rng(), hosts.clone());
-        let operator = Operator { world: world.clone(), hosts, network, rng, _turn };
+        let operator = Operator { world: world.clone(), hosts, network, rng, _guard };
         assert!(operator.wait_until_healthy().await);
         while writers.iter().any(|host| lock(&host.disk.log).read.purged.is_none()) {
             write(&writers[0]).await;
@@ -201,7 +209,7 @@ fn run_with_operator<F: Future<Output = ()>>(
             biased;
             violation = world.wait_for_violation() => Some(violation),
             () = scenario(operator) => world.violation(),
-            () = writing => unreachable!("it runs forever"),
+            () = writing => unreachable!("the loop never ends"),
         }
     });
     assert!(violation.is_none(), "{violation:?}");
@@ -214,7 +222,7 @@ async fn write(host: &Host) -> bool {
 }
 
 #[test]
-fn a_leader_rebuilds_itself_after_corruption_that_a_catch_up_would_spread() {
+fn corrupt_leader_rebuilds_itself_without_corrupting_a_lagging_follower() {
     run_with_operator(async |mut operator: Operator| {
         let hosts = operator.hosts.clone();
         for kind in [
@@ -223,10 +231,10 @@ fn a_leader_rebuilds_itself_after_corruption_that_a_catch_up_would_spread() {
             CorruptionKind::Unopenable,
         ] {
             let leader = hosts.iter().position(is_leader).expect("the cluster is healthy");
-            let late = &hosts[(leader + 1) % hosts.len()];
+            let lagging = &hosts[(leader + 1) % hosts.len()];
             assert!(
-                operator.corrupt_and_rebuild(&hosts[leader], late, kind).await,
-                "{kind:?} is not found"
+                operator.corrupt_and_rebuild(&hosts[leader], lagging, kind).await,
+                "{kind:?} was not detected"
             );
             assert!(operator.wait_until_healthy().await, "after {kind:?}");
         }
@@ -234,18 +242,19 @@ fn a_leader_rebuilds_itself_after_corruption_that_a_catch_up_would_spread() {
 }
 
 #[test]
-fn two_corrupt_nodes_stop_serving_and_keep_their_data_and_their_votes() {
+fn two_corrupt_nodes_stop_serving_but_keep_their_data_and_keep_voting() {
     run_with_operator(async |operator: Operator| {
         let [intact, corrupt @ ..] = &operator.hosts[..] else { unreachable!("three nodes") };
-        let nodes = corrupt.iter().map(|host| host.process().expect("it runs").node.clone());
+        let nodes =
+            corrupt.iter().map(|host| host.process().expect("the node is running").node.clone());
         let nodes: Vec<_> = nodes.collect();
         nodes.iter().for_each(|node| {
             node.corruption_monitor().report(IntegrityFault::Corrupt("a test".to_owned()))
         });
         tokio::select! {
             biased;
-            () = nodes[0].wait_until_safe_to_stop() => panic!("the others are no majority"),
-            () = nodes[1].wait_until_safe_to_stop() => panic!("the others are no majority"),
+            () = nodes[0].wait_until_safe_to_stop() => panic!("the other nodes are not a majority"),
+            () = nodes[1].wait_until_safe_to_stop() => panic!("the other nodes are not a majority"),
             () = async {
                 sleep(Duration::from_secs(10)).await;
                 assert!(is_leader(intact) && write(intact).await);
@@ -259,14 +268,15 @@ fn two_corrupt_nodes_stop_serving_and_keep_their_data_and_their_votes() {
 }
 
 #[test]
-fn a_node_that_has_diverged_takes_no_further_entry() {
+fn diverged_node_stops_appending_log_entries() {
     run_with_operator(async |operator: Operator| {
-        let follower = operator.hosts.iter().find(|host| !is_leader(host)).expect("two followers");
-        let node = follower.process().expect("it runs").node.clone();
+        let follower =
+            operator.hosts.iter().find(|host| !is_leader(host)).expect("there are two followers");
+        let node = follower.process().expect("the node is running").node.clone();
         let last = || lock(&follower.disk.log).read.entries.keys().next_back().copied();
-        operator.world.tolerate("no node finds that it has diverged");
+        operator.world.tolerate("no node reports divergence");
         node.corruption_monitor().report(IntegrityFault::Diverged("a test".to_owned()));
-        // An entry that Raft accepted earlier may still be written.
+        // Wait briefly, because an entry that Raft accepted earlier may still be written.
         sleep(Duration::from_millis(10)).await;
         let before = last();
         sleep(Duration::from_secs(3)).await;
@@ -276,22 +286,22 @@ fn a_node_that_has_diverged_takes_no_further_entry() {
 
 /// Models an operator who deletes snapshots to free disk space. The state databases are intact.
 #[test]
-fn snapshots_that_were_deleted_on_all_nodes_are_made_again() {
+fn snapshots_are_rebuilt_after_deletion_on_all_nodes() {
     run_scenario(async |cluster: Cluster| {
-        let proposer = cluster.leader().process().expect("the node runs").proposer.clone();
+        let proposer = cluster.leader().process().expect("the node is running").proposer.clone();
         for number in 0..1500 {
-            proposer.execute(None, workload::log(number)).await.expect("all nodes run");
+            proposer.execute(None, workload::log(number)).await.expect("all nodes are running");
         }
         sleep(Duration::from_secs(2)).await;
         for host in &*cluster.hosts {
             let snapshot = newest_snapshot(host.dir()).expect("a snapshot");
             fs::remove_dir_all(snapshot.parent().expect("its directory"))
-                .expect("an accessible directory");
+                .expect("the directory is accessible");
         }
         sleep(Duration::from_secs(2)).await;
-        let emptied = cluster.followers().next().expect("two followers");
+        let emptied = cluster.followers().next().expect("there are two followers");
         emptied.kill(false);
-        emptied.wipe().expect("an accessible directory");
+        emptied.wipe().expect("the directory is accessible");
         emptied.start().await;
         liveness::wait_for_service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
         liveness::wait_for_agreement(&cluster.hosts).await.expect("all nodes agree");

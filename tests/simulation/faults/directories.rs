@@ -25,7 +25,7 @@ use crate::faults::membership::Steps;
 
 /// Within this time, each node has reported its progress to every peer.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
-/// Nodes must be healthy again after this many polls.
+/// Maximum number of polls while waiting for the nodes to become healthy.
 const POLLS_MAX: u32 = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -37,36 +37,41 @@ pub enum DirectoryFault {
     CopiedFrom(usize),
 }
 
-/// An operator of the machines.
+/// A simulated operator who stops machines and manipulates their data directories.
 pub struct Operator {
     pub world: Arc<World>,
     pub hosts: Arc<Vec<Host>>,
     pub network: Network,
     pub rng: StdRng,
-    /// Only one operator works at a time, because they would start each other's machines.
-    pub _turn: OwnedMutexGuard<()>,
+    /// Excludes other operators, who could otherwise restart a machine that this operator has stopped.
+    pub _guard: OwnedMutexGuard<()>,
 }
 
 impl Operator {
     /// Corrupts the data directory of the node at `position`. The node must reject it, and then restarts with an empty
     /// directory.
-    pub async fn corrupt_directory(mut self, position: usize, late: usize, fault: DirectoryFault) {
+    pub async fn corrupt_directory(
+        mut self,
+        position: usize,
+        lagging: usize,
+        fault: DirectoryFault,
+    ) {
         let id = self.hosts[position].id;
         self.world.record_fault("corrupt directory", format_args!("node {id}: {fault:?}"));
-        let others = self.fail(position, late).await;
+        let others = self.fail(position, lagging).await;
         let host = &self.hosts[position];
         match fault {
             DirectoryFault::Lost(part) => host.disk.lose(part),
             DirectoryFault::CopiedFrom(other) => host.disk.restore(self.hosts[other].disk.copy()),
         }
-        self.hosts[late].release().await;
+        self.hosts[lagging].release().await;
         host.expect_startup_error().await;
         self.wipe(host);
         self.restart_staggered(position, others).await;
     }
 
     /// Restores the disk of the node at `position` to a copy from before its last start.
-    pub async fn roll_back(mut self, position: usize, late: usize) {
+    pub async fn roll_back(mut self, position: usize, lagging: usize) {
         let copy = self.hosts[position].disk.copy();
         let id = self.hosts[position].id;
         self.hosts[position].stop().await;
@@ -79,15 +84,16 @@ impl Operator {
             return;
         }
         self.world.record_fault("old disk", format_args!("node {id}"));
-        let others = self.fail(position, late).await;
+        let others = self.fail(position, lagging).await;
         self.hosts[position].disk.restore(copy);
-        self.hosts[late].release().await;
+        self.hosts[lagging].release().await;
         self.restart_staggered(position, others).await;
     }
 
-    /// Clones the machine of the node at `position` and runs both. The superseded machine later returns together with a
-    /// node that lacks what the other machine has acknowledged.
-    pub async fn run_twice(mut self, position: usize, late: usize) {
+    /// Clones the machine of the node at `position` and runs both copies until one is superseded. Later restarts the
+    /// superseded copy together with a lagging node, so that the two could form a majority that lacks acknowledged
+    /// writes.
+    pub async fn run_twice(mut self, position: usize, lagging: usize) {
         if !self.wait_until_healthy().await {
             return;
         }
@@ -110,36 +116,39 @@ impl Operator {
             (false, true) => clone.retire(),
             both => {
                 let details = format!("node {}: {both:?}", host.id);
-                self.world.violate("of two processes of one node the earlier ends", details);
+                self.world.violate("the older of two processes of the same node exits", details);
             }
         }
-        // A single peer may be the only one that knows of both processes, until the later process has polled it again.
+        // Wait for the newer process to poll its peers again. Until then, a single peer may be the only node that knows
+        // of both processes.
         sleep(REPORT_DELAY / 4).await;
-        let others = self.fail_one(position, late).await;
+        let others = self.fail_one(position, lagging).await;
         clone.retire();
-        for gone in &others {
-            hosts[*gone].kill_and_hold(self.rng.random());
+        for other in &others {
+            hosts[*other].kill_and_hold(self.rng.random());
         }
-        hosts[late].release().await;
+        hosts[lagging].release().await;
         self.restart_staggered(position, others).await;
     }
 
-    /// Kills the node at `late` and, after a pause, all others, so that it lacks what they acknowledged meanwhile.
-    /// Returns the positions of all nodes except `position` and `late`.
-    async fn fail(&mut self, position: usize, late: usize) -> Vec<usize> {
-        let others = self.fail_one(position, late).await;
-        for gone in others.iter().chain([&position]) {
-            self.hosts[*gone].kill_and_hold(self.rng.random());
+    /// Kills the node at `lagging` first and all other nodes after a pause, so that the lagging node misses some
+    /// writes. Returns the positions of all nodes except `position` and `lagging`.
+    async fn fail(&mut self, position: usize, lagging: usize) -> Vec<usize> {
+        let others = self.fail_one(position, lagging).await;
+        for other in others.iter().chain([&position]) {
+            self.hosts[*other].kill_and_hold(self.rng.random());
         }
         others
     }
 
-    /// Kills the node at `late` and pauses. Returns the positions of all nodes except `position` and `late`.
-    async fn fail_one(&mut self, position: usize, late: usize) -> Vec<usize> {
-        self.hosts[late].kill_and_hold(self.rng.random());
+    /// Kills the node at `lagging` and pauses. Returns the positions of all nodes except `position` and `lagging`.
+    async fn fail_one(&mut self, position: usize, lagging: usize) -> Vec<usize> {
+        self.hosts[lagging].kill_and_hold(self.rng.random());
         sleep(self.random_pause()).await;
         (0..self.hosts.len())
-            .filter(|other| self.hosts[*other].is_enlisted() && ![position, late].contains(other))
+            .filter(|other| {
+                self.hosts[*other].is_enlisted() && ![position, lagging].contains(other)
+            })
             .collect()
     }
 
@@ -153,8 +162,8 @@ impl Operator {
         }
     }
 
-    /// All nodes are lost except the one with the most data, which continues alone. The others return with empty disks,
-    /// and then one of them with its old data.
+    /// Simulates disaster recovery: the node with the most data forms a new cluster alone. The other nodes rejoin with
+    /// empty disks, and then one of them restarts with its data from before the recovery.
     pub async fn recover(mut self) -> io::Result<()> {
         self.world.record_fault("recovery", format_args!("of one node"));
         let enlisted: Vec<usize> =
@@ -162,12 +171,12 @@ impl Operator {
         for position in &enlisted {
             self.hosts[*position].kill_and_hold(self.rng.random());
         }
-        let mut most = None;
+        let mut most_recent = None;
         for position in &enlisted {
-            let held = self.hosts[*position].survivor()?.last_entry().await?;
-            most = most.max(Some((held.term, held.index, *position)));
+            let last_entry = self.hosts[*position].survivor()?.last_entry().await?;
+            most_recent = most_recent.max(Some((last_entry.term, last_entry.index, *position)));
         }
-        let (_, _, survivor) = most.ok_or_else(|| io::Error::other("there are no nodes"))?;
+        let (_, _, survivor) = most_recent.ok_or_else(|| io::Error::other("there are no nodes"))?;
         let id = self.hosts[survivor].id;
         let node = NodeAddress { http: Host::http(id), peer: self.hosts[survivor].peer() };
         self.hosts[survivor].survivor()?.force_new_cluster(id, node).await?;
@@ -184,19 +193,19 @@ impl Operator {
             steps.add_voter(*position, None).await;
         }
 
-        let back = &self.hosts[others[0]];
-        self.world.record_fault("old cluster's node", format_args!("node {}", back.id));
-        back.kill_and_hold(self.rng.random());
-        back.disk.restore(old);
-        back.release().await;
+        let returning = &self.hosts[others[0]];
+        self.world.record_fault("old cluster's node", format_args!("node {}", returning.id));
+        returning.kill_and_hold(self.rng.random());
+        returning.disk.restore(old);
+        returning.release().await;
         self.hosts[survivor].kill(self.rng.random());
         sleep(self.random_pause()).await;
         self.hosts[survivor].start().await;
         sleep(REPORT_DELAY).await;
-        let back = &self.hosts[others[0]];
-        back.kill_and_hold(self.rng.random());
-        self.wipe(back);
-        back.release().await;
+        let returning = &self.hosts[others[0]];
+        returning.kill_and_hold(self.rng.random());
+        self.wipe(returning);
+        returning.release().await;
         Ok(())
     }
 
@@ -221,7 +230,7 @@ impl Operator {
 
     pub fn wipe(&self, host: &Host) {
         if let Err(error) = host.wipe() {
-            self.world.violate("the simulation has a disk", error.to_string());
+            self.world.violate("the simulation's files are accessible", error.to_string());
         }
     }
 

@@ -24,9 +24,9 @@ use crate::environment::world::{World, lock};
 use crate::history::{Request, Response};
 use crate::invariants::liveness::{OBSERVER, RECOVERY_TIMEOUT};
 
-/// The longest time without a write at a majority of the nodes, for each faulty node: each may lead in turn.
+/// How long a majority may acknowledge no write. This is allowed once per faulty node, because each may lead in turn.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// One election, with some split votes.
+/// The number of Raft terms that one election may take, allowing for a few split votes.
 const TERMS_MAX: u64 = 4;
 /// The longest round trip between nodes that count as connected.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
@@ -42,7 +42,8 @@ pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(),
     let mut rng = world.fork_rng();
     let mut hosts: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
     wait_until_stable(&hosts).await?;
-    // A membership change may have ended with a learner, which is part of no majority.
+    // An interrupted membership change may have left a learner. Exclude it, because only voters count toward a
+    // majority.
     let voters = hosts[0].process().ok_or("a node is down")?.node.voters();
     hosts.retain(|host| voters.contains(&host.id));
     hosts.shuffle(&mut rng);
@@ -51,7 +52,7 @@ pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(),
     }
     let faulty = &hosts[..(hosts.len() - 1) / 2];
     let duration = PAUSE_MAX * faulty.len() as u32 + Duration::from_secs(rng.random_range(5..=20));
-    let watch = AvailabilityMonitor::new(world, &hosts, faulty);
+    let monitor = AvailabilityMonitor::new(world, &hosts, faulty);
     let mut faults = Faults { world, network, hosts: &hosts, rng, duration };
     faults.inject_global();
     for host in faulty {
@@ -59,25 +60,26 @@ pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(),
             faults.inject(host).await;
         }
     }
-    watch.run(duration).await?;
+    monitor.run(duration).await?;
     network.heal_all();
     for host in &hosts {
         host.start().await;
     }
-    world.record_event(format_args!("the faults that lasted are healed"));
+    world.record_event(format_args!("the long-lasting faults are healed"));
     Ok(())
 }
 
-/// Waits until all nodes have been ready in one term for so long that earlier faults can no longer cause an election.
+/// Waits until all nodes have been ready in one Raft term for so long that earlier faults can no longer cause an
+/// election.
 async fn wait_until_stable(hosts: &[&Host]) -> Result<(), String> {
-    let (began, mut since, mut last) = (Instant::now(), Instant::now(), 0);
+    let (started_at, mut since, mut last) = (Instant::now(), Instant::now(), 0);
     while since.elapsed() < Duration::from_secs(2) {
         let now = highest_term(hosts);
         if std::mem::replace(&mut last, now) != now || !hosts.iter().all(|host| is_ready(host)) {
             since = Instant::now();
         }
-        if began.elapsed() > RECOVERY_TIMEOUT {
-            return Err("the cluster does not come to rest without faults".to_owned());
+        if started_at.elapsed() > RECOVERY_TIMEOUT {
+            return Err("the cluster does not stabilize without faults".to_owned());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -143,13 +145,13 @@ impl Faults<'_> {
                 host.disk.stall(self.duration);
             }
             _ => {
-                let (without_power, is_back) = (self.rng.random(), self.rng.random_ratio(3, 4));
+                let (without_power, restarts) = (self.rng.random(), self.rng.random_ratio(3, 4));
                 world.record_fault(
                     "lasting kill",
-                    format_args!("node {id}, back at once: {is_back}"),
+                    format_args!("node {id}, back at once: {restarts}"),
                 );
                 host.kill(without_power);
-                if is_back {
+                if restarts {
                     host.start().await;
                 }
             }
@@ -235,7 +237,7 @@ impl<'a> AvailabilityMonitor<'a> {
             }
             if highest_term(hosts) > term_max {
                 return Err(format!(
-                    "the term is {}, and at most {term_max} is right",
+                    "the term is {}, but should be at most {term_max}",
                     highest_term(hosts)
                 ));
             }
@@ -245,7 +247,7 @@ impl<'a> AvailabilityMonitor<'a> {
     }
 }
 
-/// Returns the highest term among the running nodes.
+/// Returns the highest Raft term among the running nodes.
 pub fn highest_term(hosts: &[&Host]) -> u64 {
     let processes = hosts.iter().filter_map(|host| host.process());
     processes.map(|process| process.node.term()).max().unwrap_or(0)

@@ -1,5 +1,5 @@
-//! Membership changes while everything else continues: one machine replaces another, or two are added and two removed.
-//! In the end, the cluster itself shows which changes have taken effect.
+//! Changes the membership during requests and other faults: one machine replaces another, or two are added and two
+//! removed. A change may be interrupted, so the final membership is read from the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,36 +20,37 @@ use crate::invariants::liveness::RECOVERY_TIMEOUT;
 const ATTEMPTS: u32 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The change to make.
+/// A membership change to perform.
 pub enum Plan {
-    /// The host at `coming` replaces the host at `going`, which may have died permanently before.
-    Replace { going: usize, coming: usize, is_dead: bool },
-    /// Two are added, and then two removed.
-    GrowAndShrink { coming: [usize; 2], going: [usize; 2] },
+    /// The host at `joining` replaces the host at `leaving`, which may have died permanently before.
+    Replace { leaving: usize, joining: usize, is_dead: bool },
+    /// Two nodes are added, and then two others are removed.
+    GrowAndShrink { joining: [usize; 2], leaving: [usize; 2] },
 }
 
-/// Executes a plan, as far as the cluster allows.
+/// Executes a membership change. It stays incomplete if the cluster does not confirm one of its steps.
 pub async fn execute(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
     let mut steps = Steps { world: &world, hosts: hosts.clone(), rng: &mut rng };
     match plan {
-        Plan::Replace { going, coming, is_dead } => {
-            let going_id = hosts[going].id;
-            world.record_fault("replacement", format_args!("of node {going_id}, dead: {is_dead}"));
+        Plan::Replace { leaving, joining, is_dead } => {
+            let leaving_id = hosts[leaving].id;
+            world
+                .record_fault("replacement", format_args!("of node {leaving_id}, dead: {is_dead}"));
             if is_dead {
-                hosts[going].retire();
+                hosts[leaving].retire();
             }
-            if steps.add_voter(coming, Some(going_id)).await {
-                hosts[going].retire();
+            if steps.add_voter(joining, Some(leaving_id)).await {
+                hosts[leaving].retire();
             }
         }
-        Plan::GrowAndShrink { coming, going } => {
+        Plan::GrowAndShrink { joining, leaving } => {
             world.record_fault("growth", format_args!("by two, and back"));
-            for position in coming {
+            for position in joining {
                 if !steps.add_voter(position, None).await {
                     return;
                 }
             }
-            for position in going {
+            for position in leaving {
                 let id = hosts[position].id;
                 if steps.step(|_| Change::Remove { id, force: false }).await {
                     hosts[position].retire();
@@ -71,18 +72,18 @@ impl Steps<'_> {
     pub async fn add_voter(&mut self, position: usize, instead_of: Option<u64>) -> bool {
         self.hosts[position].enlist();
         let (hosts, id) = (self.hosts.clone(), self.hosts[position].id);
-        // A task of its own, so that a start is completed even if this is cancelled.
+        // Start the node in a separate task, so that the start completes even if this future is cancelled.
         if tokio::spawn(async move { hosts[position].start().await }).await.is_err() {
             return false;
         }
-        // Its address may change meanwhile.
+        // Build the request for each attempt, because the node's address may change between attempts.
         let add =
             |hosts: &[Host]| Change::Add { id, http: Host::http(id), peer: hosts[position].peer() };
         self.step(add).await
             && self.step(|_| Change::Promote { id, instead_of, force: false }).await
     }
 
-    /// Requests one step, from one node after another until one confirms it.
+    /// Sends one membership request to random nodes until one confirms it. Returns false if none does.
     async fn step(&mut self, change: impl Fn(&[Host]) -> Change) -> bool {
         for _ in 0..ATTEMPTS {
             let change = change(&self.hosts);
@@ -116,17 +117,18 @@ impl Steps<'_> {
 /// If this takes longer than [`RECOVERY_TIMEOUT`].
 pub async fn settle(hosts: &[Host]) -> Result<(), String> {
     let settled = async {
-        let (mut before, mut same) = (BTreeSet::new(), 0);
-        while same < 4 {
+        let (mut before, mut unchanged_polls) = (BTreeSet::new(), 0);
+        while unchanged_polls < 4 {
             sleep(Duration::from_secs(1)).await;
             let members = members(hosts).await.unwrap_or_default();
-            same = if !members.is_empty() && members == before { same + 1 } else { 0 };
+            unchanged_polls =
+                if !members.is_empty() && members == before { unchanged_polls + 1 } else { 0 };
             before = members;
         }
         before
     };
     let members = timeout(RECOVERY_TIMEOUT, settled).await;
-    let members = members.map_err(|_| "the members do not come to rest".to_owned())?;
+    let members = members.map_err(|_| "the membership does not stabilize".to_owned())?;
     for host in hosts {
         if members.contains(&host.id) {
             host.enlist();
@@ -138,12 +140,12 @@ pub async fn settle(hosts: &[Host]) -> Result<(), String> {
     Ok(())
 }
 
-/// The members, according to the leader.
+/// Returns the ids of the members, as reported by the leader.
 async fn members(hosts: &[Host]) -> Option<BTreeSet<u64>> {
     for process in hosts.iter().filter_map(Host::process) {
         if matches!(process.node.leadership(), Leadership::Local { .. }) {
-            let stays = Change::Lead { id: process.node.id() };
-            let changed = process.node.change_membership(stays).await.ok()?;
+            let no_op = Change::Lead { id: process.node.id() };
+            let changed = process.node.change_membership(no_op).await.ok()?;
             return Some(changed.members.iter().map(|member| member.id).collect());
         }
     }

@@ -24,19 +24,19 @@ use crate::faults::membership::Plan;
 
 const HOUR_MS: i64 = 60 * 60 * 1000;
 
-/// The faults of a run.
+/// Injects the random faults of a run.
 pub struct Faults {
     world: Arc<World>,
     hosts: Arc<Vec<Host>>,
     network: Network,
     rng: StdRng,
     /// Tasks that heal temporary faults after a delay.
-    ends: JoinSet<()>,
+    healing_tasks: JoinSet<()>,
     /// Tasks that stop and start processes. They are never interrupted.
-    starts: JoinSet<()>,
-    changes: JoinSet<()>,
-    has_changed: bool,
-    operating: Arc<tokio::sync::Mutex<()>>,
+    restart_tasks: JoinSet<()>,
+    membership_tasks: JoinSet<()>,
+    membership_changed: bool,
+    operator_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Faults {
@@ -50,19 +50,19 @@ impl Faults {
             hosts,
             network,
             rng,
-            ends: JoinSet::new(),
-            starts: JoinSet::new(),
-            changes: JoinSet::new(),
-            has_changed: false,
-            operating: Arc::default(),
+            healing_tasks: JoinSet::new(),
+            restart_tasks: JoinSet::new(),
+            membership_tasks: JoinSet::new(),
+            membership_changed: false,
+            operator_lock: Arc::default(),
         }
     }
 
     /// Injects faults for the planned duration, then heals them all. Returns whether the membership may have changed.
     pub async fn run(mut self) -> bool {
-        let until = self.world.now() + self.world.plan.faulty;
+        let until = self.world.now() + self.world.plan.fault_phase;
         while self.world.now() < until {
-            self.sleep(50, self.world.plan.calm_ms_max).await;
+            self.sleep(50, self.world.plan.fault_interval_ms_max).await;
             match self.rng.random_range(0..100) {
                 0..4 => self.corrupt_files().await,
                 4..20 => self.kill(),
@@ -84,19 +84,19 @@ impl Faults {
                 _ => self.clone_machine().await,
             }
         }
-        self.ends.shutdown().await;
+        self.healing_tasks.shutdown().await;
         self.network.heal_all();
         for host in &*self.hosts {
             host.clock.set_offset(0);
             host.disk.slow_down(0);
         }
-        self.changes.shutdown().await;
-        while self.starts.join_next().await.is_some() {}
+        self.membership_tasks.shutdown().await;
+        while self.restart_tasks.join_next().await.is_some() {}
         for host in &*self.hosts {
             host.start().await;
         }
         self.world.record_event(format_args!("everything is healed"));
-        self.has_changed
+        self.membership_changed
     }
 
     async fn sleep(&mut self, from_ms: u64, to_ms: u64) {
@@ -107,7 +107,7 @@ impl Faults {
         Duration::from_millis(self.rng.random_range(from_ms..=to_ms))
     }
 
-    /// The positions of the hosts that belong to the cluster.
+    /// Returns the positions of the hosts that belong to the cluster.
     fn enlisted(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|position| self.hosts[*position].is_enlisted()).collect()
     }
@@ -125,7 +125,7 @@ impl Faults {
 
     /// Whether all nodes are ready and the membership is unchanged.
     fn is_healthy(&self) -> bool {
-        !self.has_changed && self.are_all_ready()
+        !self.membership_changed && self.are_all_ready()
     }
 
     fn are_all_ready(&self) -> bool {
@@ -136,7 +136,7 @@ impl Faults {
 
     fn start_after(&mut self, position: usize, pause: Duration) {
         let hosts = self.hosts.clone();
-        self.starts.spawn(async move {
+        self.restart_tasks.spawn(async move {
             sleep(pause).await;
             hosts[position].start().await;
         });
@@ -166,7 +166,7 @@ impl Faults {
         let position = self.random_host();
         self.world.record_fault("restart", format_args!("node {}", self.hosts[position].id));
         let hosts = self.hosts.clone();
-        self.starts.spawn(async move {
+        self.restart_tasks.spawn(async move {
             if hosts[position].stop().await {
                 hosts[position].start().await;
             }
@@ -193,7 +193,7 @@ impl Faults {
         );
         self.network.reject(id);
         let network = self.network.clone();
-        self.ends.spawn(async move {
+        self.healing_tasks.spawn(async move {
             sleep(duration).await;
             network.accept(id);
         });
@@ -218,7 +218,7 @@ impl Faults {
 
     fn heal_after(&mut self, links: Vec<(u64, u64)>, duration: Duration) {
         let network = self.network.clone();
-        self.ends.spawn(async move {
+        self.healing_tasks.spawn(async move {
             sleep(duration).await;
             links.iter().for_each(|(from, to)| network.heal(*from, *to));
         });
@@ -259,7 +259,7 @@ impl Faults {
             .iter()
             .for_each(|position| self.hosts[*position].clock.set_offset(hours * HOUR_MS));
         let (hosts, Some(duration)) = (self.hosts.clone(), duration) else { return };
-        self.ends.spawn(async move {
+        self.healing_tasks.spawn(async move {
             sleep(duration).await;
             positions.iter().for_each(|position| hosts[*position].clock.set_offset(0));
         });
@@ -272,13 +272,13 @@ impl Faults {
         self.world.record_fault("slow disk", format_args!("node {id}, {ms} ms, for {duration:?}"));
         self.hosts[position].disk.slow_down(ms);
         let hosts = self.hosts.clone();
-        self.ends.spawn(async move {
+        self.healing_tasks.spawn(async move {
             sleep(duration).await;
             hosts[position].disk.slow_down(0);
         });
     }
 
-    /// Adds and removes machines, once in a run.
+    /// Changes the cluster's membership, at most once per run.
     fn change_members(&mut self) {
         if !self.is_healthy() {
             return;
@@ -286,32 +286,32 @@ impl Faults {
         if self.rng.random_range(0..4) == 0 {
             return self.recover();
         }
-        self.has_changed = true;
+        self.membership_changed = true;
         let spares = [self.hosts.len() - 2, self.hosts.len() - 1];
-        let going = self.random_host();
-        let another = (going + 1) % (self.hosts.len() - 2);
+        let leaving = self.random_host();
+        let another = (leaving + 1) % (self.hosts.len() - 2);
         let plan = match self.rng.random_range(0..3) {
-            0 => Plan::GrowAndShrink { coming: spares, going: [going, another] },
-            kind => Plan::Replace { going, coming: spares[0], is_dead: kind == 1 },
+            0 => Plan::GrowAndShrink { joining: spares, leaving: [leaving, another] },
+            kind => Plan::Replace { leaving, joining: spares[0], is_dead: kind == 1 },
         };
         let (world, hosts, rng) = (self.world.clone(), self.hosts.clone(), self.world.fork_rng());
-        self.changes.spawn(membership::execute(world, hosts, rng, plan));
+        self.membership_tasks.spawn(membership::execute(world, hosts, rng, plan));
     }
 
     /// Returns an operator for the machines, unless one is already at work.
     fn operator(&self) -> Option<Operator> {
-        let turn = self.operating.clone().try_lock_owned().ok()?;
+        let guard = self.operator_lock.clone().try_lock_owned().ok()?;
         let (world, hosts) = (self.world.clone(), self.hosts.clone());
         Some(Operator {
             rng: world.fork_rng(),
             world,
             hosts,
             network: self.network.clone(),
-            _turn: turn,
+            _guard: guard,
         })
     }
 
-    /// The positions of two hosts that belong to the cluster.
+    /// Returns the positions of two hosts that belong to the cluster.
     fn two_positions(&mut self) -> (usize, usize) {
         let enlisted = self.enlisted();
         let one = self.rng.random_range(0..enlisted.len());
@@ -323,12 +323,12 @@ impl Faults {
     fn corrupt_directory(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
-        let damage = match self.rng.random_range(0..3) {
+        let fault = match self.rng.random_range(0..3) {
             0 => DirectoryFault::Lost(DiskPart::Log),
             1 => DirectoryFault::Lost(DiskPart::State),
             _ => DirectoryFault::CopiedFrom(another),
         };
-        self.starts.spawn(operator.corrupt_directory(position, another, damage));
+        self.restart_tasks.spawn(operator.corrupt_directory(position, another, fault));
     }
 
     /// Restores an old copy of a node's disk. No other fault happens before that, so that its peers know how far it had
@@ -355,8 +355,8 @@ impl Faults {
 
     /// Restarts nodes at other addresses.
     fn relocate(&mut self) {
-        // An added node is in no other node's configuration file. If it moves, and the others move before the log
-        // records its new address, the nodes cannot find each other.
+        // Nodes that joined later are missing from the other nodes' configuration files. If such a node and its peers
+        // all changed addresses before the Raft log recorded the change, they could not find each other.
         let are_all_listed = self.enlisted().iter().all(|at| self.hosts[*at].id <= NODES);
         let operator = self.operator().filter(|_| are_all_listed || self.are_all_ready());
         let Some(operator) = operator else { return };
@@ -364,17 +364,17 @@ impl Faults {
             0 => self.enlisted(),
             _ => vec![self.random_host()],
         };
-        self.starts.spawn(operator.relocate(positions));
+        self.restart_tasks.spawn(operator.relocate(positions));
     }
 
-    /// Lets one node continue alone.
+    /// Simulates disaster recovery, in which one surviving node forms a new cluster.
     fn recover(&mut self) {
         let Some(operator) = self.operator() else { return };
-        self.has_changed = true;
+        self.membership_changed = true;
         let world = self.world.clone();
-        self.starts.spawn(async move {
+        self.restart_tasks.spawn(async move {
             if let Err(error) = operator.recover().await {
-                world.violate("a survivor can go on alone", error.to_string());
+                world.violate("a surviving node can form a new cluster", error.to_string());
             }
         });
     }
@@ -391,7 +391,7 @@ impl Faults {
             .record_fault("lost disk", format_args!("node {}, back after {pause:?}", host.id));
         host.kill(self.rng.random());
         if let Err(error) = host.wipe() {
-            self.world.violate("the simulation has a disk", error.to_string());
+            self.world.violate("the simulation's files are accessible", error.to_string());
         }
         self.start_after(position, pause);
     }

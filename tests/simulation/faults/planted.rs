@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tallykeep_cosign::calls::{COSIGN, HEAD};
-use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_machine::{Command, Group, GroupOutcome, Operation, Outcome};
 use tallykeep_peer::{Call, Message, Router};
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_propose::{LeaderQueue, SubmitError};
@@ -14,54 +14,49 @@ use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{Json, LEADER_GONE, STATUS, StatusRequest};
 use tallykeep_tlog::SignedCheckpoint;
 
-/// The planted bugs.
+use crate::customers;
+
+/// Selects the bugs that are planted in a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Planted {
-    /// The disk reports a sync as soon as the log is written: acknowledged before fsync.
+    /// The disk reports a sync as complete before performing it, so a crash can lose acknowledged writes.
     pub acknowledges_before_sync: bool,
-    /// Each attempt to apply a forwarded group counts as the first, which disables deduplication by session.
+    /// The leader does not deduplicate forwarded commands, so a command that a follower resends is applied twice.
     pub forgets_sessions: bool,
+    /// The leader ignores the idempotency key of a forwarded debit, so a client's retry is billed again.
+    pub debits_twice: bool,
     /// A node that believes it is the leader reads its local state without confirming with a majority.
     pub reads_without_quorum: bool,
     /// No node remembers the progress of its peers. This models a disk rollback while the only node with more data is
     /// gone: no node can notice, and entries are lost.
-    pub remembers_nothing: bool,
-    /// Every node seems to confirm that the leader is gone: one node's guess is enough for an election.
-    pub trusts_one_guess: bool,
+    pub forgets_peer_progress: bool,
+    /// Every node seems to confirm that the leader is gone: a single node's suspicion then starts an election.
+    pub trusts_single_suspicion: bool,
     /// No node reports which peers it can reach, so a leader finds no successor and stays although it cannot serve.
     pub never_steps_down: bool,
-    /// The leader's checkpoints lack the signatures of the other nodes.
+    /// The leader's audit log checkpoints lack the signatures of the other nodes.
     pub signs_alone: bool,
     /// No node replies to a request for its signature.
     pub never_cosigns: bool,
-    /// The files of the log keep the entries that were purged.
+    /// The Raft log's files keep purged entries, so redacted text stays on disk.
     pub keeps_purged_entries: bool,
-    /// The state always seems to be in use, so nothing is erased from it.
+    /// The state machine's storage always seems to be in use, so redacted text is never erased from it.
     pub never_erases: bool,
     /// The archive keeps the earlier version of a file that is replaced.
     pub keeps_old_versions: bool,
 }
 
 impl Planted {
-    pub const NAMES: [&str; 6] = [
-        "ack-before-sync",
-        "no-sessions",
-        "read-without-quorum",
-        "no-memory-of-others",
-        "one-guess",
-        "no-step-down",
-    ];
-
-    /// Returns the bug with this name from [`Planted::NAMES`], or no bug for any other name.
+    /// Selects the bug with this name, or no bug if the name is unknown.
     pub fn named(name: &str) -> Self {
-        let [early, sessions, reads, memory, guess, stays] = Self::NAMES.map(|known| known == name);
         Self {
-            acknowledges_before_sync: early,
-            forgets_sessions: sessions,
-            reads_without_quorum: reads,
-            remembers_nothing: memory,
-            trusts_one_guess: guess,
-            never_steps_down: stays,
+            acknowledges_before_sync: name == "ack-before-sync",
+            forgets_sessions: name == "no-sessions",
+            debits_twice: name == "double-debit",
+            reads_without_quorum: name == "read-without-quorum",
+            forgets_peer_progress: name == "no-peer-progress",
+            trusts_single_suspicion: name == "single-suspicion",
+            never_steps_down: name == "no-step-down",
             ..Self::default()
         }
     }
@@ -72,12 +67,17 @@ impl Planted {
         if self.forgets_sessions {
             let state = (leader, Arc::new(AtomicU64::new(0)));
             router.register(FORWARD, &state, async |(leader, opened), from, group| {
-                // A new, invented node each time: a second session of the same node would end the first.
+                // Use a new node id each time, because a second session of the same node would close the first.
                 let node = from * 1_000_000 + opened.fetch_add(1, Ordering::Relaxed);
                 Ok(submit_in_new_session(&leader, node, group).await)
             });
         }
-        if self.remembers_nothing {
+        if self.debits_twice {
+            router.register(FORWARD, real, async |real, from, group| {
+                call_router(&real, from, FORWARD, &remove_debit_keys(group)).await
+            });
+        }
+        if self.forgets_peer_progress {
             router.register(STATUS, real, async |real, from, request| {
                 let Json(mut status) = call_router(&real, from, STATUS, &request).await?;
                 (status.memory.watermark, status.memory.displaced) = Default::default();
@@ -91,7 +91,7 @@ impl Planted {
                 Ok(Json(status))
             });
         }
-        if self.trusts_one_guess {
+        if self.trusts_single_suspicion {
             router.register(LEADER_GONE, real, async |real, from, ()| {
                 call_router(&real, from, STATUS, &StatusRequest::new(NodeAddress::default())).await
             });
@@ -121,7 +121,20 @@ async fn call_router<Q: Message, R: Message>(
         .decode(&router.dispatch(from, call.kind(), call.request.encode(request).into()).await?)
 }
 
-/// Gives the group a new session, so that a group that is sent again is applied again.
+/// Removes the idempotency keys from the billing clients' debits, and leaves all other commands unchanged.
+fn remove_debit_keys(mut group: Group) -> Group {
+    for command in Arc::make_mut(&mut group.commands) {
+        if let Command::Several { key, operations } = command
+            && let [Operation::Check(check)] = &operations[..]
+            && check.object.namespace == customers::namespace().id()
+        {
+            *key = None;
+        }
+    }
+    group
+}
+
+/// Submits a command group in a new session. This defeats deduplication, so a resent group is applied again.
 async fn submit_in_new_session(
     leader: &LeaderQueue,
     node: u64,

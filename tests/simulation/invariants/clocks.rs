@@ -1,4 +1,4 @@
-//! Invariant: whatever the wall clocks show, deletion is never ahead of the true time. The cluster's clock never
+//! Invariant: whatever the wall clocks show, data is never deleted before it is due. The cluster's clock never
 //! freezes, and goes back only if an operator sets it. After that, the clock is correct and no data is lost.
 
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::environment::world::World;
 use crate::history::{Call, History, Request, Response};
 use crate::invariants::liveness::{self, FinalState};
 
-/// How far deletion may be ahead. Wall clocks are either nearly correct or off by hours, so this only covers their
-/// small error and the error of passing the time between nodes.
+/// How far the clock that triggers deletion may be ahead of the true time. The margin covers small wall clock errors
+/// and network delays. Injected clock jumps are hours long, so it cannot hide them.
 const AHEAD_MS_MAX: u64 = 1_500;
 /// How far the cluster's clock may be off when all wall clocks are right again.
-const OFF_MS_MAX: u64 = 1_500;
+const OFFSET_MS_MAX: u64 = 1_500;
 
 /// Checks the state machine's clock on `node`, for as long as the node runs.
 pub async fn watch(world: Arc<World>, node: Node) {
@@ -35,7 +35,7 @@ pub async fn watch(world: Arc<World>, node: Node) {
         let ahead_ms = now.clock.to_confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
         if ahead_ms > AHEAD_MS_MAX {
             let details = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
-            world.violate("deletion follows no jump", details);
+            world.violate("a clock jump causes no early deletion", details);
         }
         before = now;
     }
@@ -75,7 +75,7 @@ pub fn check_order(history: &History) -> Result<(), String> {
 pub fn check_advances(first: (Duration, u64), last: (Duration, u64)) -> Result<(), String> {
     let passed_ms = u64::try_from((last.0 - first.0).as_millis()).expect("a simulation is short");
     let moved_ms = last.1.saturating_sub(first.1);
-    if moved_ms + OFF_MS_MAX < passed_ms {
+    if moved_ms + OFFSET_MS_MAX < passed_ms {
         return Err(format!("the clock moved {moved_ms} ms in {passed_ms} ms"));
     }
     Ok(())
@@ -85,13 +85,13 @@ pub fn check_advances(first: (Duration, u64), last: (Duration, u64)) -> Result<(
 /// operator first sets the clock back, and all data in `end` must survive that.
 ///
 /// # Errors
-/// If the clock is off, or something is lost.
+/// If the clock is off, or data was lost.
 pub async fn check_accuracy(
     world: &World,
     hosts: &Arc<Vec<Host>>,
     end: &FinalState,
 ) -> Result<(), String> {
-    let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
+    let process = hosts.iter().find_map(Host::process).ok_or("no node is running")?;
     if process.node.clock_report().unconfirmed_ms > 0 {
         world.record_fault("clock set back", format_args!("by node {}", process.node.id()));
         let set = Operation::SetClock { to_ms: world.true_ms() };
@@ -103,9 +103,9 @@ pub async fn check_accuracy(
         }
     }
     let (at, now_ms) = liveness::wait_for_service(world, hosts).await?;
-    let (off_ms, report) = (now_ms.abs_diff(true_ms(at)), process.node.clock_report());
-    if off_ms > OFF_MS_MAX || report.unconfirmed_ms > 0 {
-        return Err(format!("{off_ms} ms off although all wall clocks are right: {report:?}"));
+    let (offset_ms, report) = (now_ms.abs_diff(true_ms(at)), process.node.clock_report());
+    if offset_ms > OFFSET_MS_MAX || report.unconfirmed_ms > 0 {
+        return Err(format!("{offset_ms} ms off although all wall clocks are right: {report:?}"));
     }
     Ok(())
 }

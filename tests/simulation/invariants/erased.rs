@@ -16,7 +16,7 @@ use crate::environment::host::Host;
 use crate::environment::world::{World, lock};
 use crate::invariants::archived;
 
-pub const INVARIANT: &str = "a redacted text is nowhere";
+pub const INVARIANT: &str = "no copy of a redacted text remains";
 
 /// Searches a machine's disk for `texts`, in both durable data and unsynced writes that may survive a crash.
 ///
@@ -29,16 +29,16 @@ pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
     };
     let log = lock(&host.disk.log);
     log.durable.entries.values().try_for_each(|entry| search("its log", entry))?;
-    log.durable.remains.iter().try_for_each(|(_, entry)| search("the files of its log", entry))?;
+    log.durable.remnants.iter().try_for_each(|(_, entry)| search("the files of its log", entry))?;
     for write in &log.written {
         if let LogWrite::Append(_, entry) = write {
             search("its log", entry)?;
         }
     }
     let state = lock(&host.disk.state);
-    let StateImage { rows, remains, .. } = &state.durable;
+    let StateImage { rows, remnants, .. } = &state.durable;
     search("its state", &codec::encode_versioned(1, rows))?;
-    remains.iter().try_for_each(|(_, (_, row))| search("the files of its state", row))?;
+    remnants.iter().try_for_each(|(_, (_, row))| search("the files of its state", row))?;
     for write in state.written.iter().flat_map(|commit| &commit.effects.writes) {
         if let Write::Put { value, .. } = write {
             search("its state", value)?;
@@ -66,11 +66,11 @@ fn search_files(
     dir: &Path,
     search: &impl Fn(&str, &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
-    for entry in fs::read_dir(dir).expect("an accessible directory") {
-        let path = entry.expect("an accessible directory").path();
+    for entry in fs::read_dir(dir).expect("the directory is accessible") {
+        let path = entry.expect("the directory is accessible").path();
         match path.is_dir() {
             true => search_files(&path, search)?,
-            false => search("a snapshot", &fs::read(&path).expect("an accessible file"))?,
+            false => search("a snapshot", &fs::read(&path).expect("the file is accessible"))?,
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Invariant: no two nodes lead in the same term.
+//! Invariant: no two nodes lead in the same Raft term.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use tallykeep_raft::{Leadership, Node};
 
 use crate::environment::world::{World, lock};
 
-/// The leader of each term.
+/// The leader of each Raft term.
 #[derive(Default)]
 pub struct Leaders {
     terms: BTreeMap<u64, u64>,
@@ -22,20 +22,20 @@ impl Leaders {
         Err(format!("nodes {leader} and {node} both lead in term {term}"))
     }
 
-    /// Returns the number of terms that had a leader.
+    /// Returns the number of Raft terms that had a leader.
     pub fn terms(&self) -> usize {
         self.terms.len()
     }
 }
 
-/// Records each term in which `node` leads, for as long as it runs.
+/// Records each Raft term in which `node` is the leader, until the node stops.
 pub async fn watch(world: Arc<World>, node: Node) {
     loop {
         let leadership = node.leadership();
         if let Leadership::Local { term } = leadership {
             world.record_event(format_args!("node {} leads in term {term}", node.id()));
-            let noted = lock(&world.leaders).record(node.id(), term);
-            if let Err(details) = noted {
+            let recorded = lock(&world.leaders).record(node.id(), term);
+            if let Err(details) = recorded {
                 world.violate("no two leaders in a term", details);
             }
         }

@@ -31,19 +31,19 @@ pub fn check(history: &History) -> Result<(), String> {
                 _ => {}
             }
         }
-        let mut before = 0;
+        let mut previous_end_ms = 0;
         for (end_ms, mut window) in windows {
-            let is_after = end_ms.saturating_sub(window_ms) >= before;
+            let is_after = end_ms.saturating_sub(window_ms) >= previous_end_ms;
             if !is_after {
                 return Err(format!(
                     "limiter {key}: a window that ends at {end_ms} overlaps another"
                 ));
             }
-            before = end_ms;
+            previous_end_ms = end_ms;
             window.admitted.sort_unstable();
             let admitted = window.admitted.len() as u64;
-            let is_twice = window.admitted.windows(2).any(|two| two[0] == two[1]);
-            if is_twice || admitted > limit {
+            let has_duplicate = window.admitted.windows(2).any(|pair| pair[0] == pair[1]);
+            if has_duplicate || admitted > limit {
                 return Err(format!(
                     "limiter {key} of {limit}: admitted {admitted} in the window that ends at \
                      {end_ms}, with {:?} remaining",

@@ -16,10 +16,14 @@ pub fn check_counters(history: &History) -> Result<(), String> {
         let mut known: Vec<(&Call, u64, bool)> = Vec::new();
         for call in &history.calls {
             match (&call.request, &call.response) {
-                (Request::Count { key: of }, Response::Decided(decision)) if *of == key => {
+                (Request::Count { key: counter }, Response::Decided(decision))
+                    if *counter == key =>
+                {
                     known.push((call, COUNT_LIMIT - decision.limit_decision.remaining, true));
                 }
-                (Request::ReadCount { key: of }, Response::Count(count)) if *of == key => {
+                (Request::ReadCount { key: counter }, Response::Count(count))
+                    if *counter == key =>
+                {
                     known.push((call, *count, false));
                 }
                 _ => {}
@@ -30,25 +34,26 @@ pub fn check_counters(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a request which starts after another has ended returns at least the same position. A check must return a
-/// higher position.
+/// Checks that a counter never decreases: a request that starts after another has ended must see at least the same
+/// count. A rate limit check increments the counter, so it must see a higher count.
 fn check_monotonic(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String> {
     let mut ended: Vec<(u64, u64, &Call)> = calls
         .iter()
-        .filter_map(|(call, place, _)| Some((call.end_event?, *place, *call)))
+        .filter_map(|(call, position, _)| Some((call.end_event?, *position, *call)))
         .collect();
     ended.sort_unstable_by_key(|(end_event, _, _)| *end_event);
     let (mut ended, mut highest) = (ended.into_iter().peekable(), None::<(u64, &Call)>);
-    for (call, place, is_check) in calls {
-        while let Some((_, place, earlier)) = ended.next_if(|(at, _, _)| *at < call.start_event) {
-            if highest.is_none_or(|(highest, _)| place > highest) {
-                highest = Some((place, earlier));
+    for (call, position, is_check) in calls {
+        while let Some((_, position, earlier)) = ended.next_if(|(at, _, _)| *at < call.start_event)
+        {
+            if highest.is_none_or(|(highest, _)| position > highest) {
+                highest = Some((position, earlier));
             }
         }
         let Some((before, earlier)) = highest else { continue };
-        if *place < before + u64::from(*is_check) {
+        if *position < before + u64::from(*is_check) {
             return Err(format!(
-                "counter {key}: a request at {place} began after one at {before} had ended: \
+                "counter {key}: a request at {position} began after one at {before} had ended: \
                  {earlier}; then {call}"
             ));
         }
@@ -61,7 +66,7 @@ fn check_monotonic(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String>
 /// # Errors
 /// If a read misses such an entry.
 pub fn check_reads_of_entries(history: &History) -> Result<(), String> {
-    // Clients read only entries that were acknowledged before.
+    // Clients look up only entries that were already acknowledged, so every lookup must find its entry.
     let acknowledged: BTreeSet<u64> = history.logged().iter().copied().collect();
     for call in &history.calls {
         let Request::ReadLog { number } = call.request else { continue };

@@ -18,15 +18,15 @@ use crate::workload;
 /// Maximum time until every node responds again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The client that sends the requests of this module.
+/// The client id under which the history records this module's requests.
 pub const OBSERVER: u64 = 0;
 
 /// The final state of a cluster.
 pub struct FinalState {
     pub counts: Vec<u64>,
-    /// Each node's stored reservations, and its steady time.
+    /// Each node's stored reservations, and the time on its state machine's monotonic clock.
     pub reserved: Vec<(StoredReservations, u64)>,
-    /// All entries, for each node.
+    /// The audit entries that each node stores.
     pub entries: Vec<(u64, Vec<Bytes>)>,
 }
 
@@ -79,7 +79,7 @@ pub async fn wait_for_agreement(hosts: &[Host]) -> Result<(), String> {
     };
     let states = timeout(RECOVERY_TIMEOUT, agreed).await.map_err(|_| {
         let ready = hosts.iter().map(|host| host.process().map(|process| process.node.ready()));
-        format!("the nodes do not come to the same entry: {:?}", ready.collect::<Vec<_>>())
+        format!("the nodes do not reach the same log index: {:?}", ready.collect::<Vec<_>>())
     })?;
     if states.iter().any(|state| state.1 != states[0].1) {
         return Err(format!("the nodes' states differ: {states:?}"));
@@ -90,7 +90,7 @@ pub async fn wait_for_agreement(hosts: &[Host]) -> Result<(), String> {
 /// Reads the final state with linearizable reads.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If a node is down, or its state cannot be read.
 pub async fn read_final_state(hosts: &Arc<Vec<Host>>) -> Result<FinalState, String> {
     let mut end = FinalState { counts: Vec::new(), reserved: Vec::new(), entries: Vec::new() };
     for host in hosts.iter().filter(|host| host.is_enlisted()) {

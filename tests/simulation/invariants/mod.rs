@@ -1,6 +1,7 @@
 //! The invariants that every run must satisfy, one in each file.
 
 pub mod archived;
+pub mod billing;
 pub mod clocks;
 pub mod erased;
 pub mod leaders;

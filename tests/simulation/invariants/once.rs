@@ -14,28 +14,28 @@ pub fn check_counts(history: &History, counts: &[u64]) -> Result<(), String> {
     for (key, count) in (0..).zip(counts) {
         let calls: Vec<&Call> =
             history.calls.iter().filter(|call| call.request == Request::Count { key }).collect();
-        let mut places = BTreeMap::new();
+        let mut positions = BTreeMap::new();
         for call in &calls {
             let Response::Decided(decision) = &call.response else { continue };
-            let place = COUNT_LIMIT - decision.limit_decision.remaining;
-            if let Some(other) = places.insert(place, call) {
+            let position = COUNT_LIMIT - decision.limit_decision.remaining;
+            if let Some(other) = positions.insert(position, call) {
                 return Err(format!(
-                    "counter {key}: place {place} was given twice: {other}; {call}"
+                    "counter {key}: position {position} was assigned twice: {other}; {call}"
                 ));
             }
         }
-        let acknowledged = places.len() as u64;
+        let acknowledged = positions.len() as u64;
         let unknown = calls.iter().filter(|call| call.response == Response::Unknown).count() as u64;
-        let last = places.last_key_value().map_or(0, |(place, _)| *place);
+        let last = positions.last_key_value().map_or(0, |(position, _)| *position);
         if *count < last.max(acknowledged) {
             return Err(format!(
-                "counter {key} has come to {count}, but {acknowledged} checks were acknowledged, \
+                "counter {key} is {count}, but {acknowledged} checks were acknowledged, \
                  the last as number {last}"
             ));
         }
         if *count > acknowledged + unknown {
             return Err(format!(
-                "counter {key} has come to {count}, but only {acknowledged} checks were \
+                "counter {key} is {count}, but only {acknowledged} checks were \
                  acknowledged and {unknown} are unknown: some were counted twice"
             ));
         }
@@ -48,32 +48,33 @@ pub fn check_counts(history: &History, counts: &[u64]) -> Result<(), String> {
 /// # Errors
 /// If an entry is missing, duplicated, out of order, or was never sent.
 pub fn check_entries(history: &History, node: u64, entries: &[bytes::Bytes]) -> Result<(), String> {
-    let mut places = BTreeMap::new();
-    for (place, body) in entries.iter().enumerate() {
+    let mut positions = BTreeMap::new();
+    for (position, body) in entries.iter().enumerate() {
         let number = workload::entry_number(body);
-        let number = number.ok_or_else(|| format!("node {node}: an entry that nobody wrote"))?;
-        if places.insert(number, place).is_some() {
-            return Err(format!("node {node}: entry {number} is there twice"));
+        let number =
+            number.ok_or_else(|| format!("node {node}: found an entry that no client sent"))?;
+        if positions.insert(number, position).is_some() {
+            return Err(format!("node {node}: entry {number} is stored twice"));
         }
     }
     let mut latest = Vec::new();
     for call in &history.calls {
         let Request::Log { number } = call.request else { continue };
-        match (&call.response, places.remove(&number)) {
-            (Response::Logged, Some(place)) => latest.push((call, place)),
+        match (&call.response, positions.remove(&number)) {
+            (Response::Logged, Some(position)) => latest.push((call, position)),
             (Response::Logged, None) => {
                 return Err(format!("node {node}: entry {number} was acknowledged and is missing"));
             }
             (Response::Unchanged(code), Some(_)) => {
                 return Err(format!(
-                    "node {node}: entry {number} is there, but was rejected: {code}"
+                    "node {node}: entry {number} is stored, but was rejected: {code}"
                 ));
             }
             _ => {}
         }
     }
-    if let Some(number) = places.keys().next() {
-        return Err(format!("node {node}: entry {number} was never asked for"));
+    if let Some(number) = positions.keys().next() {
+        return Err(format!("node {node}: entry {number} was never sent"));
     }
     check_order(node, &latest)
 }
@@ -81,16 +82,18 @@ pub fn check_entries(history: &History, node: u64, entries: &[bytes::Bytes]) -> 
 /// An entry that was sent after another was acknowledged must come after it.
 fn check_order(node: u64, entries: &[(&Call, usize)]) -> Result<(), String> {
     let mut ended: Vec<(u64, usize)> =
-        entries.iter().filter_map(|(call, place)| Some((call.end_event?, *place))).collect();
+        entries.iter().filter_map(|(call, position)| Some((call.end_event?, *position))).collect();
     ended.sort_unstable();
     let (mut ended, mut last) = (ended.into_iter().peekable(), None);
-    for (call, place) in entries {
+    for (call, position) in entries {
         while let Some((_, before)) = ended.next_if(|(end_event, _)| *end_event < call.start_event)
         {
             last = last.max(Some(before));
         }
-        if last > Some(*place) {
-            return Err(format!("node {node}: the entry of {call} stands before an earlier one"));
+        if last > Some(*position) {
+            return Err(format!(
+                "node {node}: the entry of {call} is stored before an earlier one"
+            ));
         }
     }
     Ok(())

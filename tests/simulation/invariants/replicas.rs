@@ -1,5 +1,5 @@
-//! Invariant: replicas are equal at equal index. Every commit of every node is compared with the
-//! first one at its index, also if a node repeats it after a crash.
+//! Invariant: all replicas make the same writes for the same Raft log index. Each commit is compared with the first
+//! commit seen at that index, including commits that a node repeats after a crash.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

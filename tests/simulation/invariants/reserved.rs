@@ -11,8 +11,9 @@ use tallykeep_machine::limits::reservation::ReservationRecord;
 use tallykeep_machine::{ReservationState, Table, View, keys, read};
 use tallykeep_primitives::codec;
 
+use crate::customers;
 use crate::history::{History, Request, Response};
-use crate::workload::{self, RESERVED, real_cost};
+use crate::workload::{self, RESERVED_COST, actual_cost};
 
 /// Maximum delay between a reservation's expiry and the tick that processes it, in a healthy cluster.
 const LATE_MS: u64 = 2_000;
@@ -27,7 +28,7 @@ impl StoredReservations {
     /// # Errors
     /// If the state cannot be read.
     pub fn read(view: &dyn View) -> std::io::Result<Self> {
-        let counts = (0..workload::RESERVERS).map(|key| {
+        let counts = (0..workload::RESERVATION_LIMITERS).map(|key| {
             let check = workload::reserved_check(key);
             let key = keys::cell(&check.object, &check.identifier);
             let cell: Option<Cell> = read(view, Table::Cell, &key)?;
@@ -58,26 +59,31 @@ pub fn check(history: &History, stored: &StoredReservations, now_ms: u64) -> Res
         };
         let state = stored.reservations.get(id).map(|record| &record.state);
         if !matches!(state, Some(ReservationState::Committed { .. })) {
-            return Err(format!("{call}, and it is {state:?}"));
+            return Err(format!("{call}, but its state is {state:?}"));
         }
     }
     let mut expected = vec![0; stored.counts.len()];
     for (id, record) in &stored.reservations {
-        let key = workload::reservation_key(record).ok_or("a reservation that nobody made")?;
+        // Skip the reservations of metered limits, because `billing.rs` checks them.
+        if record.namespace == customers::namespace().id() {
+            continue;
+        }
+        let key =
+            workload::reservation_key(record).ok_or("found a reservation that no client made")?;
         expected[key] += match record.state {
             ReservationState::Active if record.expires_ms + LATE_MS < now_ms => {
                 return Err(format!(
-                    "{id:?} is held until {}, and it is {now_ms}",
+                    "{id:?} expired at {}, but is still active at {now_ms}",
                     record.expires_ms
                 ));
             }
-            ReservationState::Active => RESERVED,
-            ReservationState::Committed { .. } => real_cost(id),
+            ReservationState::Active => RESERVED_COST,
+            ReservationState::Committed { .. } => actual_cost(id),
             ReservationState::Expired | ReservationState::Released => 0,
         };
     }
     if expected != stored.counts {
-        return Err(format!("{:?} is counted, and {expected:?} was reserved", stored.counts));
+        return Err(format!("the counts are {:?}, but should be {expected:?}", stored.counts));
     }
     Ok(())
 }

@@ -27,8 +27,8 @@ struct Step<'a> {
 /// # Errors
 /// If there is no such order.
 pub fn check(history: &History) -> Result<u64, String> {
-    let mut given_up = 0;
-    for key in 0..workload::CONTENDED {
+    let mut abandoned = 0;
+    for key in 0..workload::CONTENDED_LIMITERS {
         let of_key = [Request::Contended { key }, Request::Reset { key }, Request::Refund { key }];
         let is_of_key = |call: &&Call| of_key.contains(&call.request);
         let changes = |call: &&Call| !matches!(call.response, Response::Unchanged(_));
@@ -46,22 +46,22 @@ pub fn check(history: &History) -> Result<u64, String> {
                     all.join("\n")
                 ));
             }
-            None => given_up += 1,
+            None => abandoned += 1,
         }
     }
-    Ok(given_up)
+    Ok(abandoned)
 }
 
 /// Returns whether a valid order exists, or `None` if the search was abandoned.
 fn search(steps: &[Step], limit: u64) -> Option<bool> {
-    // The requests that are left, and the state of the limiter.
+    // A search state consists of the requests that are not ordered yet and the state of the limiter.
     let start: (Vec<u32>, Cell) = ((0..u32::try_from(steps.len()).ok()?).collect(), None);
     let mut seen = BTreeSet::from([start.clone()]);
     let mut open = vec![start];
     let mut tried = 0;
-    while let Some((left, cell)) = open.pop() {
-        let of = |position: &u32| &steps[*position as usize];
-        let first_end = left.iter().map(|position| of(position).end_event).min();
+    while let Some((remaining_steps, cell)) = open.pop() {
+        let step_at = |position: &u32| &steps[*position as usize];
+        let first_end = remaining_steps.iter().map(|position| step_at(position).end_event).min();
         if first_end.is_none_or(|end| end == u64::MAX) {
             return Some(true);
         }
@@ -70,8 +70,8 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
             return None;
         }
         let mut unknown: Vec<&Request> = Vec::new();
-        for (place, position) in left.iter().enumerate() {
-            let step = of(position);
+        for (index, position) in remaining_steps.iter().enumerate() {
+            let step = step_at(position);
             if Some(step.call.start_event) > first_end {
                 break;
             }
@@ -82,8 +82,8 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
                 unknown.push(&step.call.request);
             }
             let Some(next) = execute(step.call, cell, limit) else { continue };
-            let mut rest = left.clone();
-            rest.remove(place);
+            let mut rest = remaining_steps.clone();
+            rest.remove(index);
             let next = (rest, next);
             if seen.insert(next.clone()) {
                 open.push(next);
@@ -103,23 +103,23 @@ fn execute(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
     }
     let (end, count) = cell.unwrap_or((None, 0));
     let Response::Decided(decision) = &call.response else {
-        // The outcome is unknown. A denial would change nothing.
+        // The outcome is unknown. Try only the case that the check was admitted, because a denial would change nothing.
         return (count < limit).then_some(Some((end, count + 1)));
     };
     let decision = decision.limit_decision;
-    let is_same = end.is_none_or(|end| end == decision.reset_ms);
-    let is_right = match decision.allowed {
+    let is_same_window = end.is_none_or(|end| end == decision.reset_ms);
+    let is_consistent = match decision.allowed {
         true => count < limit && decision.remaining == limit - count - 1,
         false => count >= limit,
     };
     let after = if decision.allowed { count + 1 } else { count };
-    (is_same && is_right).then_some(Some((Some(decision.reset_ms), after)))
+    (is_same_window && is_consistent).then_some(Some((Some(decision.reset_ms), after)))
 }
 
 /// Returns the limiter's state after a refund, or `None` if the response is impossible. The window stays, and its count
 /// decreases.
 fn refund(call: &Call, cell: Cell) -> Option<Cell> {
-    let refunded = cell.map_or(0, |(_, count)| count.min(workload::REFUNDED));
+    let refunded = cell.map_or(0, |(_, count)| count.min(workload::REFUND_AMOUNT));
     if matches!(call.response, Response::Refunded(amount) if amount != refunded) {
         return None;
     }

@@ -17,7 +17,7 @@ use crate::environment::world::{Plan, World, lock};
 
 const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
 
-/// The first settings under which entries could expire.
+/// The cluster's settings at the time when expiry of audit entries was first enabled.
 #[derive(Default)]
 pub struct InitialSettings(Option<Settings>);
 
@@ -50,9 +50,9 @@ impl InitialSettings {
 /// Generates the configuration file that node `id` starts with.
 pub fn node_file(world: &World, id: u64) -> NodeFile {
     let mut rng = world.fork_rng();
-    let is_seeded = lock(&world.seeded).0.is_some();
+    let is_seeded = lock(&world.initial_settings).0.is_some();
     let stated = match world.plan.retention_ms {
-        // All files name the archive, because any of them may be the first.
+        // All files name the archive, because any of them may initialize the cluster's settings.
         retention_ms @ Some(_) if !is_seeded => ExplicitSettings {
             retention_ms,
             archive: Some("s3://bucket".to_owned()),

@@ -1,6 +1,7 @@
-//! Invariant: a log has one history. No two signed checkpoints contradict each other, or a head in the ledger.
+//! Invariant: an audit log is never rewritten. Its signed checkpoints are consistent with each other and with the
+//! Merkle tree heads in the audit ledger.
 //!
-//! Each checkpoint and head must match the root of the entries that were first written to a disk at those positions.
+//! Each checkpoint and tree head must match the Merkle root of the entries as they were first written to a disk.
 
 use std::collections::BTreeMap;
 use std::{io, iter};
@@ -27,8 +28,8 @@ pub struct Trees {
 
 /// An entry, as it was first written to a disk.
 pub struct LoggedEntry {
-    /// The number of its shard, and its index there.
-    pub place: (u64, u64),
+    /// The number of the entry's shard, and the entry's index in that shard.
+    pub position: (u64, u64),
     pub at_ms: u64,
     pub text: Bytes,
 }
@@ -36,7 +37,7 @@ pub struct LoggedEntry {
 #[derive(Default)]
 struct Tree {
     frontier: Frontier,
-    /// The root after each entry.
+    /// The Merkle root after each entry was appended.
     roots: Vec<Hash>,
 }
 
@@ -44,7 +45,7 @@ impl Trees {
     /// Records the entries of a commit.
     ///
     /// # Errors
-    /// If an entry is a ledger event whose head contradicts its log.
+    /// If an entry of the audit ledger records a Merkle tree head that does not match the log's entries.
     pub(crate) fn record(&mut self, commit: &Commit) -> Result<(), String> {
         let mut events = Vec::new();
         let mut written = Memory::default();
@@ -59,7 +60,11 @@ impl Trees {
                 tree.frontier.push(index, leaf_hash(&entry.leaf()), |_, _, _| ());
                 tree.roots.push(tree.frontier.root());
                 let text = Bytes::copy_from_slice(entry.body);
-                self.entries.push(LoggedEntry { place: (shard, index), at_ms: entry.at_ms, text });
+                self.entries.push(LoggedEntry {
+                    position: (shard, index),
+                    at_ms: entry.at_ms,
+                    text,
+                });
                 events.extend((shard == ledger::NUMBER).then_some(entry.body));
             }
         }
@@ -71,7 +76,7 @@ impl Trees {
         &self.entries
     }
 
-    /// The number of a shard's entries.
+    /// Returns the number of entries in a shard.
     pub fn size(&self, shard: u64) -> u64 {
         self.trees.get(&shard).map_or(0, |tree| tree.roots.len() as u64)
     }
@@ -103,12 +108,16 @@ impl Trees {
     }
 }
 
-/// The number of the shard whose checkpoints have this origin.
+/// Returns the number of the shard whose checkpoints have this origin.
 pub fn shard_of(origin: &str) -> u64 {
-    origin.rsplit('/').next().and_then(|last| last.parse().ok()).expect("it ends with a number")
+    origin
+        .rsplit('/')
+        .next()
+        .and_then(|last| last.parse().ok())
+        .expect("an origin ends with a shard number")
 }
 
-/// The parsed contents of a bundle.
+/// The parsed contents of a bundle, which is a file of audit entries with a signed checkpoint.
 pub struct ParsedBundle {
     pub header: Header,
     pub items: Vec<Item>,

@@ -1,5 +1,6 @@
-//! Nodes with high latency between them: several groups and batches are in flight, and each command is still applied
-//! once. Also the opposite case: between close nodes, only one bulk group is in flight.
+//! Tests of pipelining. With high latency between nodes, several proposals are in flight at once, and each command must
+//! still be applied once. With low latency, large audit batches are sent one at a time, so that checks can overtake
+//! them.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::invariants::{liveness, once};
 use crate::scenarios::health::{Cluster, run_scenario_with, wait_for_readiness};
 use crate::workload;
 
-/// Far more than the network's jitter and a sync of a disk.
+/// The round-trip time between nodes. It is large enough to dominate network jitter and disk syncs.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 const CLIENTS: u64 = 48;
 
@@ -34,11 +35,11 @@ async fn run_load(cluster: &Cluster, duration: Duration) -> Vec<(u64, Duration)>
         let (host, mut rng) = (&cluster.hosts[client as usize % 3], cluster.world.fork_rng());
         while Instant::now() < end {
             sleep(ROUND_TRIP.mul_f64(rng.random_range(0.0..8.0))).await;
-            let began = Instant::now();
+            let started_at = Instant::now();
             let response =
                 send_request(&cluster.world, host, client, Request::Count { key: 0 }).await;
             if let Some(Response::Decided(_)) = response {
-                decided.borrow_mut().push((host.id, began.elapsed()));
+                decided.borrow_mut().push((host.id, started_at.elapsed()));
             }
         }
     };
@@ -53,17 +54,19 @@ fn a_check_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
             wait_for_readiness(host, true).await;
         }
         let mut decided = run_load(&cluster, Duration::from_secs(5)).await;
-        decided.sort_by_key(|(_, took)| *took);
-        for (is_leader, most) in [(true, 1.3), (false, 2.4)] {
-            let there = decided.iter().filter(|(id, _)| (*id == cluster.leader().id) == is_leader);
-            let there: Vec<_> = there.map(|(_, took)| took.div_duration_f64(ROUND_TRIP)).collect();
-            let median = there[there.len() / 2];
-            assert!(median < most, "at the leader: {is_leader}; {median} round trips");
+        decided.sort_by_key(|(_, latency)| *latency);
+        for (is_leader, median_max) in [(true, 1.3), (false, 2.4)] {
+            let round_trips =
+                decided.iter().filter(|(id, _)| (*id == cluster.leader().id) == is_leader);
+            let round_trips: Vec<_> =
+                round_trips.map(|(_, latency)| latency.div_duration_f64(ROUND_TRIP)).collect();
+            let median = round_trips[round_trips.len() / 2];
+            assert!(median < median_max, "at the leader: {is_leader}; {median} round trips");
         }
     });
 }
 
-/// Verifies that each check is counted once while connections break and leaders die with many groups in flight.
+/// Verifies that each check is counted once while connections break and leaders die with many proposals in flight.
 async fn check_counted_once(cluster: &Cluster) -> Result<(), String> {
     let faults = async {
         for round in 0..12 {
@@ -80,28 +83,28 @@ async fn check_counted_once(cluster: &Cluster) -> Result<(), String> {
     let (decided, ()) = tokio::join!(run_load(cluster, Duration::from_secs(24)), faults);
     assert!(decided.len() > 500, "{} were decided", decided.len());
     assert_eq!(liveness::wait_for_service(&cluster.world, &cluster.hosts).await.err(), None);
-    let node = cluster.leader().process().expect("the node runs").node.clone();
+    let node = cluster.leader().process().expect("the node is running").node.clone();
     let counted =
         read_count(&*node.reads().snapshot().await.expect("a snapshot"), 0).expect("a count");
     once::check_counts(&lock(&cluster.world.history), &[counted])
 }
 
 #[test]
-fn groups_that_are_in_flight_together_are_applied_once() {
+fn pipelined_checks_are_counted_once_despite_failovers() {
     run_scenario_with(Planted::default(), add_latency, async |cluster: Cluster| {
         assert_eq!(check_counted_once(&cluster).await, Ok(()));
     });
 }
 
 #[test]
-fn a_group_in_flight_that_is_applied_twice_is_found() {
+fn simulation_detects_pipelined_check_that_is_counted_twice() {
     run_scenario_with(Planted::named("no-sessions"), add_latency, async |cluster: Cluster| {
         assert!(check_counted_once(&cluster).await.is_err());
     });
 }
 
 #[test]
-fn a_check_overtakes_queued_batches_of_entries() {
+fn rate_limit_check_overtakes_queued_audit_batches() {
     run_scenario_with(
         Planted::default(),
         |_| (),
@@ -111,8 +114,8 @@ fn a_check_overtakes_queued_batches_of_entries() {
             }
             let logged = Cell::new(0);
             let log = async |number: usize| {
-                let process = cluster.hosts[number % 3].process().expect("the node runs");
-                // Two such batches exceed a bulk group.
+                let process = cluster.hosts[number % 3].process().expect("the node is running");
+                // The batch is too large to be sent together with another batch, so the batches queue up.
                 process.proposer.execute_all(None, vec![workload::log(0); 70]).await.unwrap();
                 logged.set(logged.get() + 1);
             };

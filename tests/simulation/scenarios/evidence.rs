@@ -1,4 +1,4 @@
-//! The invariants of the audit log, with one chosen fault or planted bug in each test.
+//! Tests the invariants of the audit log, with one chosen fault or planted bug in each test.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::faults::planted::Planted;
 use crate::invariants::{archived, erased, liveness, trees};
 use crate::scenarios::health::{Cluster, first_violation};
 
-/// A seed whose plan enables signing, witnessing and erasure.
+/// A seed whose run enables the signing, witnessing and erasure of audit logs.
 const SEED: u64 = 6;
-/// A seed whose plan also has an archive.
+/// A seed whose run enables the archive in addition to the features of [`SEED`].
 const ARCHIVE_SEED: u64 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -67,7 +67,7 @@ fn violated_in<F: Future<Output = ()>>(
     Some(violation.invariant)
 }
 
-/// Logs, redacts and proves a secret with `planted` bugs, and returns the first violated invariant.
+/// Logs a secret, redacts it and requests its receipt, with `planted` bugs. Returns the first violated invariant.
 fn violated_by(planted: Planted) -> Option<&'static str> {
     let scenario = async |cluster: Cluster| {
         let secret = cluster.log_secret().await;
@@ -78,30 +78,30 @@ fn violated_by(planted: Planted) -> Option<&'static str> {
 }
 
 #[test]
-fn a_secret_is_proven_and_erased() {
+fn audit_entry_still_has_a_valid_receipt_after_its_text_is_erased() {
     assert_eq!(violated_by(Planted::default()), None);
 }
 
 #[test]
-fn a_checkpoint_that_only_the_leader_has_signed_is_found() {
+fn simulation_detects_checkpoint_signed_only_by_the_leader() {
     let planted = Planted { signs_alone: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::VERIFIES));
 }
 
 #[test]
-fn nodes_that_never_cosign_are_found() {
+fn simulation_detects_nodes_that_never_cosign_audit_checkpoints() {
     let planted = Planted { never_cosigns: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::SIGNING_FINISHES));
 }
 
 #[test]
-fn a_text_that_stays_in_the_files_of_the_log_is_found() {
+fn simulation_detects_redacted_text_left_in_raft_log_files() {
     let planted = Planted { keeps_purged_entries: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(erased::INVARIANT));
 }
 
 #[test]
-fn an_erasure_that_stalls_is_found() {
+fn simulation_detects_that_redacted_text_is_never_erased() {
     let planted = Planted { never_erases: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::ERASURE_FINISHES));
 }
@@ -116,12 +116,13 @@ async fn rewrite_history(cluster: &Cluster) {
     let mut copies = Vec::new();
     cluster.while_down(|host| copies.push(host.disk.copy())).await;
     cluster.log_secret().await;
-    // Wait until the ledger records the log's head. Otherwise the rollback removes nothing that was witnessed.
+    // Wait until the audit ledger records the log's Merkle tree head. Otherwise the rollback would remove nothing that
+    // the witness has cosigned.
     sleep(4 * SECOND).await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.restore(copies.remove(0))).await;
-    // The ledger must grow back to its former size, or the nodes detect the conflict without contacting the witness.
-    // After that, they may still wait for up to 30 s before they retry.
+    // Keep logging until the audit ledger regains its former size, because the nodes do not send a shorter ledger to
+    // the witness. Allow another 30 s for their retry backoff.
     for _ in 0..20 {
         cluster.log_secret().await;
         sleep(4 * SECOND).await;
@@ -129,7 +130,7 @@ async fn rewrite_history(cluster: &Cluster) {
 }
 
 #[test]
-fn a_history_that_was_rewritten_on_all_disks_is_found() {
+fn simulation_detects_audit_log_rewritten_on_all_disks() {
     let scenario = async |cluster: Cluster| rewrite_history(&cluster).await;
     assert_eq!(violated_in(SEED, Planted::default(), scenario), Some(trees::INVARIANT));
 }
@@ -144,7 +145,7 @@ fn the_witness_rejects_a_history_that_was_rewritten_on_all_disks() {
 }
 
 #[test]
-fn a_witness_that_is_never_reached_is_found() {
+fn simulation_detects_permanently_unreachable_witness() {
     let scenario = async |cluster: Cluster| {
         cluster.make_unreachable(Service::Witness);
         cluster.log_secret().await;
@@ -157,7 +158,7 @@ fn a_witness_that_is_never_reached_is_found() {
 }
 
 #[test]
-fn an_archive_that_is_never_reached_is_found() {
+fn simulation_detects_permanently_unreachable_archive() {
     let scenario = async |cluster: Cluster| {
         cluster.make_unreachable(Service::Bucket);
         cluster.log_secret().await;
@@ -167,7 +168,7 @@ fn an_archive_that_is_never_reached_is_found() {
 }
 
 #[test]
-fn an_entry_that_is_neither_in_the_cluster_nor_in_the_archive_is_found() {
+fn simulation_detects_entry_missing_from_both_cluster_and_archive() {
     let scenario = async |cluster: Cluster| {
         cluster.log_secret().await;
         cluster.finish_archiving().await;
@@ -180,7 +181,7 @@ fn an_entry_that_is_neither_in_the_cluster_nor_in_the_archive_is_found() {
 
 /// Redacts an entry that is both in the cluster and in the archive.
 async fn redact_archived(cluster: Cluster) {
-    // When the first entry is due for archiving, its file also includes the later entries.
+    // Wait for the log's first archive file. That file also includes newer entries, which are still in the cluster.
     while lock(&cluster.world.bucket).files().keys().all(|path| !path.as_ref().contains("named")) {
         cluster.log_secret().await;
         sleep(SECOND).await;
@@ -191,7 +192,7 @@ async fn redact_archived(cluster: Cluster) {
 }
 
 #[test]
-fn a_text_that_stays_in_the_archive_is_found() {
+fn simulation_detects_redacted_text_left_in_the_archive() {
     assert_eq!(violated_in(ARCHIVE_SEED, Planted::default(), redact_archived), None);
     let planted = Planted { keeps_old_versions: true, ..Planted::default() };
     assert_eq!(violated_in(ARCHIVE_SEED, planted, redact_archived), Some(erased::INVARIANT));

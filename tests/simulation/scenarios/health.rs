@@ -1,4 +1,4 @@
-//! What a node reports about its health, and when it responds, while part of the cluster is stalled. Each test injects
+//! Tests the readiness and the response times of nodes while part of the cluster is stalled. Each test injects
 //! one fault into an otherwise healthy cluster.
 
 use std::future::Future;
@@ -77,8 +77,8 @@ pub fn first_violation<F: Future<Output = ()>>(
 
 impl Cluster {
     pub fn leader(&self) -> &Host {
-        let leads = |host: &&Host| matches!(leadership(host), Leadership::Local { .. });
-        self.hosts.iter().find(leads).expect("the cluster is healthy")
+        let is_leader = |host: &&Host| matches!(leadership(host), Leadership::Local { .. });
+        self.hosts.iter().find(is_leader).expect("the cluster is healthy")
     }
 
     pub fn followers(&self) -> impl Iterator<Item = &Host> {
@@ -88,35 +88,39 @@ impl Cluster {
 }
 
 fn leadership(host: &Host) -> Leadership {
-    host.process().expect("the node runs").node.leadership()
+    host.process().expect("the node is running").node.leadership()
 }
 
 pub fn ready(host: &Host) -> Result<(), String> {
-    host.process().expect("the node runs").node.ready()
+    host.process().expect("the node is running").node.ready()
 }
 
 /// Waits until the readiness of `host` equals `expected`.
 pub async fn wait_for_readiness(host: &Host, expected: bool) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     while ready(host).is_ok() != expected {
-        assert!(began.elapsed() < 5 * SECOND, "ready: {:?}, expected: {expected}", ready(host));
+        assert!(
+            started_at.elapsed() < 5 * SECOND,
+            "ready: {:?}, expected: {expected}",
+            ready(host)
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The node can connect to its peers and reports its status, but they cannot connect to it, so it receives no entries.
 #[test]
-fn a_node_that_does_not_get_the_log_is_not_ready() {
+fn follower_that_receives_no_log_entries_is_not_ready() {
     run_scenario(async |cluster: Cluster| {
-        let host = cluster.followers().next().expect("two followers");
+        let host = cluster.followers().next().expect("there are two followers");
         wait_for_readiness(host, true).await;
         cluster.network.drop_inbound(host.id);
-        let proposer = cluster.leader().process().expect("the node runs").proposer.clone();
+        let proposer = cluster.leader().process().expect("the node is running").proposer.clone();
         proposer.check(None, workload::count_check(0)).await.expect("the others are a majority");
         wait_for_readiness(host, false).await;
         for _ in 0..1000 {
             sleep(POLL_INTERVAL).await;
-            assert!(ready(host).is_err(), "it still does not have the log");
+            assert!(ready(host).is_err(), "the node still lacks log entries");
         }
         cluster.network.heal_all();
         wait_for_readiness(host, true).await;
@@ -129,14 +133,14 @@ fn a_node_that_does_not_get_the_log_is_not_ready() {
 
 /// Dashboards poll the cluster's status while the followers are cut off for less than an election timeout.
 #[test]
-fn polling_the_status_does_not_affect_the_cluster() {
+fn status_polling_during_short_partition_does_not_cause_quorum_loss() {
     run_scenario(async |cluster: Cluster| {
         let leader = cluster.leader();
-        let node = leader.process().expect("the node runs").node.clone();
-        let mut pages = JoinSet::new();
+        let node = leader.process().expect("the node is running").node.clone();
+        let mut dashboards = JoinSet::new();
         for _ in 0..6 {
             let node = node.clone();
-            pages.spawn(async move {
+            dashboards.spawn(async move {
                 loop {
                     node.cluster_report().await;
                     sleep(POLL_INTERVAL / 4).await;
@@ -149,8 +153,8 @@ fn polling_the_status_does_not_affect_the_cluster() {
             for from in 1..=NODES {
                 (1..=NODES).filter(|to| *to != from).for_each(|to| cluster.network.cut(from, to));
             }
-            let began = Instant::now();
-            while began.elapsed() < Duration::from_millis(800) {
+            let started_at = Instant::now();
+            while started_at.elapsed() < Duration::from_millis(800) {
                 assert_eq!(node.check_quorum(), Ok(()), "in round {round}");
                 sleep(POLL_INTERVAL).await;
             }
@@ -161,17 +165,17 @@ fn polling_the_status_does_not_affect_the_cluster() {
 
 /// The disks of both followers stall for a while, and new requests keep arriving.
 #[test]
-fn each_request_gets_a_response_by_its_own_deadline() {
+fn requests_get_a_response_by_their_deadline_while_disks_stall() {
     run_scenario(async |cluster: Cluster| {
         let stall = 14 * SECOND;
         for follower in cluster.followers() {
             follower.disk.stall(stall);
         }
         let mut pending = JoinSet::new();
-        let began = Instant::now();
-        while began.elapsed() < stall + SECOND {
+        let started_at = Instant::now();
+        while started_at.elapsed() < stall + SECOND {
             for host in &*cluster.hosts {
-                let proposer = host.process().expect("the node runs").proposer.clone();
+                let proposer = host.process().expect("the node is running").proposer.clone();
                 pending.spawn(async move {
                     let sent = Instant::now();
                     let result = proposer.check(None, workload::count_check(0)).await;
@@ -195,13 +199,13 @@ fn each_request_gets_a_response_by_its_own_deadline() {
     });
 }
 
-/// The leader loses both followers while some writes are in flight and others are queued. The clients of the queued
-/// writes need time to try another node. A write in flight may still commit, so it waits for its outcome.
+/// The leader loses both followers. Queued writes must fail at once, so that their clients have time to try another
+/// node. Writes that are already in flight may still commit, so they keep waiting.
 #[test]
 fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
     for without_power in [false, true] {
         run_scenario(async move |cluster: Cluster| {
-            let process = cluster.leader().process().expect("the node runs");
+            let process = cluster.leader().process().expect("the node is running");
             let write = || {
                 let proposer = process.proposer.clone();
                 async move { proposer.check(None, workload::count_check(0)).await.map(drop) }
@@ -210,7 +214,7 @@ fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
             for follower in cluster.followers() {
                 follower.kill(without_power);
             }
-            // These writes fill the window, whatever its size.
+            // These writes fill the window of in-flight proposals, so that later writes are queued.
             let mut first = JoinSet::new();
             for _ in 0..IN_FLIGHT_MAX {
                 first.spawn(write());
@@ -233,19 +237,24 @@ fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
     }
 }
 
-/// A leadership transfer cannot be cancelled. The cluster would have no leader until the target takes over or an
-/// election starts.
+/// The transfer must be rejected up front, because it cannot be cancelled. The cluster would have no leader until the
+/// target takes over or an election starts.
 #[test]
-fn a_node_that_is_not_ready_does_not_get_the_leadership() {
+fn leadership_transfer_to_draining_node_is_rejected() {
     run_scenario(async |cluster: Cluster| {
-        let (leader, other) = (cluster.leader(), cluster.followers().next().expect("two"));
-        other.process().expect("the node runs").node.start_draining();
-        // The leader polls the status of its peers periodically.
+        let (leader, other) =
+            (cluster.leader(), cluster.followers().next().expect("there are two followers"));
+        other.process().expect("the node is running").node.start_draining();
+        // Wait for the leader's next status poll, from which it learns that the node is draining.
         sleep(SECOND).await;
-        let process = leader.process().expect("the node runs");
+        let process = leader.process().expect("the node is running");
         let lead = process.node.change_membership(Change::Lead { id: other.id }).await;
-        assert_eq!(lead.expect_err("it is stopping").code, Code::NotCaughtUp);
-        process.proposer.check(None, workload::count_check(0)).await.expect("it still leads");
+        assert_eq!(lead.expect_err("the target is draining").code, Code::NotCaughtUp);
+        process
+            .proposer
+            .check(None, workload::count_check(0))
+            .await
+            .expect("the leader is unchanged");
         assert_eq!(cluster.leader().id, leader.id);
     });
 }
@@ -260,7 +269,7 @@ fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
                 wait_for_readiness(host, true).await;
             }
             let (old, others) = (cluster.leader(), cluster.followers().collect::<Vec<_>>());
-            let process = old.process().expect("the node runs");
+            let process = old.process().expect("the node is running");
             for other in &others {
                 cluster.network.slow_down(other.id, old.id, 400);
             }
@@ -269,17 +278,17 @@ fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
                 tokio::spawn(async move { proposer.check(None, workload::count_check(0)).await });
             sleep(Duration::from_millis(10)).await;
             cluster.network.reject(old.id);
-            let leads = |host: &&&Host| matches!(leadership(host), Leadership::Local { .. });
+            let is_leader = |host: &&&Host| matches!(leadership(host), Leadership::Local { .. });
             let new = loop {
                 sleep(Duration::from_millis(1)).await;
-                if let Some(new) = others.iter().find(leads) {
-                    break new.process().expect("the node runs");
+                if let Some(new) = others.iter().find(is_leader) {
+                    break new.process().expect("the node is running");
                 }
             };
             new.proposer.check(None, workload::count_check(0)).await.expect("two are a majority");
-            let newest = new.node.read(cells).await.expect("it leads");
+            let newest = new.node.read(cells).await.expect("the new leader serves reads");
             if let Ok(read) = process.node.read(cells).await {
-                assert!(read == newest, "in round {round}, a read lacks what was acknowledged");
+                assert!(read == newest, "in round {round}, a read misses an acknowledged write");
             }
             cluster.network.heal_all();
             let _ = pending.await;
@@ -290,19 +299,20 @@ fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
 /// Kills the leader and returns how long the cluster has no leader. Restarts the killed node before returning.
 pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duration {
     let leader = cluster.leader();
-    // Dashboards request the cluster's status. The next entry makes those statuses stale.
+    // Request the cluster's status as a dashboard would, and then write an entry. The failover thus starts with stale
+    // peer statuses on every node.
     for host in &*cluster.hosts {
-        host.process().expect("the node runs").node.cluster_report().await;
+        host.process().expect("the node is running").node.cluster_report().await;
     }
-    let proposer = leader.process().expect("the node runs").proposer.clone();
+    let proposer = leader.process().expect("the node is running").proposer.clone();
     proposer.check(None, workload::count_check(0)).await.expect("the cluster is healthy");
     assert!(leader.kill(without_power));
-    let began = Instant::now();
+    let started_at = Instant::now();
     let others = || cluster.hosts.iter().filter(|host| host.id != leader.id);
     while !others().any(|host| matches!(leadership(host), Leadership::Local { .. })) {
         sleep(Duration::from_millis(1)).await;
     }
-    let elapsed = began.elapsed();
+    let elapsed = started_at.elapsed();
     leader.start().await;
     for host in &*cluster.hosts {
         wait_for_readiness(host, true).await;
@@ -311,27 +321,30 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
 }
 
 /// If the leader's process dies, its peers notice at once. If its machine dies, they must wait for a timeout.
-/// Occasionally both become candidates at the same moment, and the election is repeated.
+/// Occasionally both peers become candidates at the same moment, and the election is repeated.
 #[test]
-fn a_dead_leader_is_replaced_at_once() {
+fn killed_leader_is_replaced_promptly() {
     run_scenario(async |cluster: Cluster| {
-        let mut silent = Vec::new();
+        let mut power_cut_failovers = Vec::new();
         for _ in 0..21 {
             let elapsed = measure_failover(&cluster, false).await;
             assert!(elapsed < Duration::from_millis(150), "{elapsed:?}");
-            silent.push(measure_failover(&cluster, true).await);
+            power_cut_failovers.push(measure_failover(&cluster, true).await);
         }
-        silent.sort_unstable();
-        assert!(silent[10] < SECOND && silent[20] < 2 * SECOND, "{silent:?}");
+        power_cut_failovers.sort_unstable();
+        assert!(
+            power_cut_failovers[10] < SECOND && power_cut_failovers[20] < 2 * SECOND,
+            "{power_cut_failovers:?}"
+        );
     });
 }
 
-/// Found by seed 73319. A half-finished change still needs a majority of the old voters, and the operator may shut one
-/// of them down next.
+/// Found by seed 73319. A half-finished membership change still needs a majority of the old voters. If it were
+/// acknowledged, the operator might shut down a voter that is still needed.
 #[test]
-fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
+fn retried_membership_change_is_acknowledged_only_when_complete() {
     run_scenario(async |cluster: Cluster| {
-        let leader = cluster.leader().process().expect("the leader runs");
+        let leader = cluster.leader().process().expect("the leader is running");
         let new = Host::new(NODES + 1, cluster.world.clone(), cluster.network.clone());
         new.enlist();
         new.start().await;
@@ -340,9 +353,9 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
             .node
             .change_membership(Change::Add { id, http: Host::http(id), peer })
             .await
-            .expect("a learner");
+            .expect("the learner is added");
         sleep(5 * SECOND).await;
-        // Only a replacement takes two log entries.
+        // Replace a voter, because only a replacement takes two log entries.
         let replaced = cluster.followers().next().map(|follower| follower.id);
         let promote = |instead_of| {
             leader.node.change_membership(Change::Promote { id, instead_of, force: false })
@@ -352,11 +365,11 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
         tokio::select! {
             biased;
             () = async { while !leader.node.voters().contains(&id) { sleep(SECOND / 1000).await; } } => {}
-            _ = promote(replaced) => panic!("it was not interrupted"),
+            _ = promote(replaced) => panic!("the promotion was not interrupted"),
         }
         sleep(SECOND / 4).await;
-        let half = index().await;
-        promote(None).await.expect("it votes");
-        assert!(index().await > half, "the second entry is missing");
+        let intermediate_index = index().await;
+        promote(None).await.expect("the learner is promoted");
+        assert!(index().await > intermediate_index, "the second entry is missing");
     });
 }

@@ -18,9 +18,9 @@ use crate::scenarios::health::{Cluster, run_scenario, wait_for_readiness};
 use crate::workload;
 
 /// A diverged node must stop within this time after it reconnects to the majority.
-const FOUND_WITHIN: Duration = Duration::from_secs(5);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of entries that a disk rollback loses.
-const LOST: u64 = 20;
+const LOST_ENTRIES: u64 = 20;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Why the only other node that stores the lost entries is unreachable.
@@ -34,7 +34,7 @@ enum Absence {
 fn tolerate_differences(cluster: &Cluster) {
     for invariant in [
         "replicas are equal at equal index",
-        "no node finds that it has diverged",
+        "no node reports divergence",
         "no two leaders in a term",
     ] {
         cluster.world.tolerate(invariant);
@@ -43,10 +43,10 @@ fn tolerate_differences(cluster: &Cluster) {
 
 /// Logs the audit entries with these numbers, each in a separate Raft log entry.
 async fn log(host: &Host, numbers: impl Iterator<Item = u64>) -> BTreeSet<u64> {
-    let proposer = host.process().expect("the node runs").proposer.clone();
+    let proposer = host.process().expect("the node is running").proposer.clone();
     let mut logged = BTreeSet::new();
     for number in numbers {
-        proposer.execute(None, workload::log(number)).await.expect("a majority runs");
+        proposer.execute(None, workload::log(number)).await.expect("a majority is running");
         logged.insert(number);
     }
     logged
@@ -54,7 +54,7 @@ async fn log(host: &Host, numbers: impl Iterator<Item = u64>) -> BTreeSet<u64> {
 
 fn entry_numbers(snapshot: &dyn Snapshot) -> BTreeSet<u64> {
     let mut walk = Walk::new(&workload::all_entries(), Filter::default());
-    let chunks = std::iter::from_fn(|| walk.next_chunk(snapshot).expect("it can be read"));
+    let chunks = std::iter::from_fn(|| walk.next_chunk(snapshot).expect("the state is readable"));
     chunks.flatten().filter_map(|found| workload::entry_number(&found.text)).collect()
 }
 
@@ -65,28 +65,31 @@ async fn detect_and_rebuild(
     host: &Host,
     probe: impl AsyncFn(),
 ) -> BTreeSet<u64> {
-    let node = host.process().expect("the node runs").node.clone();
+    let node = host.process().expect("the node is running").node.clone();
     let probing = async {
         loop {
             probe().await;
             sleep(Duration::from_millis(1)).await;
         }
     };
-    let finding = tokio::select! {
-        finding = timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_fault()) => finding.expect("it is found"),
-        () = probing => unreachable!("it runs forever"),
+    let fault = tokio::select! {
+        fault = timeout(DETECTION_TIMEOUT, node.corruption_monitor().wait_for_fault()) => {
+            fault.expect("the divergence is detected")
+        }
+        () = probing => unreachable!("the loop never ends"),
     };
-    assert!(matches!(finding, IntegrityFault::Diverged(_)), "{finding}");
+    assert!(matches!(fault, IntegrityFault::Diverged(_)), "{fault}");
     node.wait_until_safe_to_stop().await;
     let mut kept = entry_numbers(&*node.state().snapshot_without_cells());
-    // After a crash, the node may not know that its last entry was committed. `tallykeep salvage` reads that entry from
-    // the log.
+    // Also read the last Raft log entry, as `tallykeep salvage` does, because a node that crashed may not know that
+    // this entry was committed.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
     let last = String::from_utf8_lossy(&last);
     kept.extend(
-        (0..LOST).filter(|number| last.contains(&format!("{:?}", workload::action(*number)))),
+        (0..LOST_ENTRIES)
+            .filter(|number| last.contains(&format!("{:?}", workload::action(*number)))),
     );
-    Quarantine::new(host.dir()).mark_untrusted(&finding).expect("an accessible directory");
+    Quarantine::new(host.dir()).mark_untrusted(&fault).expect("the directory is accessible");
     host.kill_and_hold(false);
     timeout(liveness::RECOVERY_TIMEOUT, host.quarantine()).await.expect("the others have a leader");
     host.release().await;
@@ -97,82 +100,88 @@ async fn detect_and_rebuild(
 
 /// Two nodes acknowledge entries. One of them, after `restarts` restarts, has its disk rolled back and continues with
 /// the third node.
-fn run_disk_rollback(away: Absence, restarts: u64, later: u64) {
-    println!("{away:?}, {restarts} restarts, {later} later entries");
+fn run_disk_rollback(absence: Absence, restarts: u64, later: u64) {
+    println!("{absence:?}, {restarts} restarts, {later} later entries");
     run_scenario(async move |cluster: Cluster| {
         tolerate_differences(&cluster);
         let holder = cluster.leader();
-        let [old, late] = cluster.followers().collect::<Vec<_>>()[..] else { unreachable!() };
-        late.stop().await;
-        old.stop().await;
-        let copy = old.disk.copy();
+        let [rolled_back, lagging] = cluster.followers().collect::<Vec<_>>()[..] else {
+            unreachable!()
+        };
+        lagging.stop().await;
+        rolled_back.stop().await;
+        let copy = rolled_back.disk.copy();
         for _ in 0..restarts {
-            old.stop().await;
-            old.start().await;
-            wait_for_readiness(old, true).await;
+            rolled_back.stop().await;
+            rolled_back.start().await;
+            wait_for_readiness(rolled_back, true).await;
         }
-        let lost = log(holder, 0..LOST).await;
-        match away {
+        let lost = log(holder, 0..LOST_ENTRIES).await;
+        match absence {
             Absence::Stopped => drop(holder.stop().await),
             Absence::WithoutPower => drop(holder.kill(true)),
             Absence::CutOff => {
-                for other in [old.id, late.id] {
+                for other in [rolled_back.id, lagging.id] {
                     cluster.network.cut(holder.id, other);
                     cluster.network.cut(other, holder.id);
                 }
             }
         }
-        old.stop().await;
-        old.disk.restore(copy);
-        tokio::join!(old.start(), late.start());
+        rolled_back.stop().await;
+        rolled_back.disk.restore(copy);
+        tokio::join!(rolled_back.start(), lagging.start());
         sleep(5 * SECOND).await;
-        let served = log(late, 100..100 + later).await;
-        // Snapshots are built once a second.
+        let served = log(lagging, 100..100 + later).await;
+        // Wait for a snapshot, which the nodes build at most once a second.
         sleep(2 * SECOND).await;
 
         cluster.network.heal_all();
         holder.start().await;
-        let reads = holder.process().expect("the node runs").node.reads().clone();
+        let reads = holder.process().expect("the node is running").node.reads().clone();
         let probe = async || {
             if let Ok(snapshot) = reads.snapshot().await {
                 assert_eq!(entry_numbers(&*snapshot), served);
             }
         };
         assert_eq!(detect_and_rebuild(&cluster, holder, probe).await, lost);
-        let reads = holder.process().expect("the node runs").node.reads().clone();
-        assert_eq!(entry_numbers(&*reads.snapshot().await.expect("it serves")), served);
+        let reads = holder.process().expect("the node is running").node.reads().clone();
+        assert_eq!(
+            entry_numbers(&*reads.snapshot().await.expect("the cluster serves requests")),
+            served
+        );
     });
 }
 
 #[test]
-fn entries_that_an_old_disk_has_lost_are_kept_and_not_served() {
-    for away in [Absence::Stopped, Absence::WithoutPower, Absence::CutOff] {
+fn node_keeps_but_never_serves_entries_that_the_majority_lost_in_a_disk_rollback() {
+    for absence in [Absence::Stopped, Absence::WithoutPower, Absence::CutOff] {
         // The majority's log is shorter than the minority's, about as long, or purged beyond its end.
         for (restarts, later) in [(1, 0), (3, 20), (1, 1500)] {
-            run_disk_rollback(away, restarts, later);
+            run_disk_rollback(absence, restarts, later);
         }
     }
 }
 
 /// Models a nondeterministic bug, or a bit flip in memory.
 #[test]
-fn a_node_that_applies_an_entry_differently_is_outvoted() {
+fn node_that_applies_an_entry_differently_detects_divergence_and_rebuilds() {
     for is_leader in [true, false] {
         run_scenario(async move |cluster: Cluster| {
             tolerate_differences(&cluster);
-            let (leader, follower) = (cluster.leader(), cluster.followers().next().expect("two"));
-            let odd = if is_leader { leader } else { follower };
+            let (leader, follower) =
+                (cluster.leader(), cluster.followers().next().expect("there are two followers"));
+            let diverged = if is_leader { leader } else { follower };
             let check = workload::count_check(0);
             let cell = keys::cell(&check.object, &check.identifier);
             sleep(SECOND).await;
-            lock(&odd.disk.state).read.rows.delete(Table::Cell, &cell);
-            let proposer = leader.process().expect("the node runs").proposer.clone();
-            proposer.check(None, check).await.expect("all nodes run");
+            lock(&diverged.disk.state).read.rows.delete(Table::Cell, &cell);
+            let proposer = leader.process().expect("the node is running").proposer.clone();
+            proposer.check(None, check).await.expect("all nodes are running");
             // Whichever of the two nodes is wrong, they must not both serve reads.
-            let reads = follower.process().expect("the node runs").node.reads().clone();
-            let error = reads.snapshot().await.err().expect("it differs from the leader");
+            let reads = follower.process().expect("the node is running").node.reads().clone();
+            let error = reads.snapshot().await.err().expect("the follower differs from the leader");
             assert!(error.message.contains("a different history"), "{error}");
-            detect_and_rebuild(&cluster, odd, async || {}).await;
+            detect_and_rebuild(&cluster, diverged, async || {}).await;
         });
     }
 }

@@ -20,7 +20,7 @@ use crate::scenarios::health::{
 use crate::workload;
 
 const SECOND: Duration = Duration::from_secs(1);
-const LASTS: Duration = Duration::from_secs(20);
+const FAULT_DURATION: Duration = Duration::from_secs(20);
 
 impl Cluster {
     fn all(&self) -> Vec<&Host> {
@@ -38,14 +38,18 @@ impl Cluster {
 
     /// Asserts that the invariant holds during a `fault` that affects the nodes in `faulty`.
     async fn assert_serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
-        assert_eq!(self.watch(faulty, fault).await, Ok(()));
+        assert_eq!(self.check_availability(faulty, fault).await, Ok(()));
     }
 
-    async fn watch(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) -> Result<(), String> {
+    async fn check_availability(
+        &self,
+        faulty: &[&Host],
+        fault: impl FnOnce(&Network),
+    ) -> Result<(), String> {
         let hosts = self.all();
-        let watch = AvailabilityMonitor::new(&self.world, &hosts, faulty);
+        let monitor = AvailabilityMonitor::new(&self.world, &hosts, faulty);
         fault(&self.network);
-        watch.run(LASTS).await
+        monitor.run(FAULT_DURATION).await
     }
 
     /// Heals the network, and waits until every node serves requests.
@@ -56,11 +60,12 @@ impl Cluster {
 }
 
 async fn write(host: &Host) -> bool {
-    let proposer = host.process().expect("the node runs").proposer.clone();
+    let proposer = host.process().expect("the node is running").proposer.clone();
     proposer.check(None, workload::count_check(0)).await.is_ok()
 }
 
-/// Tests each follower in turn, so that one follower's earlier suspicion of the leader cannot count for the other.
+/// Tests both followers in turn. The first follower's stale suspicion of the leader must not help the second follower
+/// to start an election.
 #[test]
 fn a_follower_whose_connections_are_rejected_causes_no_election() {
     run_scenario(async |cluster: Cluster| {
@@ -78,53 +83,57 @@ fn a_follower_whose_connections_are_rejected_causes_no_election() {
 }
 
 #[test]
-fn an_election_on_one_guess_is_found() {
+fn simulation_detects_election_caused_by_a_single_follower() {
     run_scenario_with(
-        Planted::named("one-guess"),
+        Planted::named("single-suspicion"),
         |_| (),
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
             // Of two equally up-to-date followers, the one with the lower id becomes the candidate.
             let follower = if one.id < other.id { one } else { other };
             let reject = |network: &Network| network.block(follower.id, leader.id, Rule::Reject);
-            let found = cluster.watch(&[follower], reject).await;
-            assert!(found.as_ref().is_err_and(|details| details.contains("the term")), "{found:?}");
-        },
-    );
-}
-
-#[test]
-fn a_leader_that_stays_although_it_cannot_commit_is_found() {
-    run_scenario_with(
-        Planted::named("no-step-down"),
-        |_| (),
-        async |cluster: Cluster| {
-            let [leader, one, other] = cluster.roles().await;
-            let narrow = |network: &Network| {
-                network.drop_large_packets(leader.id, one.id, LARGE_MTU_BYTES);
-                network.drop_large_packets(leader.id, other.id, LARGE_MTU_BYTES);
-            };
-            let found = cluster.watch(&[leader], narrow).await;
+            let result = cluster.check_availability(&[follower], reject).await;
             assert!(
-                found.as_ref().is_err_and(|details| details.contains("had a write")),
-                "{found:?}"
+                result.as_ref().is_err_and(|details| details.contains("the term")),
+                "{result:?}"
             );
         },
     );
 }
 
-/// Heartbeats time out at these round trip times. Only the replies to entries renew the lease, each for a moment.
 #[test]
-fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
+fn simulation_detects_stalled_leader_that_does_not_step_down() {
+    run_scenario_with(
+        Planted::named("no-step-down"),
+        |_| (),
+        async |cluster: Cluster| {
+            let [leader, one, other] = cluster.roles().await;
+            let lower_mtu = |network: &Network| {
+                network.drop_large_packets(leader.id, one.id, LARGE_MTU_BYTES);
+                network.drop_large_packets(leader.id, other.id, LARGE_MTU_BYTES);
+            };
+            let result = cluster.check_availability(&[leader], lower_mtu).await;
+            assert!(
+                result.as_ref().is_err_and(|details| details.contains("had a write")),
+                "{result:?}"
+            );
+        },
+    );
+}
+
+/// Heartbeats time out at these round-trip times, so the leader's lease is renewed only briefly, by replies to log
+/// entries.
+#[test]
+fn cluster_stays_available_when_leader_latency_approaches_the_lease_duration() {
     for round_trip_ms in [360, 392, 440] {
         run_scenario(async move |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
-            let move_away = |network: &Network| {
+            let add_latency = |network: &Network| {
                 for (from, to) in [(leader, one), (leader, other)] {
                     network.set_round_trip(from.id, to.id, Duration::from_millis(round_trip_ms));
                 }
             };
-            // The leader's own clients keep it from stalling.
+            // Keep writing at the leader, so that the followers' replies keep renewing its lease.
             let busy = async {
                 loop {
                     write(leader).await;
@@ -133,10 +142,10 @@ fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
             };
             tokio::select! {
                 biased;
-                served = cluster.watch(std::slice::from_ref(&leader), move_away) => {
+                served = cluster.check_availability(std::slice::from_ref(&leader), add_latency) => {
                     assert_eq!(served, Ok(()), "{round_trip_ms} ms away");
                 }
-                () = busy => unreachable!("it runs forever"),
+                () = busy => unreachable!("the loop never ends"),
             }
         });
     }
@@ -153,7 +162,7 @@ fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
         cluster.assert_serves(&[leader], both).await;
         assert!(write(one).await && write(other).await);
         assert_eq!((ready(one), ready(other)), (Ok(()), Ok(())));
-        let view = one.process().expect("the node runs").node.cluster_report().await;
+        let view = one.process().expect("the node is running").node.cluster_report().await;
         assert_ne!(view.leader, Some(leader.id));
         cluster.heal().await;
     });
@@ -184,7 +193,7 @@ fn an_unreachable_leader_is_replaced() {
 /// Found by seed 82684. The followers consider the leader dead, but each candidate lacks entries that the other
 /// follower has received meanwhile. So the old leader wins again, and is considered dead again.
 #[test]
-fn a_leader_that_rejects_connections_and_still_sends_entries_causes_few_elections() {
+fn leader_that_rejects_inbound_connections_causes_a_bounded_number_of_elections() {
     run_scenario(async |cluster: Cluster| {
         for _ in 0..5 {
             let [leader, one, other] = cluster.roles().await;
@@ -206,42 +215,47 @@ fn a_leader_that_rejects_connections_and_still_sends_entries_causes_few_election
     });
 }
 
-/// Found by seed 81565. Neither the node's log nor its configuration file lists a node that still runs, so it must
-/// query the nodes that connect to it.
+/// Found by seed 81565. All peers that the returning node knows of have been replaced, so it must query the unknown
+/// nodes that connect to it.
 #[test]
-fn a_node_returns_after_all_others_were_replaced() {
+fn node_rejoins_after_all_other_members_were_replaced() {
     for loses_disk in [false, true] {
         run_scenario(async move |cluster: Cluster| {
-            let [leader, going, away] = cluster.roles().await;
-            away.kill(false);
+            let [leader, leaving, offline] = cluster.roles().await;
+            offline.kill(false);
             if loses_disk {
-                away.wipe().expect("the simulation has a disk");
+                offline.wipe().expect("the simulation's files are accessible");
             }
             let new = |id| Host::new(id, cluster.world.clone(), cluster.network.clone());
-            let coming = [new(NODES + 1), new(NODES + 2)];
-            let node = leader.process().expect("the node runs").node.clone();
-            for (host, old) in coming.iter().zip([going, leader]) {
+            let joining = [new(NODES + 1), new(NODES + 2)];
+            let node = leader.process().expect("the node is running").node.clone();
+            for (host, old) in joining.iter().zip([leaving, leader]) {
                 let (id, instead_of) = (host.id, Some(old.id));
                 host.enlist();
                 host.start().await;
                 let add = Change::Add { id, http: Host::http(id), peer: host.peer() };
-                node.change_membership(add).await.expect("a learner");
+                node.change_membership(add).await.expect("the learner is added");
                 sleep(5 * SECOND).await;
                 let promote = Change::Promote { id, instead_of, force: false };
-                node.change_membership(promote).await.expect("it votes");
+                node.change_membership(promote).await.expect("the learner is promoted");
                 let again = Change::Add { id: old.id, http: Host::http(old.id), peer: old.peer() };
-                let rejected = host.process().expect("it runs").node.change_membership(again).await;
+                let rejected = host
+                    .process()
+                    .expect("the node is running")
+                    .node
+                    .change_membership(again)
+                    .await;
                 assert_eq!(rejected.err().map(|error| error.code), Some(Code::NodeRemoved));
                 old.retire();
             }
-            away.start().await;
-            wait_for_readiness(away, true).await;
+            offline.start().await;
+            wait_for_readiness(offline, true).await;
         });
     }
 }
 
 #[test]
-fn a_leader_that_receives_nothing_is_replaced() {
+fn a_leader_that_receives_no_packets_is_replaced() {
     assert_leader_is_replaced(|network, leader, follower| network.cut(follower.id, leader.id));
 }
 
@@ -254,25 +268,26 @@ fn a_leader_whose_heartbeat_replies_are_too_late_is_replaced() {
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
-    assert_leader_is_replaced(|_, leader, _| leader.disk.stall(LASTS + 10 * SECOND));
+    assert_leader_is_replaced(|_, leader, _| leader.disk.stall(FAULT_DURATION + 10 * SECOND));
 }
 
-/// The leader must keep monitoring its peers, although it cannot store what they report.
+/// The leader must notice that the stopped follower has returned, although the hung disk prevents it from storing peer
+/// statuses.
 #[test]
-fn a_leader_whose_disk_hangs_is_replaced_once_the_others_are_a_majority() {
+fn leader_with_a_hung_disk_is_replaced_once_enough_followers_are_running() {
     run_scenario(async |cluster: Cluster| {
-        let [leader, _, away] = cluster.roles().await;
-        away.stop().await;
+        let [leader, _, offline] = cluster.roles().await;
+        offline.stop().await;
         sleep(2 * SECOND).await;
         assert!(write(leader).await);
-        leader.disk.stall(LASTS + 10 * SECOND);
+        leader.disk.stall(FAULT_DURATION + 10 * SECOND);
         sleep(2 * SECOND).await;
-        away.start().await;
+        offline.start().await;
         cluster.assert_serves(&[leader], |_| ()).await;
     });
 }
 
-/// One follower is down, and the other one gets heartbeats but no entries. No other node could do better.
+/// One follower is down, and the other receives heartbeats but no log entries, so no write can reach a majority.
 #[test]
 fn no_node_is_ready_while_nothing_can_be_committed() {
     run_scenario(async |cluster: Cluster| {
@@ -280,7 +295,7 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
         let before = highest_term(&cluster.all());
         down.kill(true);
         cluster.network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES);
-        let proposer = leader.process().expect("the node runs").proposer.clone();
+        let proposer = leader.process().expect("the node is running").proposer.clone();
         assert!(proposer.execute(None, workload::log(0)).await.is_err(), "the entry is large");
         for _ in 0..100 {
             assert!(ready(leader).is_err() && ready(follower).is_err());
@@ -294,22 +309,24 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
     });
 }
 
-/// Found by seed 762026000725. A busy leader pauses after each chunk of a snapshot, the longer the more time it took.
+/// Found by seed 762026000725. A busy leader pauses after each chunk of a snapshot, in proportion to the time that the
+/// chunk took. A network stall must not result in a long pause.
 #[test]
-fn a_snapshot_that_the_network_has_delayed_continues_promptly() {
+fn snapshot_transfer_resumes_promptly_after_network_stall() {
     run_scenario(async |cluster: Cluster| {
         let [leader, follower, _] = cluster.roles().await;
-        let proposer = leader.process().expect("the node runs").proposer.clone();
+        let proposer = leader.process().expect("the node is running").proposer.clone();
         let writes = async {
             for number in 0.. {
-                proposer.execute(None, workload::log(number)).await.expect("it is logged");
+                proposer.execute(None, workload::log(number)).await.expect("the entry is logged");
                 sleep(SECOND / 100).await;
             }
         };
         let rebuild = async {
-            // The leader purges the entries that the follower needs.
+            // Keep the follower down until the leader has purged the entries that it needs, to force a snapshot
+            // transfer.
             follower.kill(false);
-            sleep(LASTS).await;
+            sleep(FAULT_DURATION).await;
             cluster.network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES);
             follower.start().await;
             sleep(8 * SECOND).await;
@@ -319,7 +336,7 @@ fn a_snapshot_that_the_network_has_delayed_continues_promptly() {
         };
         tokio::select! {
             biased;
-            () = writes => unreachable!("it runs forever"),
+            () = writes => unreachable!("the loop never ends"),
             () = rebuild => {}
         }
     });
@@ -327,15 +344,15 @@ fn a_snapshot_that_the_network_has_delayed_continues_promptly() {
 
 /// Every sync takes up to a second, and there are always pending requests.
 #[test]
-fn a_slow_cluster_keeps_its_leader() {
+fn slow_disks_on_all_nodes_cause_no_election() {
     run_scenario(async |cluster: Cluster| {
         let hosts = cluster.roles().await;
-        let (before, began) = (highest_term(&hosts), Instant::now());
+        let (before, started_at) = (highest_term(&hosts), Instant::now());
         let load = (0..12).map(async |client| {
             let host = hosts[client % hosts.len()];
             host.disk.slow_down(1_000);
             let mut written = 0;
-            while began.elapsed() < 4 * LASTS {
+            while started_at.elapsed() < 4 * FAULT_DURATION {
                 written += u64::from(write(host).await);
                 sleep(SECOND / 100).await;
             }
@@ -348,13 +365,13 @@ fn a_slow_cluster_keeps_its_leader() {
 }
 
 #[test]
-fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
-    let far_apart = |network: &Network| {
+fn default_settings_support_failover_and_restart_with_high_network_latency() {
+    let add_latency = |network: &Network| {
         for (one, other) in [(1, 2), (1, 3), (2, 3)] {
             network.set_round_trip(one, other, ROUND_TRIP_MAX);
         }
     };
-    run_scenario_with(Planted::default(), far_apart, async |cluster: Cluster| {
+    run_scenario_with(Planted::default(), add_latency, async |cluster: Cluster| {
         cluster.roles().await;
         cluster.assert_serves(&[], |_| ()).await;
         for without_power in [false, true].repeat(5) {
@@ -372,7 +389,7 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
         assert_eq!(liveness::wait_for_service(&cluster.world, &cluster.hosts).await.err(), None);
         for host in cluster.roles().await {
             for _ in 0..20 {
-                let node = host.process().expect("the node runs").node.clone();
+                let node = host.process().expect("the node is running").node.clone();
                 assert!(node.reads().snapshot().await.is_ok() && ready(host).is_ok());
             }
         }
@@ -380,7 +397,7 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
 }
 
 #[test]
-fn nodes_restart_and_elect_without_name_servers() {
+fn nodes_restart_and_elect_a_leader_during_dns_outage() {
     run_scenario(async |cluster: Cluster| {
         for kind in [NameServers::Slow, NameServers::Silent, NameServers::Failing] {
             cluster.network.set_name_servers(kind);
@@ -396,15 +413,15 @@ fn nodes_restart_and_elect_without_name_servers() {
 
 /// Measures the time from the exit of the leader's process to the next acknowledged write.
 #[test]
-fn writes_resume_within_150_ms_after_a_kill_of_the_leader() {
+fn writes_resume_within_150_ms_after_the_leader_is_killed() {
     run_scenario(async |cluster: Cluster| {
         let mut pauses = Vec::new();
         for _ in 0..21 {
             let [leader, follower, _] = cluster.roles().await;
             leader.kill(false);
-            let began = Instant::now();
+            let started_at = Instant::now();
             assert!(write(follower).await);
-            pauses.push(began.elapsed());
+            pauses.push(started_at.elapsed());
             leader.start().await;
         }
         pauses.sort_unstable();
@@ -413,7 +430,7 @@ fn writes_resume_within_150_ms_after_a_kill_of_the_leader() {
 }
 
 #[test]
-fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
+fn leadership_transfer_succeeds_as_soon_as_restarted_node_is_ready() {
     run_scenario(async |cluster: Cluster| {
         for _ in 0..3 * NODES {
             let [leader, follower, _] = cluster.roles().await;
@@ -421,7 +438,7 @@ fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
             sleep(SECOND).await;
             follower.start().await;
             wait_for_readiness(follower, true).await;
-            let node = leader.process().expect("the node runs").node.clone();
+            let node = leader.process().expect("the node is running").node.clone();
             assert_eq!(node.change_membership(Change::Lead { id: follower.id }).await.err(), None);
             assert!(write(follower).await);
             assert_eq!(cluster.leader().id, follower.id);
@@ -429,13 +446,13 @@ fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
     });
 }
 
-/// The old leader campaigns again when the transfer times out, which is a change of leadership too.
+/// The old leader campaigns again when the transfer times out, and that election must not be mistaken for success.
 #[test]
-fn a_transfer_to_a_node_that_cannot_take_over_is_not_reported_as_done() {
+fn leadership_transfer_to_node_with_stalled_disk_returns_an_error() {
     run_scenario(async |cluster: Cluster| {
         let [leader, follower, _] = cluster.roles().await;
-        follower.disk.stall(LASTS);
-        let node = leader.process().expect("the node runs").node.clone();
+        follower.disk.stall(FAULT_DURATION);
+        let node = leader.process().expect("the node is running").node.clone();
         let changed = node.change_membership(Change::Lead { id: follower.id }).await;
         assert!(changed.is_err(), "node {} leads", cluster.leader().id);
     });

@@ -1,4 +1,4 @@
-//! Runs with chosen faults instead of random ones.
+//! Tests that inject specific faults instead of random ones.
 
 mod distant;
 mod evidence;

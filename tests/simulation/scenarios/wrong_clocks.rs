@@ -1,8 +1,8 @@
 //! Clocks that are wrong on several nodes, or for a long time. Each test injects one such fault into an otherwise
 //! healthy cluster.
 //!
-//! `clocks::watch` also checks that deletion is never ahead of the true time. Tests that model a long outage therefore
-//! start with clocks that are behind.
+//! `clocks::watch` fails a run if the clock that triggers deletion gets ahead of the true time. Tests that model a long
+//! outage therefore start with clocks that are behind.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::workload;
 const NAMESPACE: &str = "simulation-AuditLogger";
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR_MS: i64 = 60 * 60 * 1000;
-/// Longer than the retention.
+/// A duration that exceeds the audit log's retention.
 const LONG_MS: i64 = 100 * 24 * HOUR_MS;
 
 struct Cluster {
@@ -35,9 +35,9 @@ struct Cluster {
     hosts: Arc<Vec<Host>>,
 }
 
-/// Starts a cluster whose wall clocks are offset by `off_ms` from the true time, and runs `scenario` on it.
+/// Starts a cluster whose wall clocks are offset by `offset_ms` from the true time, and runs `scenario` on it.
 fn run_with_clock_offset<F: Future<Output = ()>>(
-    off_ms: i64,
+    offset_ms: i64,
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) {
     let violation = in_simulated_time(1, move |dir| async move {
@@ -46,8 +46,8 @@ fn run_with_clock_offset<F: Future<Output = ()>>(
         let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));
         let hosts = Arc::new(hosts.collect());
         let cluster = Cluster { world: world.clone(), network, hosts };
-        cluster.restart_all(off_ms).await;
-        // Nothing expires until all nodes have reported their settings.
+        cluster.restart_all(offset_ms).await;
+        // Wait for all nodes to report their settings to the leader, because nothing expires until then.
         sleep(2 * SECOND).await;
         scenario(cluster).await;
         world.violation()
@@ -56,13 +56,13 @@ fn run_with_clock_offset<F: Future<Output = ()>>(
 }
 
 impl Cluster {
-    fn set_clock_offsets(&self, off_ms: i64) {
-        self.hosts.iter().for_each(|host| host.clock.set_offset(off_ms));
+    fn set_clock_offsets(&self, offset_ms: i64) {
+        self.hosts.iter().for_each(|host| host.clock.set_offset(offset_ms));
     }
 
-    async fn restart_all(&self, off_ms: i64) {
+    async fn restart_all(&self, offset_ms: i64) {
         self.hosts.iter().for_each(|host| _ = host.kill(false));
-        self.set_clock_offsets(off_ms);
+        self.set_clock_offsets(offset_ms);
         for host in &*self.hosts {
             host.start().await;
         }
@@ -70,30 +70,31 @@ impl Cluster {
     }
 
     fn any_process(&self) -> Arc<Process> {
-        self.hosts[0].process().expect("the node runs")
+        self.hosts[0].process().expect("the node is running")
     }
 
     fn leader(&self) -> &Host {
         let leadership = |host: &Host| host.process().map(|process| process.node.leadership());
-        let leads = |host: &&Host| matches!(leadership(host), Some(Leadership::Local { .. }));
-        self.hosts.iter().find(leads).expect("the cluster is healthy")
+        let is_leader = |host: &&Host| matches!(leadership(host), Some(Leadership::Local { .. }));
+        self.hosts.iter().find(is_leader).expect("the cluster is healthy")
     }
 
     /// Returns how far the time in a response is ahead of the true time, in ms.
     async fn measure_offset_ms(&self) -> i64 {
-        let (at, now_ms) =
-            liveness::wait_for_service(&self.world, &self.hosts).await.expect("it serves");
+        let (at, now_ms) = liveness::wait_for_service(&self.world, &self.hosts)
+            .await
+            .expect("the cluster serves requests");
         now_ms.cast_signed() - true_ms(at).cast_signed()
     }
 
     /// Waits for all nodes to catch up, then asserts that the cluster's clock is offset by about `expected_ms`.
     async fn assert_offset(&self, expected_ms: i64) {
         sleep(2 * SECOND).await;
-        let off_ms = self.measure_offset_ms().await;
-        assert!((off_ms - expected_ms).abs() < 1000, "{off_ms} ms off, not {expected_ms}");
+        let offset_ms = self.measure_offset_ms().await;
+        assert!((offset_ms - expected_ms).abs() < 1000, "{offset_ms} ms off, not {expected_ms}");
         for process in self.hosts.iter().filter_map(Host::process) {
-            let off_ms = process.node.now_ms().cast_signed() - self.true_ms().cast_signed();
-            assert!((off_ms - expected_ms).abs() < 1000, "a node is {off_ms} ms off");
+            let offset_ms = process.node.now_ms().cast_signed() - self.true_ms().cast_signed();
+            assert!((offset_ms - expected_ms).abs() < 1000, "a node is {offset_ms} ms off");
         }
     }
 
@@ -120,18 +121,19 @@ impl Cluster {
     /// Waits for ticks to run, then returns the number of entries in the named log.
     async fn entries(&self) -> u64 {
         sleep(2 * SECOND).await;
-        let snapshot = self.any_process().node.reads().snapshot().await.expect("it can be read");
+        let snapshot =
+            self.any_process().node.reads().snapshot().await.expect("the state is readable");
         let shard = tree::load_shard(&*snapshot, &Namespace::new(NAMESPACE).object("log"));
-        shard.expect("it can be read").map_or(0, |shard| shard.entry_count())
+        shard.expect("the state is readable").map_or(0, |shard| shard.entry_count())
     }
 }
 
 #[test]
-fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
+fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
     run_with_clock_offset(0, async |cluster: Cluster| {
         cluster.log().await;
-        for off_ms in [8 * HOUR_MS, -LONG_MS, LONG_MS] {
-            cluster.set_clock_offsets(off_ms);
+        for offset_ms in [8 * HOUR_MS, -LONG_MS, LONG_MS] {
+            cluster.set_clock_offsets(offset_ms);
             cluster.assert_offset(0).await;
             // After these restarts, no running process has ever seen a correct wall clock.
             for host in [cluster.leader()].into_iter().chain(&*cluster.hosts) {
@@ -141,7 +143,7 @@ fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
             }
             cluster.assert_offset(0).await;
         }
-        // The surviving node does not necessarily become the leader.
+        // Try each node as the survivor, because the survivor does not necessarily become the leader.
         for survivor in 1..=NODES {
             for host in cluster.hosts.iter().filter(|host| host.id != survivor) {
                 host.kill(false);
@@ -155,16 +157,17 @@ fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
     });
 }
 
-/// Found by seed 71632. Wall clocks that are behind the cluster's date are not trusted, so no node learns the time.
+/// Found by seed 71632. All wall clocks are behind the cluster's stored time, so the nodes ignore them. The nodes must
+/// still agree on the time.
 #[test]
-fn followers_take_the_leaders_time_even_if_nobody_knows_it() {
+fn followers_adopt_leader_time_when_no_wall_clock_is_trusted() {
     run_with_clock_offset(0, async |cluster: Cluster| {
         for first in &*cluster.hosts {
             cluster.hosts.iter().for_each(|host| _ = host.kill(false));
             cluster.set_clock_offsets(-HOUR_MS);
             first.start().await;
             sleep(20 * SECOND).await;
-            // The other nodes elect a leader without the node that has counted those 20 seconds.
+            // Cut off the first node, whose clock is now 20 seconds ahead, so that another node becomes the leader.
             let others = || cluster.hosts.iter().filter(|host| host.id != first.id);
             others().for_each(|host| cluster.network.cut(first.id, host.id));
             for host in others() {
@@ -172,14 +175,14 @@ fn followers_take_the_leaders_time_even_if_nobody_knows_it() {
             }
             sleep(5 * SECOND).await;
             cluster.network.heal_all();
-            let off_ms = cluster.measure_offset_ms().await;
-            cluster.assert_offset(off_ms).await;
+            let offset_ms = cluster.measure_offset_ms().await;
+            cluster.assert_offset(offset_ms).await;
         }
     });
 }
 
 #[test]
-fn small_jumps_do_not_add_up() {
+fn small_wall_clock_jumps_do_not_accumulate_in_cluster_clock() {
     run_with_clock_offset(0, async |cluster: Cluster| {
         for jumps in 1..=100 {
             cluster.set_clock_offsets(jumps * 900);
@@ -190,7 +193,7 @@ fn small_jumps_do_not_add_up() {
 }
 
 #[test]
-fn a_slow_clock_that_is_corrected_is_caught_up_with() {
+fn cluster_clock_catches_up_gradually_after_wall_clocks_are_corrected() {
     run_with_clock_offset(-3000, async |cluster: Cluster| {
         cluster.set_clock_offsets(0);
         cluster.assert_offset(-3000).await;
@@ -201,12 +204,15 @@ fn a_slow_clock_that_is_corrected_is_caught_up_with() {
 }
 
 #[test]
-fn after_weeks_without_power_only_deletion_waits() {
+fn long_outage_pauses_data_expiry_until_an_operator_confirms_the_clock() {
     run_with_clock_offset(-LONG_MS, async |cluster: Cluster| {
         cluster.log().await;
         for _ in 0..2 {
             cluster.restart_all(0).await;
-            assert!(cluster.measure_offset_ms().await.abs() < 1000, "from the first response on");
+            assert!(
+                cluster.measure_offset_ms().await.abs() < 1000,
+                "the first response has the wrong time"
+            );
             assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
         }
         cluster.execute(Operation::ConfirmClock { at_ms: cluster.true_ms() }).await;
@@ -215,12 +221,12 @@ fn after_weeks_without_power_only_deletion_waits() {
 }
 
 #[test]
-fn a_start_in_1970_is_corrected_with_the_wall_clocks() {
+fn cluster_started_in_1970_adopts_corrected_wall_clocks() {
     run_with_clock_offset(60_000 - START_MS.cast_signed(), async |cluster: Cluster| {
         cluster.set_clock_offsets(0);
         cluster.assert_offset(0).await;
         assert!(!cluster.is_deletion_paused(), "there was nothing to delete");
-        // A later start in 1970 does not take the cluster back there.
+        // A later start in 1970 does not set the cluster's clock back.
         cluster.restart_all(60_000 - START_MS.cast_signed()).await;
         assert!(cluster.measure_offset_ms().await.abs() < 10_000);
         cluster.set_clock_offsets(0);
@@ -229,10 +235,10 @@ fn a_start_in_1970_is_corrected_with_the_wall_clocks() {
 }
 
 #[test]
-fn suspended_machines_go_on_and_delete_nothing() {
+fn suspended_hosts_resume_service_without_deleting_audit_entries() {
     run_with_clock_offset(-2 * LONG_MS, async |cluster: Cluster| {
         cluster.log().await;
-        // One machine's clocks claim a pause that the others have not seen.
+        // Only the leader's clocks jump ahead, as if that machine alone had been suspended.
         cluster.leader().clock.advance_monotonic(LONG_MS);
         cluster.leader().clock.set_offset(-LONG_MS);
         cluster.assert_offset(-2 * LONG_MS).await;
