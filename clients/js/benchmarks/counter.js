@@ -1,9 +1,11 @@
-/** A Worker with one Durable Object that counts, and with workerd's own rate limits. */
+/**
+ * The Worker that failover.js measures. It has a counter in a Durable Object, and uses workerd's built-in rate limiter.
+ */
 
 import { DurableObject } from "cloudflare:workers";
 
 export class Counter extends DurableObject {
-  /** Returns the new count, and which instance has the object. */
+  /** Returns the new count, and the workerd instance that hosts this object. */
   async hit() {
     const count = ((await this.ctx.storage.get("count")) ?? 0) + 1;
     await this.ctx.storage.put("count", count);
@@ -13,7 +15,7 @@ export class Counter extends DurableObject {
 
 export default {
   async fetch(request, env) {
-    const isOwn = new URL(request.url).pathname === "/ratelimits";
-    return Response.json(isOwn ? await env.LIMITER.limit({ key: "a" }) : await env.COUNTER.getByName("a").hit());
+    const isNative = new URL(request.url).pathname === "/ratelimits";
+    return Response.json(isNative ? await env.LIMITER.limit({ key: "a" }) : await env.COUNTER.getByName("a").hit());
   },
 };

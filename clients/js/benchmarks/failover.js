@@ -1,6 +1,6 @@
 /**
- * Measures how long a count gets no answer after the process that leads it was killed: a Durable Object in workerd's
- * cluster mode, and a limiter in tallykeep. Both have three processes on this machine. Also tries how workerd's own
+ * Measures how long a counter is unavailable after the process that leads it is killed: a Durable Object in workerd's
+ * cluster mode, and a limiter in tallykeep. Both have three processes on this machine. Also tests how workerd's own
  * `ratelimits` binding counts. The results are in docs/guide/workers.md.
  *
  * `node benchmarks/failover.js [TRIALS]` needs a built client, a tallykeep node (`TALLYKEEP_BIN`), and `moto_server` of
@@ -15,27 +15,27 @@ import { fileURLToPath } from "node:url";
 import workerd from "workerd";
 
 import { startCluster } from "../test/support/cluster.js";
-import { freePorts } from "../test/support/ports.js";
+import { reservePorts } from "../test/support/ports.js";
 import { start, stop } from "../test/support/processes.js";
 import { waitFor } from "../test/support/wait.js";
 
 const IDS = [1, 2, 3];
 const LIMIT = { requests: 1_000_000, windowMs: 3_600_000 };
-/** How often a request is sent while no answer comes. */
-const EVERY_MS = 20;
+/** The interval between requests while the counter is unavailable. */
+const PROBE_INTERVAL_MS = 20;
 
-/** Three instances of workerd that share a bucket. */
+/** A cluster of three workerd instances that share an S3 bucket. */
 class Workerd {
-  #folder;
+  #directory;
   #environment;
   #ports;
   #processes = new Map();
 
   static async start(context) {
     const cluster = new Workerd();
-    cluster.#folder = await mkdtemp(join(tmpdir(), "workerd-cluster-"));
-    context.after(() => rm(cluster.#folder, { recursive: true, force: true }));
-    const [bucketPort, ...ports] = await freePorts(1 + 2 * IDS.length);
+    cluster.#directory = await mkdtemp(join(tmpdir(), "workerd-cluster-"));
+    context.after(() => rm(cluster.#directory, { recursive: true, force: true }));
+    const [bucketPort, ...ports] = await reservePorts(1 + 2 * IDS.length);
     cluster.#ports = ports;
     const store = start("moto_server", ["-H", "127.0.0.1", "-p", `${bucketPort}`], { stdio: "ignore" });
     context.after(() => stop(store));
@@ -55,7 +55,7 @@ class Workerd {
   }
 
   async run(id) {
-    const file = join(this.#folder, `${id}.env`);
+    const file = join(this.#directory, `${id}.env`);
     await writeFile(file, `INSTANCE=${id}\n`);
     const peer = `127.0.0.1:${this.#ports[2 * id - 1]}`;
     const options = [
@@ -63,7 +63,7 @@ class Workerd {
       "--env-file",
       file,
       "--data-dir",
-      join(this.#folder, `${id}`),
+      join(this.#directory, `${id}`),
       "--cluster-addr",
       peer,
       "--socket-addr",
@@ -83,9 +83,9 @@ class Workerd {
   }
 
   async get(id, path = "/") {
-    const answer = await fetch(`http://127.0.0.1:${this.#ports[2 * id - 2]}${path}`);
-    if (!answer.ok) throw new Error(`${answer.status}`);
-    return answer.json();
+    const response = await fetch(`http://127.0.0.1:${this.#ports[2 * id - 2]}${path}`);
+    if (!response.ok) throw new Error(`${response.status}`);
+    return response.json();
   }
 
   async count(id) {
@@ -97,14 +97,14 @@ class Workerd {
   }
 }
 
-/** Three nodes of tallykeep, with the same methods. */
+/** Three tallykeep nodes, with the same interface as `Workerd`. */
 class Tallykeep {
   #cluster;
 
   static async start(context) {
-    const own = new Tallykeep();
-    own.#cluster = await startCluster(context, IDS.length);
-    return own;
+    const system = new Tallykeep();
+    system.#cluster = await startCluster(context, IDS.length);
+    return system;
   }
 
   async run(id) {
@@ -118,9 +118,9 @@ class Tallykeep {
 
   async count(id) {
     const body = JSON.stringify({ identifier: "a", config: LIMIT });
-    const answer = await fetch(`${this.#cluster.endpoint(id)}/check`, { method: "POST", body });
-    if (!answer.ok) throw new Error(`${answer.status}`);
-    return LIMIT.requests - (await answer.json()).remaining;
+    const response = await fetch(`${this.#cluster.endpoint(id)}/check`, { method: "POST", body });
+    if (!response.ok) throw new Error(`${response.status}`);
+    return LIMIT.requests - (await response.json()).remaining;
   }
 
   leader() {
@@ -128,8 +128,8 @@ class Tallykeep {
   }
 }
 
-/** Kills the leader. Returns the seconds until one of the others answers a request that was sent after that. */
-async function silenceS(cluster) {
+/** Kills the leader. Returns the seconds until a surviving process responds to a new request. */
+async function measureDowntimeS(cluster) {
   const leader = await cluster.leader();
   const survivors = IDS.filter((id) => id !== leader);
   const before = await cluster.count(survivors[0]);
@@ -137,14 +137,14 @@ async function silenceS(cluster) {
   const killed = cluster.kill(leader);
   const count = await new Promise((resolve) => {
     let sent = 0;
-    // Each request is sent without waiting for the last one, so that none which hangs delays the result.
+    // Requests do not wait for each other, so that one that hangs cannot delay the result.
     const timer = setInterval(() => {
       const id = survivors[sent++ % survivors.length];
       cluster.count(id).then(
         (count) => resolve(count, clearInterval(timer)),
         () => {},
       );
-    }, EVERY_MS);
+    }, PROBE_INTERVAL_MS);
   });
   const durationS = (performance.now() - killedMs) / 1000;
   if (count <= before) throw new Error(`the count went from ${before} to ${count}`);
@@ -153,7 +153,7 @@ async function silenceS(cluster) {
   return durationS;
 }
 
-async function allowedByOwnLimits(cluster, id) {
+async function countAllowedByNativeLimiter(cluster, id) {
   let allowed = 0;
   for (let call = 0; call < 10; call++) allowed += Number((await cluster.get(id, "/ratelimits")).success);
   return allowed;
@@ -161,26 +161,26 @@ async function allowedByOwnLimits(cluster, id) {
 
 const trials = Number(process.argv[2] ?? 10);
 for (const [name, System] of Object.entries({ tallykeep: Tallykeep, workerd: Workerd })) {
-  const ends = [];
+  const cleanups = [];
   try {
-    const cluster = await System.start({ after: (end) => ends.unshift(end) });
+    const cluster = await System.start({ after: (cleanup) => cleanups.unshift(cleanup) });
     const durationsS = [];
-    for (let trial = 0; trial < trials; trial++) durationsS.push(await silenceS(cluster));
+    for (let trial = 0; trial < trials; trial++) durationsS.push(await measureDowntimeS(cluster));
     durationsS.sort((a, b) => a - b);
-    const [least, median, most] = [durationsS[0], durationsS[Math.floor(trials / 2)], durationsS.at(-1)];
+    const [min, median, max] = [durationsS[0], durationsS[Math.floor(trials / 2)], durationsS.at(-1)];
     console.log(
-      `${name}: no answer for ${[least, median, most].map((s) => s.toFixed(2)).join(" / ")} s (least, median, most of ${trials})`,
+      `${name}: unavailable for ${[min, median, max].map((s) => s.toFixed(2)).join(" / ")} s (minimum, median, maximum of ${trials})`,
     );
     if (System === Workerd) {
-      const allowed = [await allowedByOwnLimits(cluster, 1), await allowedByOwnLimits(cluster, 2)];
+      const allowed = [await countAllowedByNativeLimiter(cluster, 1), await countAllowedByNativeLimiter(cluster, 2)];
       await cluster.kill(1);
       await cluster.run(1);
-      allowed.push(await allowedByOwnLimits(cluster, 1));
+      allowed.push(await countAllowedByNativeLimiter(cluster, 1));
       console.log(
         `workerd's ratelimits, 5 a minute: allowed ${allowed.join(", ")} of 10 (instance 1, instance 2, instance 1 restarted)`,
       );
     }
   } finally {
-    for (const end of ends) await end();
+    for (const cleanup of cleanups) await cleanup();
   }
 }

@@ -1,9 +1,9 @@
-/** The differences between two views of `view.js`. */
+/** Compares two responses that `view.js` has normalized. */
 
 import { Members, writeJson } from "./json.js";
 import { Relation } from "./view.js";
 
-/** A list of `{ where, original, ours }`; what one side has not is undefined. */
+/** Returns the differences as `{ where, original, ours }`. A value that one response lacks is undefined. */
 export function compare(original, ours) {
   const found = [];
   const note = (where, a, b) => found.push({ where, original: show(a), ours: show(b) });
@@ -41,7 +41,7 @@ function compareTrees(where, a, b, note) {
   }
 }
 
-/** As text, for people. */
+/** Formats a value for the report. */
 export function show(value) {
   if (value === undefined || typeof value === "number" || typeof value === "string") return value;
   return value instanceof Relation ? `<${value}>` : writeJson(value);

@@ -1,32 +1,35 @@
-/** A whole run: episodes, until there were as many calls as wanted. */
+/** Runs episodes, which are independent sequences of calls, until the requested number of calls is reached. */
 
 import { readFile } from "node:fs/promises";
 
 import { episode } from "./generator.js";
 import { Report } from "./report.js";
-import { rowsOf } from "./rows.js";
+import { parseRows } from "./rows.js";
 import { RULES, UNTESTED, UNTESTED_SECTIONS } from "./rules.js";
 import { Runner, Undecided } from "./runner.js";
 import { startSides } from "./sides.js";
 
 export const PAGE = new URL("../../../docs/reference/compatibility.md", import.meta.url);
 
-/** Episodes at the same time: most of them wait for windows and clocks now and then. */
-const LANES = 4;
+/**
+ * The number of episodes (call sequences) that run concurrently. Overlapping them saves time, because most wait for the
+ * clock.
+ */
+const CONCURRENCY = 4;
 const ATTEMPTS_MAX = 20;
 
-/** Runs `calls` calls at least, and gives the `Report`. `only` is one episode by its number. */
+/** Makes at least `calls` calls, and returns the `Report`. `only` selects a single episode by its number. */
 export async function conformance(context, { seed, calls, only, objects }) {
   const sides = await startSides(context, { objects });
   const report = new Report(RULES);
   let next = only ?? 0;
-  const lane = async () => {
+  const runEpisodes = async () => {
     while (only === undefined ? report.calls < calls : next === only) {
       const index = next++;
       await play(sides, report, seed, index);
     }
   };
-  await Promise.all(Array.from({ length: LANES }, lane));
+  await Promise.all(Array.from({ length: CONCURRENCY }, runEpisodes));
   return report;
 }
 
@@ -37,7 +40,7 @@ async function play(sides, report, seed, index) {
     try {
       return await play(new Runner(sides, report, name), attempt);
     } catch (error) {
-      // After a difference nothing has to go as it should: the difference is what is told.
+      // An error may be the consequence of an earlier difference, so only the difference is reported.
       if (report.hasUnexplained(name)) return;
       if (!(error instanceof Undecided)) throw new Error(`in ${name}`, { cause: error });
       if (attempt === ATTEMPTS_MAX) throw new Error(`the machine is too slow for ${name}`);
@@ -45,17 +48,17 @@ async function play(sides, report, seed, index) {
   }
 }
 
-/** What is wrong between the rules and the page: rules of no row, rows of no rule. */
-export async function strayRows() {
-  const rows = rowsOf(await readFile(PAGE, "utf8"));
+/** Returns an error message for each rule without a row in compatibility.md, and for each row without a rule. */
+export async function findUnmatchedRows() {
+  const rows = parseRows(await readFile(PAGE, "utf8"));
   const known = new Set([...RULES.map(({ row }) => row), ...Object.keys(UNTESTED)]);
-  const isOfOthers = (row) => UNTESTED_SECTIONS.some((section) => row.startsWith(`${section}: `));
+  const isTestedElsewhere = (row) => UNTESTED_SECTIONS.some((section) => row.startsWith(`${section}: `));
   return [
     ...[...known]
       .filter((row) => !rows.includes(row))
       .map((row) => `docs/reference/compatibility.md has no row "${row}"`),
     ...rows
-      .filter((row) => !known.has(row) && !isOfOthers(row))
-      .map((row) => `conformance/rules.js knows nothing of the row "${row}"`),
+      .filter((row) => !known.has(row) && !isTestedElsewhere(row))
+      .map((row) => `conformance/rules.js has no rule for the row "${row}"`),
   ];
 }

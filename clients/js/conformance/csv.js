@@ -1,25 +1,27 @@
-/** CSV as both sides write it, from entries of a view of `view.js`. */
+/**
+ * Builds the CSV export that tallykeep or the original Durable Object should produce from a list of normalized entries.
+ */
 
 import { writeJson } from "./json.js";
 
 const COLUMNS = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 
-/** What tallykeep does otherwise than the original. */
+/** The ways in which tallykeep's CSV differs from the original Durable Object's. */
 export const STYLES = ["line ends", "quoted cells", "quoted details", "guarded formulas", "other members"];
 
-/** The CSV of these entries, with these of `STYLES`. */
+/** Formats entries as CSV, applying the given subset of `STYLES`. */
 export function csv(entries, styles) {
   const has = (style) => styles.includes(style);
   const guarded = (cell) => (has("guarded formulas") && /^'*[=+\-@\t\r]/.test(cell) ? `'${cell}` : cell);
   const quoted = (cell) => (has("quoted cells") && /[",\r\n]/.test(cell) ? `"${cell.replaceAll('"', '""')}"` : cell);
   const cellOf = (column, tree) => {
     if (tree === undefined) return "";
-    if (column === "id" || column === "timestamp") return tree.words[0];
+    if (column === "id" || column === "timestamp") return tree.descriptions[0];
     if (column !== "details") return quoted(guarded(JSON.parse(tree.text)));
     const text = writeJson(tree).replaceAll('"', '""');
     return has("quoted details") ? `"${text}"` : text;
   };
-  // `requestId` is the only other member that the episodes log.
+  // The generated entries have no extra field except `requestId`, so the `other` column needs only that field.
   const otherOf = (entry) =>
     entry.get("requestId") === undefined ? "" : `"{""requestId"":${writeJson(entry.get("requestId"))}}"`;
   const line = (cells, other) => (has("other members") ? [...cells, other] : cells).join(",");
@@ -33,7 +35,7 @@ export function csv(entries, styles) {
   return has("line ends") ? [head, ...rows].map((line) => `${line}\r\n`).join("") : `${head}\n${rows.join("\n")}`;
 }
 
-/** Those of `STYLES` that these entries need: without one of them the text would be another. */
+/** Returns the formatting differences in `STYLES` that change the CSV of these entries. */
 export function stylesOf(entries) {
   const all = csv(entries, STYLES);
   return STYLES.filter(

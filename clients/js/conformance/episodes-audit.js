@@ -1,4 +1,7 @@
-/** Episodes of the audit log: each is `async ({ random, run, name })`, with objects of its own. */
+/**
+ * Episodes (independent call sequences) that exercise the audit log. Each is a function `async ({ random, run, name })`
+ * that uses its own Durable Objects.
+ */
 
 import { get, log, logger, post, query } from "./calls.js";
 
@@ -7,21 +10,21 @@ const ACTIONS = ["api_call", "create", "delete", "日本"];
 const TEXTS = ["user-123", "1.2.3.4", "::1", "é", "😀", "a/b", "x".repeat(512), "null"];
 /** Texts that CSV has to quote. */
 const QUOTED = ["a,b", 'say "x"', ",", '"', '","'];
-/** Texts that a spreadsheet takes for formulas. */
+/** Texts that a spreadsheet interprets as formulas. */
 const FORMULAS = ["=1+2", "+1", "-1", "@x", "'=1", "''-1", "=a,b"];
 
-/** An entry in the guide's own form: both sides give it back as it is. */
-function entryOf(random, texts = TEXTS) {
+/** Generates an ordinary entry, which both workerd and tallykeep return unchanged. */
+function randomEntry(random, texts = TEXTS) {
   const entry = { type: random.pick(TYPES), action: random.pick(ACTIONS) };
   if (random.chance(0.7)) entry.userId = random.pick(texts);
   if (random.chance(0.7)) entry.ip = random.pick(texts);
-  entry.details = detailsOf(random, 3);
+  entry.details = randomDetails(random, 3);
   if (random.chance(0.2)) entry.requestId = random.int(0, 1e9);
   return entry;
 }
 
-/** Details that `JSON.parse` and `JSON.stringify` give back to the letter. */
-function detailsOf(random, depth) {
+/** Generates details that survive a round trip through `JSON.parse` and `JSON.stringify` unchanged. */
+function randomDetails(random, depth) {
   const names = ["path", "method", "status", "tags", "ключ", "a.b", "nested", "", "constructor"].filter(() =>
     random.chance(0.4),
   );
@@ -34,7 +37,7 @@ function randomValue(random, depth) {
   if (kind === 1) return random.pick([0.1, 1.5, 1e21, 5e-324, 9007199254740991, 123456.789]);
   if (kind === 2) return random.pick([true, false, null]);
   if (kind === 6) return Array.from({ length: random.int(0, 3) }, () => randomValue(random, depth - 1));
-  if (kind === 7) return detailsOf(random, depth - 1);
+  if (kind === 7) return randomDetails(random, depth - 1);
   return random.pick([
     "/api/wix/content",
     "POST",
@@ -51,27 +54,28 @@ function randomValue(random, depth) {
   ]);
 }
 
-/** Logs entries, each with a time of its own. */
-async function fill({ run }, object, entries) {
+/** Logs entries with distinct timestamps. */
+async function logEntries({ run }, object, entries) {
   for (const entry of entries) {
     await run.call(log(object, entry));
     await run.nextMillisecond();
   }
 }
 
-const several = (least, most, random, texts) =>
-  Array.from({ length: random.int(least, most) }, () => entryOf(random, texts));
+const randomEntries = (min, max, random, texts) =>
+  Array.from({ length: random.int(min, max) }, () => randomEntry(random, texts));
 
-/** Entries, queries of every sort, and exports. */
+/** Logs entries, queries them with random filters, and exports them. */
 async function days(episode) {
   const { random, run, name } = episode;
   const object = logger(name("2024-01-15"));
   await run.call(query(object, {}));
-  const entries = several(1, 12, random);
-  await fill(episode, object, entries);
-  // From here on both sides' times of all entries are known.
+  const entries = randomEntries(1, 12, random);
+  await logEntries(episode, object, entries);
+  // This query records the timestamps that workerd and tallykeep assigned, because the time filters below need them.
   await run.call(query(object, {}));
-  for (let step = random.int(8, 20); step > 0; step--) await run.call(query(object, filtersOf(random, entries.length)));
+  for (let step = random.int(8, 20); step > 0; step--)
+    await run.call(query(object, randomFilters(random, entries.length)));
   await run.call(get(object, random.pick(["/export", "/export?format=json"])));
   await run.call(query(object, { order: "asc" }, { tag: "order" }));
   await run.call(
@@ -83,9 +87,9 @@ async function days(episode) {
   );
 }
 
-function filtersOf(random, count) {
+function randomFilters(random, count) {
   const filters = {};
-  // An entry's own time, and one millisecond to each side of it.
+  // Picks a time within one millisecond of an entry's timestamp, to test the boundaries.
   const moment = () => {
     const [index, delta] = [random.int(0, count - 1), random.int(-1, 1)];
     return (logs) => logs[index].timeMs + delta;
@@ -101,11 +105,11 @@ function filtersOf(random, count) {
   return filters;
 }
 
-/** A time range with both ends, which must not be the wrong way around. */
+/** Queries time ranges that have both bounds, with the start never after the end. */
 async function ranges(episode) {
   const { random, run, name } = episode;
   const object = logger(name("range"));
-  await fill(episode, object, several(3, 6, random));
+  await logEntries(episode, object, randomEntries(3, 6, random));
   await run.call(query(object, {}));
   const count = 3;
   for (let from = 0; from < count; from++) {
@@ -118,51 +122,53 @@ async function ranges(episode) {
   }
 }
 
-/** More entries than the default limit of 100. */
+/** Logs and queries more entries than the default page size of 100. */
 async function manyEntries(episode) {
   const { random, run, name } = episode;
   const object = logger(name("many"));
-  const entries = several(101, 105, random);
+  const entries = randomEntries(101, 105, random);
   await run.together(entries.map((entry) => log(object, entry)));
-  // Entries of one millisecond are in no certain order in the original, so only the number is asked.
+  // The original Durable Object does not order entries within a millisecond, so these comparisons ignore the order.
   await run.call(query(object, { limit: 10_000 }, { unordered: true }));
   await run.call(query(object, {}, { countOnly: true }));
   await run.call(get(object, "/export", { unordered: true }));
 }
 
-/** CSV: of nothing, of plain cells, of cells that need quotes, of formulas. */
+/** Exports CSV with no entries, plain cells, cells that need quoting, and formulas. */
 async function csv(episode) {
   const { random, run, name } = episode;
   for (const texts of [TEXTS, QUOTED, FORMULAS, [...TEXTS, ...QUOTED, ...FORMULAS]]) {
     const object = logger(name("csv"));
-    const entries = several(0, 4, random, texts);
+    const entries = randomEntries(0, 4, random, texts);
     entries.push({ type: "t", action: "a", userId: random.pick(texts), details: { q: '"' } });
     if (random.chance(0.1)) entries.length = 0;
-    await fill(episode, object, entries);
+    await logEntries(episode, object, entries);
     await run.call(get(object, "/export"));
     await run.call(get(object, "/export?format=csv", { csv: entries }));
   }
   const object = logger(name("csv"));
-  await fill(episode, object, [{ type: "t", action: "a" }]);
+  await logEntries(episode, object, [{ type: "t", action: "a" }]);
   await run.call(get(object, "/export?format=csv", { tag: "csv without details" }));
 }
 
-/** An export that is worth compressing. */
+/** Requests an export that is large enough to be compressed. */
 async function bigExport(episode) {
   const { random, run, name } = episode;
   const object = logger(name("big"));
-  await fill(
+  await logEntries(
     episode,
     object,
-    several(2, 3, random).map((entry) => ({ ...entry, details: { text: "abc ".repeat(5_000) } })),
+    randomEntries(2, 3, random).map((entry) => ({ ...entry, details: { text: "abc ".repeat(5_000) } })),
   );
   await run.call(get(object, "/export"));
 }
 
-/** Entries that both take, and give back differently. Each in an object of its own. */
-async function oddEntries(episode) {
+/**
+ * Logs entries that both workerd and tallykeep accept but may return differently. Each entry uses a separate object.
+ */
+async function unusualEntries(episode) {
   const { random, run, name } = episode;
-  const odd = {
+  const cases = {
     "client's id and time": '{"id":"mine","timestamp":5,"altered":["mine"],"type":"t","action":"a","details":{}}',
     "null member": { type: "t", action: "a", [random.pick(["userId", "ip"])]: null, details: {} },
     "no details": { type: "t", action: "a" },
@@ -183,13 +189,13 @@ async function oddEntries(episode) {
       [random.pick(["type", "action", "userId", "ip"])]: "é".repeat(257),
       details: {},
     },
-    "name no text": {
+    "name not a string": {
       type: "t",
       action: "a",
       [random.pick(["userId", "ip"])]: random.pick([7, true, {}, ["x"]]),
       details: {},
     },
-    "details no object": { type: "t", action: "a", details: random.pick([7, "x", [], true]) },
+    "details not an object": { type: "t", action: "a", details: random.pick([7, "x", [], true]) },
     "details null": { type: "t", action: "a", details: null },
     "long details": { type: "t", action: "a", details: { path: "/", text: "x".repeat(256 * 1024) } },
     "entry twice": random.pick([
@@ -203,7 +209,7 @@ async function oddEntries(episode) {
     nesting: `{"type":"t","action":"a","details":{"a":${"[".repeat(70)}${"]".repeat(70)}}}`,
     "white space": '{ "type" : "t",\n "action": "a" , "details" : { "a" : [ 1 , 2 ] } }',
   };
-  for (const [tag, entry] of Object.entries(odd)) {
+  for (const [tag, entry] of Object.entries(cases)) {
     const object = logger(name("odd"));
     await run.call(log(object, entry, { tag }));
     await run.call(query(object, {}, { tag, logged: entry }));
@@ -211,50 +217,53 @@ async function oddEntries(episode) {
   }
 }
 
-/** Each kind of bad entry. The object is not looked at afterwards: the original has taken them. */
+/**
+ * Sends each kind of invalid entry. The object is not read afterwards, because the original Durable Object stores some
+ * of them.
+ */
 async function badEntries({ run, name }) {
   const object = logger(name("bad"));
-  const bad = (tag, body) =>
+  const sendInvalid = (tag, body) =>
     run.call(post(object, "/log", typeof body === "string" ? body : JSON.stringify(body), { tag }));
-  const good = { type: "t", action: "a", details: {} };
-  for (const text of ["", "{", '{"type":"t",}', "'x'", "\u0000"]) await bad("malformed entry", text);
-  for (const text of ["null", "[]", "7", "true", '"x"']) await bad("entry of another type", text);
-  for (const entry of [{}, { type: "t" }, { action: "a" }]) await bad("type or action missing", entry);
+  const valid = { type: "t", action: "a", details: {} };
+  for (const text of ["", "{", '{"type":"t",}', "'x'", "\u0000"]) await sendInvalid("malformed entry", text);
+  for (const text of ["null", "[]", "7", "true", '"x"']) await sendInvalid("entry of another type", text);
+  for (const entry of [{}, { type: "t" }, { action: "a" }]) await sendInvalid("type or action missing", entry);
   for (const value of ["", 7, null, true, {}, []]) {
-    await bad("type or action", { ...good, type: value });
-    await bad("type or action", { ...good, action: value });
+    await sendInvalid("type or action", { ...valid, type: value });
+    await sendInvalid("type or action", { ...valid, action: value });
   }
 }
 
-/** Bodies that are too long. */
+/** Sends a body that exceeds the size limit. */
 async function longBodies({ run, name }) {
   const object = logger(name("long"));
   const entry = JSON.stringify({ type: "t", action: "a", details: { text: "x".repeat(1024 * 1024) } });
   await run.call(post(object, "/log", entry, { tag: "long body" }));
 }
 
-/** Each kind of bad query and export. */
+/** Sends each kind of invalid query and export request. */
 async function badQueries(episode) {
   const { random, run, name } = episode;
   const object = logger(name("query"));
-  await fill(episode, object, several(2, 4, random));
-  const bad = (tag, body) =>
+  await logEntries(episode, object, randomEntries(2, 4, random));
+  const sendInvalid = (tag, body) =>
     run.call(post(object, "/query", typeof body === "string" ? body : JSON.stringify(body), { tag }));
-  for (const text of ["{", '{"limit":1', "x"]) await bad("malformed query", text);
-  await bad("empty query", "");
-  for (const text of ["null", "[]", "7", '"x"']) await bad("query of another type", text);
-  for (const limit of [-1, "1", 10_001, 1.5, true, [], {}]) await bad("limit", { limit });
+  for (const text of ["{", '{"limit":1', "x"]) await sendInvalid("malformed query", text);
+  await sendInvalid("empty query", "");
+  for (const text of ["null", "[]", "7", '"x"']) await sendInvalid("query of another type", text);
+  for (const limit of [-1, "1", 10_001, 1.5, true, [], {}]) await sendInvalid("limit", { limit });
   for (const value of ["5", 1.5, -5, true, "x", 1e300, [], {}, null]) {
-    await bad("time no integer", { startTime: value });
-    await bad("time no integer", { endTime: value });
+    await sendInvalid("time not an integer", { startTime: value });
+    await sendInvalid("time not an integer", { endTime: value });
   }
-  for (const value of [7, true, [], {}, null]) await bad("type no text", { type: value });
-  await bad("empty type", { type: "" });
-  await bad("filter for nothing", { endTime: 0 });
-  await bad("limit null", { limit: null });
-  await bad("unknown member", { [random.pick(["typ", "Type", "offset", "start"])]: 1 });
-  await bad("range", { startTime: 2_000, endTime: 1_000 });
-  await bad("query twice", '{"limit":1,"limit":2}');
+  for (const value of [7, true, [], {}, null]) await sendInvalid("type not a string", { type: value });
+  await sendInvalid("empty type", { type: "" });
+  await sendInvalid("filter for nothing", { endTime: 0 });
+  await sendInvalid("limit null", { limit: null });
+  await sendInvalid("unknown member", { [random.pick(["typ", "Type", "offset", "start"])]: 1 });
+  await sendInvalid("range", { startTime: 2_000, endTime: 1_000 });
+  await sendInvalid("query twice", '{"limit":1,"limit":2}');
 
   for (const path of ["/export?format=xml", "/export?format=", "/export?format=CSV"])
     await run.call(get(object, path, { tag: "unknown format" }));
@@ -264,7 +273,7 @@ async function badQueries(episode) {
   await run.call(get(object, "/export?order=asc", { tag: "export order" }));
 }
 
-/** Other methods, and paths that are none. */
+/** Sends requests with unsupported methods and unknown paths. */
 async function routes(episode) {
   const { run, name } = episode;
   const object = logger(name("routes"));
@@ -279,15 +288,15 @@ async function routes(episode) {
     await run.call(post(object, path, "{}", { tag: "unknown path" }));
     await run.call(get(object, path, { tag: "unknown path" }));
   }
-  // What only we have. Its entries are in an object that is not looked at.
+  // Only tallykeep supports batches and idempotency keys, so these calls use an object that is never read.
   const batches = logger(name("batches"));
-  const entries = several(1, 3, episode.random);
+  const entries = randomEntries(1, 3, episode.random);
   await run.call(post(batches, "/log/batch", JSON.stringify({ entries }), { tag: "batch", count: entries.length }));
   const keyed = log(batches, entries[0], { tag: "log with a key" });
   keyed.headers = { ...keyed.headers, "Idempotency-Key": `"${name("key")}"` };
   await run.call(keyed);
   await run.call(keyed);
-  // The other class's paths.
+  // These paths belong to `RateLimiter`, so an `AuditLogger` should not serve them.
   for (const path of ["/check", "/reset"]) {
     for (const method of ["GET", "POST", "PUT"]) await run.call({ object, method, path, tag: "other class" });
   }
@@ -300,7 +309,7 @@ export const auditEpisodes = {
   manyEntries,
   csv,
   bigExport,
-  oddEntries,
+  unusualEntries,
   badEntries,
   longBodies,
   badQueries,

@@ -1,10 +1,13 @@
-/** Episodes of the limiter: each is `async ({ random, run, name })`, with objects of its own. */
+/**
+ * Episodes (independent call sequences) that exercise the rate limiter. Each is a function `async ({ random, run, name
+ * })` that uses its own Durable Objects.
+ */
 
 import { check, get, limiter, post, reset } from "./calls.js";
 
 const DAY_MS = 24 * 60 * 60 * 1000;
 const WINDOW_MS_MAX = 400 * DAY_MS;
-/** None of these ends while an episode runs. */
+/** Rate limit windows that are too long to end during a test, so that results do not depend on timing. */
 const LONG_MS = [60_000, 61_000, 3_600_000, DAY_MS, 30 * DAY_MS, WINDOW_MS_MAX];
 const IDENTIFIERS = [
   "user-123",
@@ -29,13 +32,13 @@ const IDENTIFIERS = [
   "'; --",
 ];
 
-const identifierOf = (random) => `${random.pick(IDENTIFIERS.slice(0, 15))} ${random.int(0, 9)}`;
+const randomIdentifier = (random) => `${random.pick(IDENTIFIERS.slice(0, 15))} ${random.int(0, 9)}`;
 const config = (requests, windowMs) => ({ requests, windowMs });
 
-/** Limits, resets and changes of the config while a window is open. */
+/** Mixes checks, resets and configuration changes within an open window. */
 async function longWindows({ random, run, name }) {
   const object = limiter(name("wix"));
-  const identifiers = [random.pick(IDENTIFIERS), identifierOf(random)];
+  const identifiers = [random.pick(IDENTIFIERS), randomIdentifier(random)];
   let [requests, windowMs] = [random.int(0, 6), random.pick(LONG_MS)];
   for (let step = random.int(10, 40); step > 0; step--) {
     const identifier = random.pick(identifiers);
@@ -43,13 +46,16 @@ async function longWindows({ random, run, name }) {
     if (random.chance(0.15)) windowMs = random.pick(LONG_MS);
     const kind = random.int(0, 9);
     if (kind === 0) await run.call(reset(object, identifier));
-    else if (kind === 1) await run.call(oddButGood(random, object, identifier, requests, windowMs));
+    else if (kind === 1) await run.call(unusualCheck(random, object, identifier, requests, windowMs));
     else await run.call(check(object, identifier, requests, windowMs));
   }
 }
 
-/** What both take: further members, no `Content-Type`, a query, white space. */
-function oddButGood(random, object, identifier, requests, windowMs) {
+/**
+ * Builds an unusual check that both workerd and tallykeep accept, such as one with extra fields or without
+ * `Content-Type`.
+ */
+function unusualCheck(random, object, identifier, requests, windowMs) {
   const call = check(object, identifier, requests, windowMs);
   const body = JSON.parse(call.body);
   return random.pick([
@@ -65,10 +71,10 @@ function oddButGood(random, object, identifier, requests, windowMs) {
   ]);
 }
 
-/** Windows that end. */
+/** Sends checks before and after short windows end. */
 async function shortWindows({ random, run, name }) {
   const object = limiter(name("gamma"));
-  const identifier = identifierOf(random);
+  const identifier = randomIdentifier(random);
   for (let round = random.int(1, 3); round > 0; round--) {
     const requests = random.int(1, 4);
     const windowMs = random.int(250, 500);
@@ -76,43 +82,44 @@ async function shortWindows({ random, run, name }) {
       for (let step = count; step > 0; step--) await run.call(check(object, identifier, requests, windowMs));
     };
     await checks(random.int(1, 6));
-    await run.windowEnds(object, identifier, windowMs);
+    await run.waitForWindowEnd(object, identifier, windowMs);
     await checks(random.int(1, 6));
-    await run.windowEnds(object, identifier, windowMs);
+    await run.waitForWindowEnd(object, identifier, windowMs);
     await checks(1);
-    // A window of another length than the next round's would be one that grows.
+    // Reset the count, because a longer window in the next round would cause the difference that `growingWindows`
+    // tests.
     await run.call(reset(object, identifier));
   }
 }
 
-/** A shorter window than that of the first request is over sooner. */
+/** Shortens an open window, which makes it end sooner. */
 async function shrinkingWindows({ random, run, name }) {
   const object = limiter(name("shrink"));
-  const identifier = identifierOf(random);
+  const identifier = randomIdentifier(random);
   const requests = random.int(2, 4);
   for (let step = 0; step < 3; step++) await run.call(check(object, identifier, requests, 60_000));
   const windowMs = random.int(30, 80);
-  await run.windowEnds(object, identifier, windowMs);
+  await run.waitForWindowEnd(object, identifier, windowMs);
   await run.call(check(object, identifier, requests, windowMs));
   await run.call(check(object, identifier, requests, 60_000));
 }
 
-/** A window that is over, asked for with a longer one. The sides part, so a reset follows. */
+/** Lengthens a window after it has ended. workerd and tallykeep then have different counts, so a reset follows. */
 async function growingWindows({ random, run, name }) {
   const object = limiter(name("grow"));
-  const identifier = identifierOf(random);
+  const identifier = randomIdentifier(random);
   const windowMs = random.int(150, 300);
   for (let step = random.int(1, 3); step > 0; step--) await run.call(check(object, identifier, 5, windowMs));
-  await run.windowEnds(object, identifier, windowMs);
+  await run.waitForWindowEnd(object, identifier, windowMs);
   await run.call(check(object, identifier, random.pick([1, 5]), 60_000));
   await run.call(reset(object, identifier));
   await run.call(check(object, identifier, 5, 60_000));
 }
 
-/** Many checks at once. */
+/** Sends bursts of concurrent checks. */
 async function bursts({ random, run, name }) {
   const object = limiter(name("burst"));
-  const identifier = identifierOf(random);
+  const identifier = randomIdentifier(random);
   const requests = random.int(1, 30);
   const windowMs = random.pick(LONG_MS);
   await run.burst(check(object, identifier, requests, windowMs), random.int(10, 40));
@@ -122,38 +129,38 @@ async function bursts({ random, run, name }) {
   await run.burst(check(object, identifier, 3, windowMs), 8);
 }
 
-/** Each kind of bad input, on an identifier of its own. */
+/** Sends each kind of invalid check and reset, with separate identifiers. */
 async function badInput({ random, run, name }) {
   const object = limiter(name("bad"));
   let identifiers = 0;
-  const bad = (tag, body, path = "/check") =>
+  const sendInvalid = (tag, body, path = "/check") =>
     run.call(post(object, path, typeof body === "string" ? body : JSON.stringify(body), { tag }));
-  const withConfig = (own) => ({ identifier: `i${++identifiers}`, config: own });
+  const withConfig = (value) => ({ identifier: `i${++identifiers}`, config: value });
   const raw = (requests, windowMs) =>
     `{"identifier":"i${++identifiers}","config":{"requests":${requests},"windowMs":${windowMs}}}`;
 
   for (const text of ["", "null", "{", '{"identifier":', "{'a':1}", "\u0000", '{"identifier":"x",}', "NaN"]) {
-    await bad("malformed", text, random.pick(["/check", "/reset"]));
+    await sendInvalid("malformed", text, random.pick(["/check", "/reset"]));
   }
   for (const text of ["[]", "7", '"x"', "true"]) {
-    await bad("malformed", text);
-    await bad("reset of another type", text, "/reset");
+    await sendInvalid("malformed", text);
+    await sendInvalid("reset of another type", text, "/reset");
   }
-  for (const own of [undefined, null]) await bad("config missing", withConfig(own));
-  for (const own of [7, "x", true, [], {}]) await bad("config of another type", withConfig(own));
-  await bad("requests missing", withConfig({ windowMs: 60_000 }));
+  for (const value of [undefined, null]) await sendInvalid("config missing", withConfig(value));
+  for (const value of [7, "x", true, [], {}]) await sendInvalid("config of another type", withConfig(value));
+  await sendInvalid("requests missing", withConfig({ windowMs: 60_000 }));
   for (const requests of ["-1", "-0", "1.5", "0.5", "1.0", "1e2", "9007199254740992", '"2"', "true", "null", "[]"]) {
-    await bad("requests no integer", raw(requests, 60_000));
+    await sendInvalid("requests not an integer", raw(requests, 60_000));
   }
   for (const windowMs of ["0", "-1", "1.5", `${WINDOW_MS_MAX + 1}`, "1e300", "6e4", "null", "true", "[]"]) {
-    await bad("windowMs out of bounds", raw(2, windowMs));
+    await sendInvalid("windowMs out of bounds", raw(2, windowMs));
   }
-  for (const own of [{ requests: 3 }, config(3, "60000")]) {
-    const body = withConfig(own);
-    await bad("windowMs missing", body);
+  for (const value of [{ requests: 3 }, config(3, "60000")]) {
+    const body = withConfig(value);
+    await sendInvalid("windowMs missing", body);
     await run.call(check(object, body.identifier, 3, 60_000, { tag: "after windowMs missing" }));
   }
-  await bad("windowMs missing", withConfig(config("2", "60000")));
+  await sendInvalid("windowMs missing", withConfig(config("2", "60000")));
   for (const identifier of [
     undefined,
     null,
@@ -169,48 +176,48 @@ async function badInput({ random, run, name }) {
     "a\u007f",
     "a\u0085",
   ]) {
-    await bad("identifier", { identifier, config: config(2, 60_000) });
-    await bad("identifier", { identifier }, "/reset");
+    await sendInvalid("identifier", { identifier, config: config(2, 60_000) });
+    await sendInvalid("identifier", { identifier }, "/reset");
   }
-  await bad("identifier lone surrogate", '{"identifier":"a\\ud800","config":{"requests":2,"windowMs":60000}}');
-  await bad("twice", '{"identifier":"t1","identifier":"t2","config":{"requests":2,"windowMs":60000}}');
-  await bad("twice", '{"identifier":"t3","config":{"requests":2,"requests":3,"windowMs":60000}}');
-  await bad("twice", '{"identifier":"t4","identifier":"t5"}', "/reset");
-  // Nobody has minded.
+  await sendInvalid("identifier lone surrogate", '{"identifier":"a\\ud800","config":{"requests":2,"windowMs":60000}}');
+  await sendInvalid("twice", '{"identifier":"t1","identifier":"t2","config":{"requests":2,"windowMs":60000}}');
+  await sendInvalid("twice", '{"identifier":"t3","config":{"requests":2,"requests":3,"windowMs":60000}}');
+  await sendInvalid("twice", '{"identifier":"t4","identifier":"t5"}', "/reset");
+  // Both workerd and tallykeep still serve a valid check afterwards.
   await run.call(check(object, "good", 2, 60_000));
 }
 
-/** Other methods, and paths that are none. */
+/** Sends requests with unsupported methods and unknown paths. */
 async function routes({ random, run, name }) {
   const object = limiter(name("routes"));
-  const good = check(object, "r", 5, 60_000);
+  const valid = check(object, "r", 5, 60_000);
   for (const path of ["/check", "/reset"]) {
     for (const method of ["GET", "HEAD", "OPTIONS", "PUT", "DELETE", "PATCH"]) {
       await run.call({ object, method, path, tag: "other method" });
     }
     await run.call({
-      ...good,
+      ...valid,
       check: undefined,
       path,
       method: random.pick(["PUT", "PATCH", "DELETE"]),
       tag: "other method",
     });
   }
-  // A PUT that was carried out has counted.
+  // The original Durable Object may have counted a request with the wrong method, so reset the count.
   await run.call(reset(object, "r"));
   for (const path of ["/", "/check/", "/Check", "/%63heck", "//check", "/check/x", "/x", "/check%20"]) {
-    await run.call({ ...good, check: undefined, path, tag: "unknown path" });
+    await run.call({ ...valid, check: undefined, path, tag: "unknown path" });
     await run.call(get(object, path, { tag: "unknown path" }));
   }
-  // The other class's paths.
+  // These paths belong to `AuditLogger`, so a `RateLimiter` should not serve them.
   for (const path of ["/log", "/query", "/export", "/log/batch"]) {
     for (const method of ["GET", "POST", "PUT"]) await run.call({ object, method, path, tag: "other class" });
   }
-  await run.call({ ...good, path: "/./check" });
-  await run.call({ ...good, path: "/x/../check" });
+  await run.call({ ...valid, path: "/./check" });
+  await run.call({ ...valid, path: "/x/../check" });
 }
 
-/** Keys under which we carry a call out once; the sides part with each, and so do the identifiers. */
+/** Sends idempotency keys, which only tallykeep honours. The counts diverge, so each case has its own identifier. */
 async function keys({ random, run, name }) {
   const object = limiter(name("keys"));
   const keyed = (identifier, key, tag, requests = 5) => {
@@ -221,8 +228,8 @@ async function keys({ random, run, name }) {
   await run.call(keyed("a", key));
   for (let again = random.int(1, 2); again > 0; again--) await run.call(keyed("a", key, "key again"));
   await run.call(keyed("b", key, "key of another call"));
-  for (const wrong of ["", '"open', "a b", "a,b", "k".repeat(256)])
-    await run.call(keyed("c", wrong, "key that is none"));
+  for (const invalid of ["", '"open', "a b", "a,b", "k".repeat(256)])
+    await run.call(keyed("c", invalid, "invalid key"));
 }
 
 export const limiterEpisodes = {

@@ -1,4 +1,4 @@
-/** Episodes of ids: the same object is reached in every way there is, and no other is. */
+/** Episodes that verify that every way of addressing an object reaches the same object. */
 
 import { durableObjects } from "tallykeep-client";
 
@@ -44,16 +44,16 @@ const NAMES = [
   "__proto__",
 ];
 
-/** Names of all sorts: by name, by the id of the name, and by `getByName` it is the same limiter. */
+/** Addresses limiters with unusual names through `idFromName`, `idFromString` and `getByName`. */
 async function names({ random, run, name }) {
   const identifier = name("id");
-  for (const own of NAMES.filter(() => random.chance(0.5))) {
+  for (const value of NAMES.filter(() => random.chance(0.5))) {
     for (const by of ["name", "string", "getByName"])
-      await run.call(check(limiter(own), identifier, 2, 60_000, { by }));
+      await run.call(check(limiter(value), identifier, 2, 60_000, { by }));
   }
 }
 
-/** The same for log entries, which list their object's name nowhere. */
+/** Addresses an audit logger through `idFromName`, `idFromString` and `getByName`. */
 async function loggers({ random, run, name }) {
   const object = logger(`${random.pick(NAMES.slice(0, 25))} ${name("day")}`);
   for (const by of ["name", "string", "getByName"]) {
@@ -63,7 +63,7 @@ async function loggers({ random, run, name }) {
   }
 }
 
-/** Random ids, made on our side and taken by both. */
+/** Uses an id from this package's `newUniqueId` to address an object in both workerd and tallykeep. */
 async function uniqueIds({ random, run }) {
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: ["http://unused.invalid"] });
   const id = RATE_LIMITER.newUniqueId().toString();
@@ -71,8 +71,8 @@ async function uniqueIds({ random, run }) {
   await run.call(check({ binding: "RATE_LIMITER", id }, "a", 2, 60_000));
   await run.call(check(upper, "b", random.int(0, 2), 60_000));
   await run.call(check({ binding: "RATE_LIMITER", id }, "a", 2, 60_000));
-  // What is no id of this namespace is refused before anything is sent.
-  for (const wrong of [
+  // An id that is invalid in this namespace is rejected before a request is sent.
+  for (const invalid of [
     "0".repeat(64),
     "",
     "x",
@@ -80,16 +80,16 @@ async function uniqueIds({ random, run }) {
     `${id.slice(1)}g`,
     AUDIT_LOGGER.newUniqueId().toString(),
   ]) {
-    await run.call(check({ binding: "RATE_LIMITER", id: wrong }, "a", 2, 60_000));
+    await run.call(check({ binding: "RATE_LIMITER", id: invalid }, "a", 2, 60_000));
   }
 }
 
-/** What only code without the client can ask for, and an id that `get` takes and the object does not. */
+/** Sends calls that should not reach an object, such as a call with an id from another namespace. */
 async function unreachable({ run, name }) {
-  const at = (own, more) => run.call(check(limiter(own), name("path"), 2, 60_000, { check: undefined, ...more }));
+  const at = (value, more) => run.call(check(limiter(value), name("path"), 2, 60_000, { check: undefined, ...more }));
   await at("", { by: "path", tag: "empty name" });
-  for (const own of [".", ".."]) await at(own, { by: "path", tag: "dots" });
-  for (const own of ["x".repeat(1_026), "é".repeat(513)]) await at(own, { by: "path", tag: "long name" });
+  for (const value of [".", ".."]) await at(value, { by: "path", tag: "dots" });
+  for (const value of ["x".repeat(1_026), "é".repeat(513)]) await at(value, { by: "path", tag: "long name" });
   await at("wix:a", { by: "path", tag: "path", check: { identifier: name("path"), windowMs: 60_000 } });
   await at("wix:a", { by: "foreign", tag: "foreign id" });
   await run.call(

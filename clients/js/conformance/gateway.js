@@ -1,4 +1,4 @@
-/** The Worker in front of the guide's objects: what it is sent are calls, carried out by their stubs. */
+/** A Worker that receives calls as JSON, and performs them on the reference Durable Objects. */
 
 import { AuditLogger, RateLimiter } from "./objects.js";
 import { perform } from "./perform.js";

@@ -1,4 +1,4 @@
-/** Which episodes there are, and in which order a seed has them. */
+/** Derives a run's episodes (independent call sequences) from a seed, so that the run can be reproduced. */
 
 import { auditEpisodes } from "./episodes-audit.js";
 import { limiterEpisodes } from "./episodes-limiter.js";
@@ -7,7 +7,10 @@ import { Random } from "./random.js";
 
 const EPISODES = { ...limiterEpisodes, ...auditEpisodes, ...objectEpisodes };
 const NAMES = Object.keys(EPISODES);
-/** How often an episode comes, after each has come once. Those of bad input say little when repeated. */
+/**
+ * The relative frequency of each episode after all have run once. The default is 1, because repeating invalid input
+ * adds little coverage.
+ */
 const WEIGHTS = {
   longWindows: 8,
   shortWindows: 6,
@@ -19,11 +22,11 @@ const WEIGHTS = {
   csv: 3,
   names: 3,
 };
-const BAG = NAMES.flatMap((name) => Array(WEIGHTS[name] ?? 1).fill(name));
+const WEIGHTED_NAMES = NAMES.flatMap((name) => Array(WEIGHTS[name] ?? 1).fill(name));
 
-/** Episode `index` of the run with this seed: `{ title, play(run, attempt) }`. */
+/** Returns episode `index` of the run with this seed, as `{ title, play(run, attempt) }`. */
 export function episode(seed, index) {
-  const title = index < NAMES.length ? NAMES[index] : new Random(seed, index).pick(BAG);
+  const title = index < NAMES.length ? NAMES[index] : new Random(seed, index).pick(WEIGHTED_NAMES);
   const play = (run, attempt) => {
     const random = new Random(seed, index);
     random.next();
@@ -33,7 +36,7 @@ export function episode(seed, index) {
   return { title, play };
 }
 
-/** Names that no other episode has. */
+/** Returns a generator of names that are unique to one attempt at an episode. */
 function names(suffix) {
   let count = 0;
   return (prefix) => `${prefix}:${suffix}-${++count}`;

@@ -1,8 +1,8 @@
 /**
- * JSON as it was written: numbers keep their digits, strings their escapes, objects the order of their
- * members and those that stand there twice. So answers are compared that `JSON.parse` would make equal.
+ * A lossless JSON parser. It preserves number notation, string escapes, field order and duplicate fields, so that the
+ * comparison detects differences that `JSON.parse` would hide.
  *
- * A tree is a scalar, `{ text }`; a list, `[tree, …]`; or an object, `Members`.
+ * A tree is a scalar (`{ text }`), an array of trees, or an object (`Members`).
  */
 
 const TOKEN = /\s*("(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+)/gy;
@@ -21,7 +21,7 @@ export class Members {
     return this.list.find(([own]) => own === name)?.[1];
   }
 
-  /** The same, with another value of one member. */
+  /** Returns a copy in which the field `name` has a new value. */
   with(name, value) {
     return new Members(this.list.map(([own, old]) => [own, own === name ? value : old]));
   }
@@ -60,7 +60,7 @@ export function readJson(text) {
   return value();
 }
 
-/** The tree as text without white space. Values that are no trees are put in angle brackets. */
+/** Serializes a tree without whitespace. Values that are not trees are enclosed in angle brackets. */
 export function writeJson(tree) {
   if (Array.isArray(tree)) return `[${tree.map(writeJson).join(",")}]`;
   if (tree instanceof Members) {
@@ -69,5 +69,5 @@ export function writeJson(tree) {
   return tree?.text ?? `<${tree}>`;
 }
 
-/** What `JSON.parse` makes of a tree. */
+/** Converts a tree to a plain JavaScript value. */
 export const plain = (tree) => JSON.parse(writeJson(tree));

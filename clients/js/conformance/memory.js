@@ -1,9 +1,9 @@
 /**
- * What one side has answered so far, as far as later answers depend on it: when windows began, and
- * which entries there are. Times and ids are a side's own; they are compared by what they refer to.
+ * Tracks the rate limit windows and audit entries in the responses of one implementation (workerd or tallykeep). Times
+ * and ids differ between the two, so they are compared by the window or entry that they refer to.
  */
 
-/** How far apart the clocks of this process and of the sides may seem to be. */
+/** The tolerated difference between the clock of this process and that of workerd or tallykeep. */
 export const SLACK_MS = 10;
 
 const keyOf = ({ binding, name, id }) => `${binding} ${id ?? `name ${name}`}`;
@@ -14,13 +14,13 @@ export class Memory {
   #labels = new Map();
   #exports = new Map();
 
-  /** The window of an identifier, `{ startMs, endMs }`, if a check of it was admitted since its last reset. */
+  /** Returns the identifier's window as `{ startMs, endMs }`, if a check was allowed since the last reset. */
   window(object, identifier) {
     return this.#windows.get(`${keyOf(object)} ${identifier}`);
   }
 
-  /** A client was told of this window. `endMs` becomes the latest end of it that was told. */
-  told(object, identifier, startMs, endMs) {
+  /** Records a window from a response. If the window is already known, the later `endMs` is kept. */
+  recordWindow(object, identifier, startMs, endMs) {
     const old = this.window(object, identifier);
     const latest = old?.startMs === startMs ? Math.max(old.endMs, endMs) : endMs;
     this.#windows.set(`${keyOf(object)} ${identifier}`, { startMs, endMs: latest });
@@ -30,8 +30,8 @@ export class Memory {
     this.#windows.delete(`${keyOf(object)} ${identifier}`);
   }
 
-  /** An entry was logged: its label is the same on both sides. */
-  logged(object, label, id, sentMs, receivedMs) {
+  /** Records a logged entry under a label, because workerd and tallykeep give the same entry different ids. */
+  recordEntry(object, label, id, sentMs, receivedMs) {
     const log = { label, id, sentMs, receivedMs, timeMs: undefined };
     this.#labels.set(id, log);
     this.logs(object).push(log);
@@ -44,12 +44,12 @@ export class Memory {
     return this.#logs.get(key);
   }
 
-  /** The entries of the object's last export as JSON, as `view.js` has them. */
+  /** Returns the normalized entries of the object's last JSON export. */
   exported(object) {
     return this.#exports.get(keyOf(object)) ?? [];
   }
 
-  remember(object, entries) {
+  recordExport(object, entries) {
     this.#exports.set(keyOf(object), entries);
   }
 
@@ -57,8 +57,8 @@ export class Memory {
     return this.#labels.get(id);
   }
 
-  /** An entry was seen with this time. */
-  seen(log, timeMs) {
+  /** Records the timestamp that a response reported for an entry. */
+  recordTimestamp(log, timeMs) {
     log.timeMs = timeMs;
   }
 }

@@ -1,13 +1,12 @@
 /**
- * The guide's two objects, as its own implementation was seen to answer in workerd. Written from the
- * guide and from those answers: what looks like a fault below is one of the original's.
- * `docs/reference/compatibility.md` has the list.
+ * The reference rate limiter and audit logger. They reproduce the behaviour that the original Durable Objects showed in
+ * workerd, including the defects listed in `docs/reference/compatibility.md`.
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
 const RETENTION_MS = 30 * DAY_MS;
 
-const answer = (body, status = 200, headers = {}) =>
+const jsonResponse = (body, status = 200, headers = {}) =>
   new Response(JSON.stringify(body), { status, headers: { "Content-Type": "application/json", ...headers } });
 const notFound = () => new Response("Not Found", { status: 404 });
 
@@ -19,14 +18,14 @@ export class RateLimiter {
   async fetch(request) {
     const { pathname } = new URL(request.url);
     if (pathname !== "/check" && pathname !== "/reset") return notFound();
-    // Only the path is looked at: a PUT with a good body is carried out.
+    // The method is ignored, so a PUT with a valid body is applied too.
     try {
       const { identifier, config } = await request.json();
       return await (pathname === "/check"
         ? this.check(`ratelimit:${identifier}`, config)
         : this.reset(`ratelimit:${identifier}`));
     } catch {
-      return answer({ error: "Invalid request" }, 400);
+      return jsonResponse({ error: "Invalid request" }, 400);
     }
   }
 
@@ -38,7 +37,7 @@ export class RateLimiter {
     const allowed = !(window.count >= requests);
     if (allowed) {
       window.count += 1;
-      // Counted before anything can fail: a `windowMs` that is no number fails in the next line.
+      // The request is counted even if a non-numeric `windowMs` then makes `setAlarm` throw.
       await this.storage.put(key, window);
       await this.storage.setAlarm(resetTime + 10_000);
     }
@@ -47,14 +46,14 @@ export class RateLimiter {
       "X-RateLimit-Remaining": String(remaining),
       "X-RateLimit-Reset": new Date(resetTime).toISOString(),
     };
-    if (allowed) return answer({ allowed, remaining, resetTime }, 200, headers);
+    if (allowed) return jsonResponse({ allowed, remaining, resetTime }, 200, headers);
     const retryAfter = Math.ceil((resetTime - now) / 1000);
-    return answer({ allowed, remaining, resetTime, retryAfter }, 429, headers);
+    return jsonResponse({ allowed, remaining, resetTime, retryAfter }, 429, headers);
   }
 
   async reset(key) {
     await this.storage.delete(key);
-    return answer({ success: true });
+    return jsonResponse({ success: true });
   }
 
   async alarm() {
@@ -79,20 +78,20 @@ export class AuditLogger {
     return notFound();
   }
 
-  async guarded(what, run) {
+  async guarded(action, run) {
     try {
       return await run();
     } catch {
-      return answer({ error: `Failed to ${what}` }, 500);
+      return jsonResponse({ error: `Failed to ${action}` }, 500);
     }
   }
 
-  async log(given) {
-    // The client's members come last, and so may be another id and time.
-    const entry = { id: crypto.randomUUID().replaceAll("-", ""), timestamp: Date.now(), ...given };
+  async log(fields) {
+    // The client's fields come last, so they can overwrite the id and the timestamp.
+    const entry = { id: crypto.randomUUID().replaceAll("-", ""), timestamp: Date.now(), ...fields };
     await this.storage.put(`log:${entry.timestamp}:${entry.id}`, entry);
     await this.storage.setAlarm(Date.now() + RETENTION_MS);
-    return answer({ success: true, id: entry.id });
+    return jsonResponse({ success: true, id: entry.id });
   }
 
   async query({ startTime, endTime, type, limit = 100 }) {
@@ -103,12 +102,12 @@ export class AuditLogger {
         !(type && entry.type !== type),
     );
     const page = entries.slice(0, limit);
-    return answer({ entries: page, count: page.length });
+    return jsonResponse({ entries: page, count: page.length });
   }
 
   async export(format) {
     const entries = await this.newestFirst();
-    if (format !== "csv") return answer({ entries, count: entries.length });
+    if (format !== "csv") return jsonResponse({ entries, count: entries.length });
     const rows = entries.map(({ id, timestamp, type, action, userId, ip, details }) => {
       const quoted = JSON.stringify(details).replaceAll('"', '""');
       return [id, new Date(timestamp).toISOString(), type, action, userId ?? "", ip ?? "", quoted].join(",");

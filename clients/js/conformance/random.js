@@ -1,14 +1,14 @@
-/** Choices that a seed decides. */
+/** A seeded pseudorandom number generator. */
 
 export class Random {
   #state;
 
-  /** Two streams of different `seed` or `stream` have nothing to do with each other. */
+  /** Generators that differ in `seed` or `stream` produce independent sequences. */
   constructor(seed, stream = 0) {
     this.#state = (Math.imul(seed, 0x9e3779b1) ^ Math.imul(stream + 1, 0x85ebca6b)) >>> 0;
   }
 
-  /** From 0 to 2^32-1 (mulberry32). */
+  /** Returns an integer from 0 to 2^32-1, using mulberry32. */
   next() {
     this.#state = (this.#state + 0x6d2b79f5) >>> 0;
     let t = this.#state;
@@ -17,13 +17,13 @@ export class Random {
     return (t ^ (t >>> 14)) >>> 0;
   }
 
-  /** An integer from `least` to `most`. */
-  int(least, most) {
-    return least + Math.floor((this.next() / 2 ** 32) * (most - least + 1));
+  /** Returns an integer from `min` to `max`, inclusive. */
+  int(min, max) {
+    return min + Math.floor((this.next() / 2 ** 32) * (max - min + 1));
   }
 
-  chance(share) {
-    return this.next() / 2 ** 32 < share;
+  chance(probability) {
+    return this.next() / 2 ** 32 < probability;
   }
 
   pick(list) {

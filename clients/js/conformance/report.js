@@ -1,4 +1,4 @@
-/** Counts what was compared, and keeps what no rule explains. */
+/** Counts the compared calls, and collects the differences that no rule explains. */
 
 import { show } from "./compare.js";
 
@@ -14,7 +14,7 @@ export class Report {
     this.#rules = rules;
   }
 
-  /** Takes an exchange of `runner.js`. */
+  /** Records an exchange (a call and both responses), and matches its differences against the rules. */
   add(exchange) {
     this.calls += 1;
     const matched = exchange.differences.map((difference) => ({
@@ -25,7 +25,7 @@ export class Report {
     if (differences.length > 0) this.unexplained.push({ exchange, differences });
     const rules = new Set(matched.flatMap((match) => match.rules));
     for (const rule of rules) this.#counts.set(rule, (this.#counts.get(rule) ?? 0) + 1);
-    if (differences.length === 0 && [...rules].every(({ aside }) => aside)) this.equal += 1;
+    if (differences.length === 0 && [...rules].every(({ benign }) => benign)) this.equal += 1;
     for (const row of new Set([...rules].map((rule) => rule.row))) this.rows.set(row, (this.rows.get(row) ?? 0) + 1);
   }
 
@@ -34,21 +34,21 @@ export class Report {
     return this.unexplained.some(({ exchange }) => exchange.episode === episode);
   }
 
-  /** How many calls each row explains a difference of, in the order of the rules. */
+  /** For each row of compatibility.md, the number of calls with a difference that it explains. */
   rows = new Map();
 
-  /** Rules that explained nothing. */
-  get idle() {
+  /** The rules that never matched. */
+  get unusedRules() {
     return this.#rules.filter((rule) => !this.#counts.has(rule));
   }
 
-  /** The rows that stand beside equal answers too. */
-  get asideRows() {
-    return new Set(this.#rules.filter(({ aside }) => aside).map(({ row }) => row));
+  /** The rows of compatibility.md that describe harmless differences, such as additional headers. */
+  get benignRows() {
+    return new Set(this.#rules.filter(({ benign }) => benign).map(({ row }) => row));
   }
 }
 
-/** A rule that meets an answer of another form than it expects explains nothing. */
+/** Applies a rule. A rule that throws on an unexpected response format does not match. */
 function explains(rule, difference, exchange) {
   try {
     return rule.explains(difference, exchange);
@@ -58,8 +58,8 @@ function explains(rule, difference, exchange) {
   }
 }
 
-/** Exchanges that differ in the same way, in one list each. */
-export function groups(unexplained) {
+/** Groups exchanges by path, tag and status codes. */
+export function groupExchanges(unexplained) {
   const found = new Map();
   for (const one of unexplained) {
     const { call, original, ours } = one.exchange;
@@ -69,25 +69,25 @@ export function groups(unexplained) {
   return [...found.values()];
 }
 
-/** An exchange that is not explained, for people. */
+/** Formats a call and its two responses, for a difference that no rule permits. */
 export function explain({ exchange: { episode, call, bodies, original, ours }, differences }) {
   const { binding, name, id } = call.object;
-  const short = (value) => {
+  const truncate = (value) => {
     const text = typeof value === "string" ? value : (JSON.stringify(value) ?? "nothing");
     return text.length > 600 ? `${text.slice(0, 600)}… (${text.length} characters)` : text;
   };
-  const answer = (seen) =>
-    seen.threw !== undefined
-      ? `threw ${seen.threw}`
-      : `${seen.status} ${JSON.stringify(seen.headers)} ${short(show(seen.body))}`;
+  const formatResponse = (response) =>
+    response.threw !== undefined
+      ? `threw ${response.threw}`
+      : `${response.status} ${JSON.stringify(response.headers)} ${truncate(show(response.body))}`;
   const lines = [
     episode,
-    `${call.method} ${call.path} of ${binding} ${short(id ?? name)}${call.by ? ` by ${call.by}` : ""}${call.tag ? ` (${call.tag})` : ""}`,
-    `  sent       ${short(bodies[1])}`,
+    `${call.method} ${call.path} of ${binding} ${truncate(id ?? name)}${call.by ? ` by ${call.by}` : ""}${call.tag ? ` (${call.tag})` : ""}`,
+    `  sent       ${truncate(bodies[1])}`,
   ];
-  if (bodies[0] !== bodies[1]) lines.push(`  and        ${short(bodies[0])} to the original`);
-  lines.push(`  original   ${answer(original)}`, `  tallykeep  ${answer(ours)}`);
+  if (bodies[0] !== bodies[1]) lines.push(`  and        ${truncate(bodies[0])} to the original`);
+  lines.push(`  original   ${formatResponse(original)}`, `  tallykeep  ${formatResponse(ours)}`);
   for (const { where, original: a, ours: b } of differences)
-    lines.push(`  differ in ${where}: ${short(a)} / ${short(b)}`);
+    lines.push(`  differ in ${where}: ${truncate(a)} / ${truncate(b)}`);
   return lines.join("\n");
 }

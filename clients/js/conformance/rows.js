@@ -1,7 +1,7 @@
-/** The rows of `docs/reference/compatibility.md`. */
+/** Parses the table rows of `docs/reference/compatibility.md`, each of which documents one difference. */
 
-/** The names of all rows: `section: case`. */
-export function rowsOf(page) {
+/** Returns the name of each table row, as `section: case`. */
+export function parseRows(page) {
   const rows = [];
   let section;
   for (const line of page.split("\n")) {

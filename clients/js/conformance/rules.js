@@ -1,9 +1,9 @@
 /**
- * Which differences there may be: each rule names the row of `docs/reference/compatibility.md` that documents it.
+ * The permitted differences. Each rule names the row of `docs/reference/compatibility.md` that documents it.
  *
- * A rule is `{ row, explains(difference, exchange), about, aside }`. `explains` looks at both answers, so that
- * a row excuses no answer but the one that it promises. `aside` are rules of what stands beside the
- * original's answer, as further headers do: with these alone, answers count as equal.
+ * A rule is `{ row, explains(difference, exchange), about, benign }`. `explains` inspects both responses, so that it
+ * accepts only the documented behaviour. `benign` marks differences such as additional headers: responses that differ
+ * only in these count as equal.
  */
 
 import { csv, STYLES, stylesOf } from "./csv.js";
@@ -16,26 +16,29 @@ const QUERY = "`/query`";
 const EXPORT = "`/export`";
 const BINDINGS = "Bindings";
 
-const at = (section, name) => `${section}: ${name}`;
+const rowName = (section, name) => `${section}: ${name}`;
 const textOf = (tree) => (tree?.text?.startsWith('"') ? JSON.parse(tree.text) : undefined);
 
-/** Whether an answer is a problem+json with this status and code, with all that belongs to it. */
-function isProblem({ status, headers, body }, wanted, code, method) {
-  if (status !== wanted || headers["content-type"] !== "application/problem+json") return false;
+/** Returns true if the response is a complete problem+json document with this status and code. */
+function isProblem({ status, headers, body }, expected, code, method) {
+  if (status !== expected || headers["content-type"] !== "application/problem+json") return false;
   if (method === "HEAD") return body === "";
   if (!(body instanceof Members) || body.names.join() !== "type,title,status,detail,code,error,requestId") return false;
   const is = (name, value) => textOf(body.get(name)) === value;
   return (
     is("code", code) &&
     is("type", "about:blank") &&
-    body.get("status").text === `${wanted}` &&
+    body.get("status").text === `${expected}` &&
     is("error", textOf(body.get("title"))) &&
     is("requestId", headers["x-request-id"])
   );
 }
 
-/** The original answered with one of `statuses`, and we refuse calls with these tags. */
-function refused(row, tags, statuses, status, code) {
+/**
+ * Builds a rule that lets tallykeep reject calls with one of `tags`, where the original Durable Object responds with
+ * one of `statuses`.
+ */
+function rejectionRule(row, tags, statuses, status, code) {
   const explains = (_, { call, original, ours }) =>
     [tags].flat().includes(call.tag) &&
     statuses.includes(original.status) &&
@@ -43,22 +46,22 @@ function refused(row, tags, statuses, status, code) {
   return { row, explains, about: `${tags}` };
 }
 
-/** A header that only we send. */
-function further(row, name, value = /./) {
+/** Builds a rule for a header that only tallykeep sends. */
+function extraHeaderRule(row, name, value = /./) {
   const explains = ({ where, original, ours }) =>
     where === `header ${name}` && original === undefined && value.test(ours);
-  return { row, explains, about: `header ${name}`, aside: true };
+  return { row, explains, about: `header ${name}`, benign: true };
 }
 
-/** A difference at one of these places, in calls with this tag. */
-function odd(row, tags, where, holds = () => true) {
+/** Builds a rule for tagged calls whose responses differ at a location that matches `where`. */
+function differenceRule(row, tags, where, predicate = () => true) {
   const explains = (difference, exchange) =>
-    [tags].flat().includes(exchange.call.tag) && where.test(difference.where) && holds(difference, exchange);
+    [tags].flat().includes(exchange.call.tag) && where.test(difference.where) && predicate(difference, exchange);
   return { row, explains, about: `${tags}` };
 }
 
-/** Our log has changed the entry of a call with this tag, and its `altered` says where and how. */
-function changed(row, tag, how) {
+/** Builds a rule for an entry that tallykeep alters. The entry's `altered` field must describe the change. */
+function alterationRule(row, tag, how) {
   const explains = ({ where }, { call, ours }) => {
     const altered = entriesOf(ours)[0]?.get("altered");
     if (call.tag !== tag || altered === undefined) return false;
@@ -75,8 +78,8 @@ const entriesOf = ({ body }) =>
   body instanceof Members && Array.isArray(body.get("entries")) ? body.get("entries") : [];
 const same = (a, b) => writeJson(a) === writeJson(b);
 
-/** Part of a CSV's text, which has to be the original's but for the styles. */
-function csvStyle(row, style) {
+/** Builds a rule that permits one difference in CSV formatting. The exported data must still be the same. */
+function csvRule(row, style) {
   const explains = ({ where }, { call, original, ours, exported: [theirs, own] }) =>
     where === "body" &&
     call.csv !== undefined &&
@@ -91,49 +94,49 @@ const isCsv = ({ call }) => call.csv !== undefined || call.tag === "csv without 
 const OTHER_METHOD = "other method";
 
 export const RULES = [
-  // Beside the answer.
-  further(at(ALL, "`Date` header"), "date"),
-  further(at(ALL, "`X-Request-Id` header"), "x-request-id", /^[0-9a-f]{32}$/),
-  further(at(ALL, "`Tallykeep-Leader` header"), "tallykeep-leader", /^true$/),
-  further(at(CHECK, "headers"), "x-ratelimit-limit", /^\d+$/),
-  further(at(CHECK, "`Retry-After` on a 429"), "retry-after", /^as retryAfter$/),
-  further(
-    at(EXPORT, "`Content-Disposition`"),
+  // These differences are harmless, so the responses still count as equal.
+  extraHeaderRule(rowName(ALL, "`Date` header"), "date"),
+  extraHeaderRule(rowName(ALL, "`X-Request-Id` header"), "x-request-id", /^[0-9a-f]{32}$/),
+  extraHeaderRule(rowName(ALL, "`Tallykeep-Leader` header"), "tallykeep-leader", /^true$/),
+  extraHeaderRule(rowName(CHECK, "headers"), "x-ratelimit-limit", /^\d+$/),
+  extraHeaderRule(rowName(CHECK, "`Retry-After` on a 429"), "retry-after", /^as retryAfter$/),
+  extraHeaderRule(
+    rowName(EXPORT, "`Content-Disposition`"),
     "content-disposition",
     /^attachment; filename="audit-log\.(json|ndjson)"$/,
   ),
-  further(at(EXPORT, "compression"), "vary", /^accept-encoding$/),
-  further(
-    at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"),
+  extraHeaderRule(rowName(EXPORT, "compression"), "vary", /^accept-encoding$/),
+  extraHeaderRule(
+    rowName(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"),
     "x-csv-escape",
     /^apostrophe-v1$/,
   ),
   {
-    row: at(LOG, "`id`"),
+    row: rowName(LOG, "`id`"),
     explains: ({ where, original, ours }) =>
       where === "body.id" && original === "<32 hexadecimal digits>" && ours === "<UUIDv7>",
-    aside: true,
+    benign: true,
   },
 
-  // All endpoints.
+  // The following rules apply to all endpoints.
   {
-    row: at(ALL, "body of an error"),
+    row: rowName(ALL, "body of an error"),
     explains: (_, { call, original, ours }) =>
       call.tag === "malformed" &&
       original.status === 400 &&
       same(original.body, new Members([["error", { text: '"Invalid request"' }]])) &&
       isProblem(ours, 400, "malformed_json"),
   },
-  refused(at(ALL, "body of an error"), "config of another type", [400], 400, "invalid_field"),
-  refused(
-    at(ALL, "malformed body of `/log`, `/query`"),
+  rejectionRule(rowName(ALL, "body of an error"), "config of another type", [400], 400, "invalid_field"),
+  rejectionRule(
+    rowName(ALL, "malformed body of `/log`, `/query`"),
     ["malformed entry", "malformed query"],
     [500],
     400,
     "malformed_json",
   ),
   {
-    row: at(ALL, "wrong HTTP method for `/check`, `/reset`"),
+    row: rowName(ALL, "wrong HTTP method for `/check`, `/reset`"),
     explains: (_, { call, original, ours }) =>
       call.tag === OTHER_METHOD &&
       call.object.binding === "RATE_LIMITER" &&
@@ -142,7 +145,7 @@ export const RULES = [
       isProblem(ours, 405, "method_not_allowed", call.method),
   },
   {
-    row: at(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
+    row: rowName(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
     explains: (_, { call, original, ours }) =>
       call.tag === OTHER_METHOD &&
       call.object.binding === "AUDIT_LOGGER" &&
@@ -150,24 +153,24 @@ export const RULES = [
       ours.headers.allow === (call.path === "/export" ? "GET,HEAD" : "POST") &&
       isProblem(ours, 405, "method_not_allowed", call.method),
   },
-  odd(
-    at(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
+  differenceRule(
+    rowName(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
     "head",
     /./,
     (_, { original, ours }) => original.status === 404 && ours.status === 200 && ours.body === "",
   ),
   {
-    row: at(ALL, "unknown path, `/check/`"),
+    row: rowName(ALL, "unknown path, `/check/`"),
     explains: (_, { call, original, ours }) =>
       call.tag === "unknown path" &&
       original.status === 404 &&
       original.body === "Not Found" &&
       isProblem(ours, 404, "not_found", call.method),
   },
-  refused(at(ALL, "a log's path on a limiter, or the reverse"), "other class", [404], 404, "not_found"),
-  // The original has counted once more for each time that the call came.
-  odd(
-    at(ALL, "`Idempotency-Key` of a request"),
+  rejectionRule(rowName(ALL, "a log's path on a limiter, or the reverse"), "other class", [404], 404, "not_found"),
+  // The original Durable Object ignores the idempotency key and counts every repeated request, so the counts differ.
+  differenceRule(
+    rowName(ALL, "`Idempotency-Key` of a request"),
     "key again",
     /^(body\.remaining|header (x-ratelimit-remaining|idempotency-replayed))$/,
     (_, { original, ours }) =>
@@ -177,16 +180,22 @@ export const RULES = [
       ours.body.get("remaining").text === "4" &&
       Number(original.headers["x-ratelimit-remaining"]) < 4,
   ),
-  odd(
-    at(ALL, "`Idempotency-Key` of a request"),
+  differenceRule(
+    rowName(ALL, "`Idempotency-Key` of a request"),
     "log with a key",
     /^header idempotency-replayed$/,
     ({ ours }) => ours === "true",
   ),
-  refused(at(ALL, "`Idempotency-Key` of a request"), "key of another call", [200], 422, "idempotency_key_reused"),
-  refused(at(ALL, "`Idempotency-Key` of a request"), "key that is none", [200], 400, "invalid_idempotency_key"),
-  odd(
-    at(ALL, "`/check/batch`, `/log/batch`"),
+  rejectionRule(
+    rowName(ALL, "`Idempotency-Key` of a request"),
+    "key of another call",
+    [200],
+    422,
+    "idempotency_key_reused",
+  ),
+  rejectionRule(rowName(ALL, "`Idempotency-Key` of a request"), "invalid key", [200], 400, "invalid_idempotency_key"),
+  differenceRule(
+    rowName(ALL, "`/check/batch`, `/log/batch`"),
     "batch",
     /./,
     (_, { call, original, ours }) =>
@@ -195,23 +204,24 @@ export const RULES = [
       ours.body.get("results").length === call.count &&
       ours.body.get("results").every((result) => result.get("status").text === "200"),
   ),
-  refused(at(ALL, "body over 1 MiB"), "long body", [200], 413, "body_too_large"),
-  refused(at(ALL, "object with the empty name"), "empty name", [200], 404, "not_found"),
-  refused(at(ALL, "object name over 1,025 bytes in a path"), "long name", [200], 400, "invalid_parameter"),
+  rejectionRule(rowName(ALL, "body over 1 MiB"), "long body", [200], 413, "body_too_large"),
+  rejectionRule(rowName(ALL, "object with the empty name"), "empty name", [200], 404, "not_found"),
+  rejectionRule(rowName(ALL, "object name over 1,025 bytes in a path"), "long name", [200], 400, "invalid_parameter"),
 
-  // /check and /reset.
-  refused(at(CHECK, "`requests` missing"), "requests missing", [200], 400, "invalid_field"),
-  refused(
-    at(CHECK, "`requests` is negative or not an integer"),
-    "requests no integer",
+  // The following rules apply to /check and /reset.
+  rejectionRule(rowName(CHECK, "`requests` missing"), "requests missing", [200], 400, "invalid_field"),
+  rejectionRule(
+    rowName(CHECK, "`requests` is negative or not an integer"),
+    "requests not an integer",
     [200, 429],
     400,
     "invalid_field",
   ),
-  refused(at(CHECK, "`windowMs` missing, or a string"), "windowMs missing", [400], 400, "invalid_field"),
-  // The original has counted a check that it refused: one less is left, in a window that began then.
-  odd(
-    at(CHECK, "`windowMs` missing, or a string"),
+  rejectionRule(rowName(CHECK, "`windowMs` missing, or a string"), "windowMs missing", [400], 400, "invalid_field"),
+  // The original Durable Object counted the check that it rejected, so its window began earlier and has one request
+  // fewer remaining.
+  differenceRule(
+    rowName(CHECK, "`windowMs` missing, or a string"),
     "after windowMs missing",
     /^(body\.remaining|body\.resetTime|header x-ratelimit-remaining)$/,
     (_, { original, ours }) =>
@@ -221,21 +231,27 @@ export const RULES = [
       ours.headers["x-ratelimit-remaining"] === "2" &&
       `${ours.body.get("resetTime")}` === "window from now",
   ),
-  refused(
-    at(CHECK, "`windowMs` of 0, or over 400 days"),
+  rejectionRule(
+    rowName(CHECK, "`windowMs` of 0, or over 400 days"),
     "windowMs out of bounds",
     [200, 400, 429],
     400,
     "invalid_field",
   ),
-  refused(at(CHECK, "`config` missing"), "config missing", [400], 400, "invalid_field"),
-  refused(at(CHECK, "`identifier` missing, `null`, a number"), "identifier", [200], 400, "invalid_field"),
-  refused(at(CHECK, "`identifier` missing, `null`, a number"), "reset of another type", [200], 400, "malformed_json"),
-  refused(at(CHECK, "lone surrogates"), "identifier lone surrogate", [200], 400, "malformed_json"),
-  refused(at(CHECK, "a known field appears twice"), "twice", [200], 400, "invalid_field"),
+  rejectionRule(rowName(CHECK, "`config` missing"), "config missing", [400], 400, "invalid_field"),
+  rejectionRule(rowName(CHECK, "`identifier` missing, `null`, a number"), "identifier", [200], 400, "invalid_field"),
+  rejectionRule(
+    rowName(CHECK, "`identifier` missing, `null`, a number"),
+    "reset of another type",
+    [200],
+    400,
+    "malformed_json",
+  ),
+  rejectionRule(rowName(CHECK, "lone surrogates"), "identifier lone surrogate", [200], 400, "malformed_json"),
+  rejectionRule(rowName(CHECK, "a known field appears twice"), "twice", [200], 400, "invalid_field"),
   {
-    // The original goes on with the old count; we begin a window.
-    row: at(CHECK, "`windowMs` is raised after the window has ended, but before the count is deleted"),
+    // The original Durable Object continues with the old count, whereas tallykeep starts a new window.
+    row: rowName(CHECK, "`windowMs` is raised after the window has ended, but before the count is deleted"),
     explains: ({ where }, { call, original, ours, window, sentMs }) =>
       window !== undefined &&
       sentMs > window.endMs &&
@@ -246,9 +262,9 @@ export const RULES = [
       ours.status === 200,
   },
 
-  // /log.
-  odd(
-    at(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
+  // The following rules apply to /log.
+  differenceRule(
+    rowName(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
     "client's id and time",
     /^body\.entries\[0\]\.(timestamp|altered|client\w+)$/,
     (_, { original, ours }) => {
@@ -261,136 +277,157 @@ export const RULES = [
       );
     },
   ),
-  odd(
-    at(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
+  differenceRule(
+    rowName(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
     "client's id and time",
     /^body\.id$/,
     ({ original, ours }) => original === '"mine"' && ours === "<UUIDv7>",
   ),
-  refused(at(LOG, "`{}`, no `type` or no `action`"), "type or action missing", [200], 400, "invalid_field"),
-  refused(at(LOG, "`{}`, no `type` or no `action`"), "entry of another type", [200], 400, "malformed_json"),
-  refused(at(LOG, "`type` or `action` is empty or not a string"), "type or action", [200], 400, "invalid_field"),
-  changed(at(LOG, "long names, and control characters in them"), "control character", "escaped"),
-  changed(at(LOG, "long names, and control characters in them"), "long name", "cut"),
-  changed(at(LOG, "`userId` or `ip` is not a string"), "name no text", "quoted"),
-  refused(
-    at(LOG, "an entry for the object `tallykeep.system` of the audit binding"),
+  rejectionRule(rowName(LOG, "`{}`, no `type` or no `action`"), "type or action missing", [200], 400, "invalid_field"),
+  rejectionRule(rowName(LOG, "`{}`, no `type` or no `action`"), "entry of another type", [200], 400, "malformed_json"),
+  rejectionRule(
+    rowName(LOG, "`type` or `action` is empty or not a string"),
+    "type or action",
+    [200],
+    400,
+    "invalid_field",
+  ),
+  alterationRule(rowName(LOG, "long names, and control characters in them"), "control character", "escaped"),
+  alterationRule(rowName(LOG, "long names, and control characters in them"), "long name", "cut"),
+  alterationRule(rowName(LOG, "`userId` or `ip` is not a string"), "name not a string", "quoted"),
+  rejectionRule(
+    rowName(LOG, "an entry for the object `tallykeep.system` of the audit binding"),
     "reserved object",
     [200],
     403,
     "protected_object",
   ),
-  odd(
-    at(LOG, "`userId` or `ip` is not a string"),
+  differenceRule(
+    rowName(LOG, "`userId` or `ip` is not a string"),
     "null member",
     /\.entries\[0\]\.(userId|ip)$/,
     ({ original, ours }) => original === "null" && ours === undefined,
   ),
-  odd(
-    at(LOG, "`details` left out"),
+  differenceRule(
+    rowName(LOG, "`details` left out"),
     "no details",
     /\.entries\[0\]\.details$/,
     ({ original, ours }) => original === undefined && ours === "{}",
   ),
-  changed(at(LOG, "`details` is not an object"), "details no object", "wrapped"),
-  odd(
-    at(LOG, "`details` is not an object"),
+  alterationRule(rowName(LOG, "`details` is not an object"), "details not an object", "wrapped"),
+  differenceRule(
+    rowName(LOG, "`details` is not an object"),
     "details null",
     /\.entries\[0\]\.details$/,
     ({ original, ours }) => original === "null" && ours === "{}",
   ),
-  changed(at(LOG, "`details` over 256 KiB"), "long details", "cut"),
-  odd(
-    at(LOG, "number notation, field order and escapes"),
+  alterationRule(rowName(LOG, "`details` over 256 KiB"), "long details", "cut"),
+  differenceRule(
+    rowName(LOG, "number notation, field order and escapes"),
     ["numbers", "escapes"],
     /\.entries\[0\]\.details\./,
     ({ original, ours }, { call }) => JSON.stringify(JSON.parse(ours)) === original && call.logged.includes(ours),
   ),
-  odd(
-    at(LOG, "number notation, field order and escapes"),
+  differenceRule(
+    rowName(LOG, "number notation, field order and escapes"),
     "number order",
     /\.entries\[0\]\.details order$/,
     ({ ours }) => ours === "b,2,1",
   ),
-  changed(at(LOG, "a field appears twice, at any depth"), "entry twice", "renamed"),
-  changed(at(LOG, "lone surrogates"), "lone surrogate", "escaped"),
-  changed(at(LOG, "nesting deeper than 64 levels"), "nesting", "quoted"),
-  odd(
-    at(LOG, "order of an entry's fields"),
+  alterationRule(rowName(LOG, "a field appears twice, at any depth"), "entry twice", "renamed"),
+  alterationRule(rowName(LOG, "lone surrogates"), "lone surrogate", "escaped"),
+  alterationRule(rowName(LOG, "nesting deeper than 64 levels"), "nesting", "quoted"),
+  differenceRule(
+    rowName(LOG, "order of an entry's fields"),
     "member order",
     /\.entries\[0\] order$/,
     ({ ours }) => ours === "id,timestamp,type,action,ip,details,more",
   ),
 
-  // /query.
+  // The following rules apply to /query.
   {
-    row: at(QUERY, "more than `limit` entries"),
+    row: rowName(QUERY, "more than `limit` entries"),
     explains: ({ where, original }, { ours }) =>
       where === "body.cursor" && original === undefined && /^[0-9a-f]+$/.test(textOf(ours.body.get("cursor"))),
-    aside: true,
+    benign: true,
   },
-  odd(at(QUERY, "order"), "order", /^body\.entries/, (_, { original, ours }) =>
+  differenceRule(rowName(QUERY, "order"), "order", /^body\.entries/, (_, { original, ours }) =>
     same([...entriesOf(original)].reverse(), entriesOf(ours)),
   ),
-  odd(at(QUERY, "filters"), "filter", /^body\.(entries|count)/, (_, { call, original, ours }) => {
+  differenceRule(rowName(QUERY, "filters"), "filter", /^body\.(entries|count)/, (_, { call, original, ours }) => {
     const [[name, value]] = Object.entries(call.query);
     return same(
       entriesOf(original).filter((entry) => textOf(entry.get(name)) === value),
       entriesOf(ours),
     );
   }),
-  refused(at(QUERY, '`limit` of -1, `"1"`, over 10,000'), "limit", [200], 400, "invalid_field"),
-  odd(
-    at(QUERY, "`limit: null`"),
+  rejectionRule(rowName(QUERY, '`limit` of -1, `"1"`, over 10,000'), "limit", [200], 400, "invalid_field"),
+  differenceRule(
+    rowName(QUERY, "`limit: null`"),
     "limit null",
     /^body/,
     (_, { original, ours }) => entriesOf(original).length === 0 && entriesOf(ours).length > 0,
   ),
-  refused(
-    at(QUERY, "`startTime`, `endTime`, `type` of other types"),
-    ["time no integer", "type no text"],
+  rejectionRule(
+    rowName(QUERY, "`startTime`, `endTime`, `type` of other types"),
+    ["time not an integer", "type not a string"],
     [200],
     400,
     "invalid_field",
   ),
-  refused(at(QUERY, '`type: ""`'), "empty type", [200], 400, "invalid_field"),
-  odd(
-    at(QUERY, "`endTime: 0`"),
+  rejectionRule(rowName(QUERY, '`type: ""`'), "empty type", [200], 400, "invalid_field"),
+  differenceRule(
+    rowName(QUERY, "`endTime: 0`"),
     "filter for nothing",
     /^body/,
     (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0",
   ),
-  refused(at(QUERY, "a field appears twice"), "query twice", [200], 400, "invalid_field"),
-  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "unknown member", [200], 400, "invalid_field"),
-  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "range", [200], 400, "invalid_field"),
-  refused(at(QUERY, "the body is not an object"), "query of another type", [200, 500], 400, "malformed_json"),
-  refused(at(QUERY, "empty body"), "empty query", [500], 400, "malformed_json"),
+  rejectionRule(rowName(QUERY, "a field appears twice"), "query twice", [200], 400, "invalid_field"),
+  rejectionRule(
+    rowName(QUERY, "unknown field, or `startTime` after `endTime`"),
+    "unknown member",
+    [200],
+    400,
+    "invalid_field",
+  ),
+  rejectionRule(rowName(QUERY, "unknown field, or `startTime` after `endTime`"), "range", [200], 400, "invalid_field"),
+  rejectionRule(
+    rowName(QUERY, "the body is not an object"),
+    "query of another type",
+    [200, 500],
+    400,
+    "malformed_json",
+  ),
+  rejectionRule(rowName(QUERY, "empty body"), "empty query", [500], 400, "malformed_json"),
 
-  // /export.
-  refused(at(EXPORT, "unknown `format`"), "unknown format", [200], 400, "invalid_parameter"),
-  refused(at(EXPORT, "unknown or repeated parameter"), "unknown parameter", [200], 400, "invalid_parameter"),
-  odd(
-    at(EXPORT, "`format=ndjson`, filters, `order`"),
+  // The following rules apply to /export.
+  rejectionRule(rowName(EXPORT, "unknown `format`"), "unknown format", [200], 400, "invalid_parameter"),
+  rejectionRule(rowName(EXPORT, "unknown or repeated parameter"), "unknown parameter", [200], 400, "invalid_parameter"),
+  differenceRule(
+    rowName(EXPORT, "`format=ndjson`, filters, `order`"),
     "ndjson",
     /^(body|header content-type)$/,
     (_, { original, ours }) => same(entriesOf(original), ours.body),
   ),
-  odd(at(EXPORT, "`format=ndjson`, filters, `order`"), "export order", /^body/, (_, { original, ours }) =>
-    same([...entriesOf(original)].reverse(), entriesOf(ours)),
+  differenceRule(
+    rowName(EXPORT, "`format=ndjson`, filters, `order`"),
+    "export order",
+    /^body/,
+    (_, { original, ours }) => same([...entriesOf(original)].reverse(), entriesOf(ours)),
   ),
-  csvStyle(at(EXPORT, "end of a CSV line"), "line ends"),
-  csvStyle(at(EXPORT, "CSV cells with commas, quotes or line ends"), "quoted cells"),
-  csvStyle(at(EXPORT, "CSV columns"), "other members"),
-  csvStyle(at(EXPORT, "`details` in CSV"), "quoted details"),
-  csvStyle(at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"), "guarded formulas"),
-  odd(
-    at(EXPORT, "an entry without `details` in CSV"),
+  csvRule(rowName(EXPORT, "end of a CSV line"), "line ends"),
+  csvRule(rowName(EXPORT, "CSV cells with commas, quotes or line ends"), "quoted cells"),
+  csvRule(rowName(EXPORT, "CSV columns"), "other members"),
+  csvRule(rowName(EXPORT, "`details` in CSV"), "quoted details"),
+  csvRule(rowName(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"), "guarded formulas"),
+  differenceRule(
+    rowName(EXPORT, "an entry without `details` in CSV"),
     "csv without details",
     /./,
     (_, { original, ours }) => original.status === 500 && ours.status === 200,
   ),
   {
-    row: at(EXPORT, "`Content-Type` of CSV"),
+    row: rowName(EXPORT, "`Content-Type` of CSV"),
     explains: ({ where, original, ours }, exchange) =>
       isCsv(exchange) &&
       where === "header content-type" &&
@@ -398,43 +435,50 @@ export const RULES = [
       ours === "text/csv; charset=utf-8; header=present",
   },
 
-  // Bindings.
-  refused(at(BINDINGS, "names `.`, `..`, over 1,025 bytes, or with a lone surrogate"), "dots", [200], 404, "not_found"),
-  refused(at(BINDINGS, "an id of another namespace"), "foreign id", [200], 400, "foreign_id"),
+  // The following rules apply to the Durable Object bindings.
+  rejectionRule(
+    rowName(BINDINGS, "names `.`, `..`, over 1,025 bytes, or with a lone surrogate"),
+    "dots",
+    [200],
+    404,
+    "not_found",
+  ),
+  rejectionRule(rowName(BINDINGS, "an id of another namespace"), "foreign id", [200], 400, "foreign_id"),
 ];
 
-/** Rows that no rule is needed for, and why. */
+/** The rows of compatibility.md that need no rule, each with the reason. */
 export const UNTESTED = {
-  [at(ALL, "storage not available")]: "the nodes are well here; cluster.test.js breaks them",
-  [at(ALL, "`Content-Type` of the request")]: "no difference; asked",
-  [at(ALL, "an object grows too large")]: "takes 128 MiB; cluster_quotas.rs fills smaller ones",
-  [at(ALL, "`Authorization` of a request")]: "cluster_tokens.rs asks it; the nodes here take requests without a token",
-  [at(CHECK, "`retryAfter`")]: "the original's is 0 only for windows that we refuse",
-  [at(CHECK, "additional fields")]: "no difference; asked",
-  [at(CHECK, "`config` missing, with a `type`")]: "cluster_policies.rs asks it; the original takes no type",
-  [at(CHECK, "`type` in the body at the root")]: "the root is no object",
-  [at(CHECK, "window with an unchanged config")]: "no difference; asked",
-  [at(CHECK, "count of a long window")]: "takes an hour",
-  [at(CHECK, "`windowMs` or `requests` that change within the window")]: "no difference; asked",
-  [at(CHECK, "time")]: "one machine here",
-  [at(LOG, "shard at the root")]: "the root is no object",
-  [at(QUERY, "`startTime: 0`")]: "no difference; asked",
-  [at(QUERY, "`limit` left out, 0")]: "no difference; asked",
-  [at(QUERY, "a page reaches 16 MiB, or scans a million rows")]: "takes too long",
-  [at(QUERY, "at the root")]: "the root is no object",
-  [at(EXPORT, "size")]: "not seen in an answer that is whole",
-  [at(EXPORT, "CSV times")]: "no difference; asked",
-  [at("Retention", "when entries expire")]: "takes 30 days",
-  [at("Retention", "length")]: "takes 30 days",
-  [at("Retention", "an expired entry that is not yet removed")]: "takes 30 days",
-  [at(BINDINGS, "ids")]: "no difference; asked",
-  [at(BINDINGS, "reaching an object")]: "what the client is for",
-  [at(BINDINGS, "a class that no migration creates")]: "nothing starts then",
-  [at(BINDINGS, "a class that a migration deletes")]: "nothing starts then",
+  [rowName(ALL, "storage not available")]: "the nodes here are healthy; cluster.test.js covers outages",
+  [rowName(ALL, "`Content-Type` of the request")]: "tested, and there is no difference",
+  [rowName(ALL, "an object grows too large")]: "takes 128 MiB; the cluster tests of quotas fill smaller ones",
+  [rowName(ALL, "`Authorization` of a request")]:
+    "the cluster tests of tokens cover it; the nodes here accept requests without a token",
+  [rowName(CHECK, "`retryAfter`")]: "the original's is 0 only for windows that tallykeep rejects",
+  [rowName(CHECK, "additional fields")]: "tested, and there is no difference",
+  [rowName(CHECK, "`config` missing, with a `type`")]:
+    "the cluster tests of policies cover it; the original accepts no type",
+  [rowName(CHECK, "`type` in the body at the root")]: "the original has no endpoints outside objects",
+  [rowName(CHECK, "window with an unchanged config")]: "tested, and there is no difference",
+  [rowName(CHECK, "count of a long window")]: "takes an hour",
+  [rowName(CHECK, "`windowMs` or `requests` that change within the window")]: "tested, and there is no difference",
+  [rowName(CHECK, "time")]: "both sides share one clock here",
+  [rowName(LOG, "shard at the root")]: "the original has no endpoints outside objects",
+  [rowName(QUERY, "`startTime: 0`")]: "tested, and there is no difference",
+  [rowName(QUERY, "`limit` left out, 0")]: "tested, and there is no difference",
+  [rowName(QUERY, "a page reaches 16 MiB, or scans a million rows")]: "takes too long",
+  [rowName(QUERY, "at the root")]: "the original has no endpoints outside objects",
+  [rowName(EXPORT, "size")]: "not observable in a complete response",
+  [rowName(EXPORT, "CSV times")]: "tested, and there is no difference",
+  [rowName("Retention", "when entries expire")]: "takes 30 days",
+  [rowName("Retention", "length")]: "takes 30 days",
+  [rowName("Retention", "an expired entry that is not yet removed")]: "takes 30 days",
+  [rowName(BINDINGS, "ids")]: "tested, and there is no difference",
+  [rowName(BINDINGS, "reaching an object")]: "the client hides this difference",
+  [rowName(BINDINGS, "a class that no migration creates")]: "this configuration prevents startup",
+  [rowName(BINDINGS, "a class that a migration deletes")]: "this configuration prevents startup",
 };
 
 /**
- * Parts of the page whose rows others check: the stubs' by workerd.test.js, imports by the
- * server's tests.
+ * Sections of compatibility.md that are tested elsewhere: stubs in workerd.test.js, and imports in the server's tests.
  */
 export const UNTESTED_SECTIONS = ["Stubs of the JavaScript client", "Imports"];

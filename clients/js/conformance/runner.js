@@ -1,82 +1,87 @@
-/** Sends calls to both sides, waits for what they depend on, and has the answers compared. */
+/** Sends each call to both workerd and tallykeep, and compares the responses. */
 
 import { compare } from "./compare.js";
 import { SLACK_MS } from "./memory.js";
 import { view } from "./view.js";
 
-/** A window ended while it was asked for, so the sides may rightly differ: the episode is begun anew. */
+/**
+ * Thrown if a rate limit window ended during a call. workerd and tallykeep may then legitimately respond differently,
+ * so the call sequence is restarted.
+ */
 export class Undecided extends Error {}
 
-/** What an episode runs with. */
+/** Sends the calls of one episode (a call sequence) to workerd and tallykeep, and compares the responses. */
 export class Runner {
   #sides;
   #report;
   #episode;
 
-  /** `episode` is how the report calls what this runs. */
+  /** `episode` is the name under which differences are reported. */
   constructor(sides, report, episode) {
     this.#sides = [sides.original, sides.ours];
     this.#report = report;
     this.#episode = episode;
   }
 
-  /** One call, to both sides at once. */
+  /** Sends one call to both workerd and tallykeep concurrently. */
   async call(call) {
     const [original, ours] = await this.#exchange(call);
-    this.#judge(call, original, ours);
+    this.#compareAndReport(call, original, ours);
   }
 
   /**
-   * The same check `count` times at once. Which of them gets which answer is open, so the answers are
-   * compared in the order of what remained.
+   * Sends the same check `count` times concurrently. Their order is not deterministic, so the responses are sorted by
+   * `remaining` before they are compared.
    */
   async burst(call, count) {
     const sent = await this.#both((side) => Promise.all(Array.from({ length: count }, () => send(side, call))));
-    const [original, ours] = sent.map((answers, index) =>
-      answers.sort(byRemaining).map((answer) => see(this.#sides[index], call, answer)),
+    const [original, ours] = sent.map((responses, index) =>
+      responses.sort(byRemaining).map((response) => normalize(this.#sides[index], call, response)),
     );
-    // All of them met the same window, so the end of none of them was near.
-    for (let index = 0; index < count; index++) this.#judge(call, original[index], ours[index]);
+    // Bursts use long windows, so no window can have ended during these calls.
+    for (let index = 0; index < count; index++) this.#compareAndReport(call, original[index], ours[index]);
   }
 
-  /** Calls that are on their way at the same time, each compared with itself. */
+  /** Sends different calls concurrently, and compares the two responses to each. */
   async together(calls) {
     const sent = await this.#both((side) => Promise.all(calls.map((call) => send(side, call))));
     calls.forEach((call, index) => {
-      const [original, ours] = sent.map((answers, side) => see(this.#sides[side], call, answers[index]));
-      this.#judge(call, original, ours);
+      const [original, ours] = sent.map((responses, side) => normalize(this.#sides[side], call, responses[index]));
+      this.#compareAndReport(call, original, ours);
     });
   }
 
-  /** Waits until a window of `windowMs` that an identifier has is over on both sides. */
-  async windowEnds(object, identifier, windowMs) {
+  /** Waits until the identifier's window of `windowMs` has ended in both workerd and tallykeep. */
+  async waitForWindowEnd(object, identifier, windowMs) {
     const starts = this.#sides.map(({ memory }) => memory.window(object, identifier)?.startMs ?? 0);
-    await clockPasses(Math.max(...starts) + windowMs + SLACK_MS);
+    await sleepUntil(Math.max(...starts) + windowMs + SLACK_MS);
   }
 
-  /** Waits until whatever is logged next has another time than what was logged before. */
+  /** Waits until the next entry is certain to get a later timestamp than the previous one. */
   async nextMillisecond() {
-    await clockPasses(Date.now() + 2);
+    await sleepUntil(Date.now() + 2);
   }
 
   async #exchange(call) {
     const before = this.#sides.map(({ memory }) => call.check && memory.window(call.object, call.check.identifier));
-    const answers = await this.#both((side) => send(side, call));
+    const responses = await this.#both((side) => send(side, call));
     const over = new Set();
     before.forEach((window, index) => {
       if (window === undefined) return;
-      over.add(isOver(answers[index], window.startMs + call.check.windowMs));
-      isOver(answers[index], window.endMs);
+      over.add(isOver(responses[index], window.startMs + call.check.windowMs));
+      isOver(responses[index], window.endMs);
     });
     if (over.size > 1) throw new Undecided();
-    return answers.map((answer, index) => see(this.#sides[index], { ...call, before: before[index] }, answer));
+    return responses.map((response, index) =>
+      normalize(this.#sides[index], { ...call, before: before[index] }, response),
+    );
   }
 
   #both(run) {
     return Promise.all(this.#sides.map(run));
   }
 
-  #judge(call, original, ours) {
+  #compareAndReport(call, original, ours) {
     const differences = compare(original.view, ours.view);
     this.#report.add({
       episode: this.#episode,
@@ -86,14 +91,14 @@ export class Runner {
       ours: ours.view,
       bodies: [original.body, ours.body],
       exported: this.#sides.map(({ memory }) => memory.exported(call.object)),
-      // Our window of the check's identifier, as it was before.
+      // The identifier's window in tallykeep before this call.
       window: ours.before,
       sentMs: ours.sentMs,
     });
   }
 }
 
-/** Whether a moment was past when a call was carried out. @throws {Undecided} if nobody can tell. */
+/** Returns true if the call ran after `momentMs`. @throws {Undecided} if the two are too close to tell. */
 function isOver({ sentMs, receivedMs }, momentMs) {
   if (sentMs > momentMs + SLACK_MS) return true;
   if (receivedMs < momentMs - SLACK_MS) return false;
@@ -104,19 +109,19 @@ async function send(side, call) {
   const body = typeof call.body === "function" ? call.body(side.memory) : call.body;
   const { object, by, method, path, headers } = call;
   const sentMs = Date.now();
-  const answer = await side.send({ object, by, method, path, headers, body });
-  return { answer, body, sentMs, receivedMs: Date.now() };
+  const response = await side.send({ object, by, method, path, headers, body });
+  return { response, body, sentMs, receivedMs: Date.now() };
 }
 
-function see(side, call, sent) {
-  return { ...sent, before: call.before, view: view(sent.answer, call, side.memory, sent) };
+function normalize(side, call, sent) {
+  return { ...sent, before: call.before, view: view(sent.response, call, side.memory, sent) };
 }
 
 function byRemaining(a, b) {
-  const rank = ({ answer }) => (answer.status === 200 ? JSON.parse(answer.body).remaining : -1);
+  const rank = ({ response }) => (response.status === 200 ? JSON.parse(response.body).remaining : -1);
   return rank(b) - rank(a);
 }
 
-async function clockPasses(momentMs) {
+async function sleepUntil(momentMs) {
   while (Date.now() <= momentMs) await new Promise((resolve) => setTimeout(resolve, momentMs - Date.now() + 1));
 }

@@ -1,4 +1,4 @@
-/** The two sides: the guide's objects in workerd, and three tallykeep nodes behind this package. */
+/** The two sides of the comparison: the reference objects in workerd, and three tallykeep nodes behind this package. */
 
 import { readFile } from "node:fs/promises";
 
@@ -10,8 +10,8 @@ import { Memory } from "./memory.js";
 import { perform } from "./perform.js";
 
 /**
- * Starts both; `context.after` ends them. `objects` is a file with other classes than those of
- * `objects.js`. A side is `{ name, memory, send(call) }`, where `call` is one of `perform.js`.
+ * Starts workerd and tallykeep, which are stopped in `context.after`. `objects` is a file to run instead of
+ * `objects.js`. Each is represented as `{ name, memory, send(call) }`, and `perform.js` describes `call`.
  */
 export async function startSides(context, { objects = new URL("objects.js", import.meta.url) } = {}) {
   const [cluster, original] = await Promise.all([startCluster(context, 3), startOriginal(context, objects)]);
@@ -27,9 +27,9 @@ async function startOriginal(context, objects) {
   };
   const worker = await startWorker(context, modules, { objects: true, onDisk: true });
   const send = async (call) => {
-    const answer = await fetch(worker.url, { method: "POST", body: JSON.stringify(call) });
-    if (answer.status !== 200) throw new Error(`workerd answered ${answer.status}: ${worker.output()}`);
-    return answer.json();
+    const response = await fetch(worker.url, { method: "POST", body: JSON.stringify(call) });
+    if (response.status !== 200) throw new Error(`workerd responded with ${response.status}: ${worker.output()}`);
+    return response.json();
   };
   return { name: "original", memory: new Memory(), send };
 }
@@ -40,10 +40,10 @@ function ourSide(endpoints) {
   return { name: "tallykeep", memory: new Memory(), send };
 }
 
-/** As code without this package may ask: the client itself goes by id where a path has no room. */
+/** Addresses an object by name over plain HTTP. The client would use the id for names that a path cannot contain. */
 async function byPath(endpoint, env, { object, method, path, headers, body }) {
   const url = `${endpoint}/do/${object.binding}/name/${encodeURIComponent(object.name)}${path}`;
-  const answer = await fetch(url, { method, headers, body });
+  const response = await fetch(url, { method, headers, body });
   const id = env[object.binding].idFromName(object.name).toString();
-  return { id, status: answer.status, headers: Object.fromEntries(answer.headers), body: await answer.text() };
+  return { id, status: response.status, headers: Object.fromEntries(response.headers), body: await response.text() };
 }

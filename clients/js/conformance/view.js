@@ -1,42 +1,47 @@
 /**
- * An answer in a form that can be compared: ids and times are replaced by what they refer to, and the
- * headers of the transport are gone.
+ * Normalizes a response for comparison: ids and times are replaced by descriptions of what they refer to, and transport
+ * headers are removed.
  *
- * A view is `{ threw }` or `{ id, status, headers, body }`; its body is a tree of `json.js` where the
- * answer is JSON, else a text. Where a tree or a header has a time, the view has a `Relation`.
+ * The result, a view, is `{ threw }` or `{ id, status, headers, body }`. A JSON body becomes a tree of `json.js`, in
+ * which each recognized id or time is a `Relation`.
  */
 
 import { Members, readJson, writeJson } from "./json.js";
 import { SLACK_MS } from "./memory.js";
 
-/** How an answer gets here, and not what it says. */
+/** Headers that describe the transport, and are not compared. */
 const TRANSPORT = ["connection", "content-length", "keep-alive", "transfer-encoding"];
 
-/** What a time is, in words. Two are the same if they have one in common. */
+/**
+ * Stands in for a time or an id, which cannot be compared literally, by describing what it may refer to. Two relations
+ * are equal if they share a description.
+ */
 export class Relation {
-  constructor(words) {
-    this.words = words;
+  constructor(descriptions) {
+    this.descriptions = descriptions;
   }
 
   equals(other) {
-    return other instanceof Relation && this.words.some((word) => other.words.includes(word));
+    return (
+      other instanceof Relation && this.descriptions.some((description) => other.descriptions.includes(description))
+    );
   }
 
   toString() {
-    return this.words.join(" or ");
+    return this.descriptions.join(" or ");
   }
 }
 
-/** Makes a view, and lets `memory` learn from it. `sent` is `{ sentMs, receivedMs }`. */
-export function view(answer, call, memory, sent) {
-  if (answer.threw !== undefined) return { threw: answer.threw };
-  const headers = Object.fromEntries(Object.entries(answer.headers).filter(([name]) => !TRANSPORT.includes(name)));
-  const seen = { id: answer.id, status: answer.status, headers, body: body(answer) };
-  if (call.check !== undefined) viewCheck(seen, call, memory, sent);
-  if (call.path === "/reset" && answer.status === 200) memory.reset(call.object, call.identifier);
-  if (call.log !== undefined && answer.status === 200) viewLog(seen, call, memory, sent);
-  if (call.object.binding === "AUDIT_LOGGER") viewEntries(seen, call, memory);
-  return seen;
+/** Normalizes a response, and records its windows and entries in `memory`. `sent` is `{ sentMs, receivedMs }`. */
+export function view(response, call, memory, sent) {
+  if (response.threw !== undefined) return { threw: response.threw };
+  const headers = Object.fromEntries(Object.entries(response.headers).filter(([name]) => !TRANSPORT.includes(name)));
+  const normalized = { id: response.id, status: response.status, headers, body: body(response) };
+  if (call.check !== undefined) viewCheck(normalized, call, memory, sent);
+  if (call.path === "/reset" && response.status === 200) memory.reset(call.object, call.identifier);
+  if (call.log !== undefined && response.status === 200) viewLog(normalized, call, memory, sent);
+  if (call.object.binding === "AUDIT_LOGGER") viewEntries(normalized, call, memory);
+  return normalized;
 }
 
 function body({ headers, body: text }) {
@@ -50,60 +55,63 @@ function body({ headers, body: text }) {
 
 const numberOf = (tree) => (tree?.text === undefined ? NaN : Number(tree.text));
 
-/** `resetTime` comes to when the window began, `retryAfter` to whether it says the same. */
-function viewCheck(seen, { object, check: { identifier, windowMs } }, memory, { sentMs, receivedMs }) {
-  if (!(seen.body instanceof Members) || (seen.status !== 200 && seen.status !== 429)) return;
-  const resetMs = numberOf(seen.body.get("resetTime"));
+/**
+ * Replaces the clock-dependent `resetTime` and `retryAfter` with descriptions, so that responses can be compared. An
+ * inconsistent `retryAfter` is kept.
+ */
+function viewCheck(normalized, { object, check: { identifier, windowMs } }, memory, { sentMs, receivedMs }) {
+  if (!(normalized.body instanceof Members) || (normalized.status !== 200 && normalized.status !== 429)) return;
+  const resetMs = numberOf(normalized.body.get("resetTime"));
   const startMs = resetMs - windowMs;
-  const words = [];
-  if (startMs === memory.window(object, identifier)?.startMs) words.push("window as before");
-  if (startMs >= sentMs - SLACK_MS && startMs <= receivedMs + SLACK_MS) words.push("window from now");
-  if (words.length > 0) seen.body = seen.body.with("resetTime", new Relation(words));
+  const descriptions = [];
+  if (startMs === memory.window(object, identifier)?.startMs) descriptions.push("window as before");
+  if (startMs >= sentMs - SLACK_MS && startMs <= receivedMs + SLACK_MS) descriptions.push("window from now");
+  if (descriptions.length > 0) normalized.body = normalized.body.with("resetTime", new Relation(descriptions));
 
-  const retryAfter = numberOf(seen.body.get("retryAfter"));
+  const retryAfter = numberOf(normalized.body.get("retryAfter"));
   const seconds = (nowMs) => Math.max(1, Math.ceil((resetMs - nowMs) / 1000));
   if (retryAfter <= seconds(sentMs - SLACK_MS) && retryAfter >= seconds(receivedMs + SLACK_MS)) {
-    seen.body = seen.body.with("retryAfter", new Relation(["seconds until resetTime"]));
-    if (seen.headers["retry-after"] === `${retryAfter}`) seen.headers["retry-after"] = "as retryAfter";
+    normalized.body = normalized.body.with("retryAfter", new Relation(["seconds until resetTime"]));
+    if (normalized.headers["retry-after"] === `${retryAfter}`) normalized.headers["retry-after"] = "as retryAfter";
   }
-  const header = seen.headers["x-ratelimit-reset"];
+  const header = normalized.headers["x-ratelimit-reset"];
   if (header !== undefined && Number.isFinite(resetMs) && header === new Date(resetMs).toISOString()) {
-    seen.headers["x-ratelimit-reset"] = "as resetTime";
+    normalized.headers["x-ratelimit-reset"] = "as resetTime";
   }
-  // A refused check moves no window, but its end was told.
+  // A denied check starts no window, so its reset time is recorded only if the window is already known.
   const isKnown = startMs === memory.window(object, identifier)?.startMs;
-  if (seen.status === 200 || isKnown) memory.told(object, identifier, startMs, resetMs);
+  if (normalized.status === 200 || isKnown) memory.recordWindow(object, identifier, startMs, resetMs);
 }
 
-/** Each side has its own form of ids. */
+/** The formats of audit entry ids, which differ between the original Durable Object and tallykeep. */
 const ID_FORMS = {
   "32 hexadecimal digits": /^[0-9a-f]{32}$/,
   UUIDv7: /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$/,
 };
 
-function viewLog(seen, { object, log }, memory, { sentMs, receivedMs }) {
-  if (!(seen.body instanceof Members)) return;
-  const id = seen.body.get("id")?.text?.slice(1, -1);
+function viewLog(normalized, { object, log }, memory, { sentMs, receivedMs }) {
+  if (!(normalized.body instanceof Members)) return;
+  const id = normalized.body.get("id")?.text?.slice(1, -1);
   const form = Object.keys(ID_FORMS).find((name) => ID_FORMS[name].test(id));
-  memory.logged(object, log.label, id, sentMs, receivedMs);
-  if (form !== undefined) seen.body = seen.body.with("id", new Relation([form]));
+  memory.recordEntry(object, log.label, id, sentMs, receivedMs);
+  if (form !== undefined) normalized.body = normalized.body.with("id", new Relation([form]));
 }
 
-/** Ids and times of entries come to which entry it is, in JSON and in CSV. */
-function viewEntries(seen, call, memory) {
-  const list = seen.body instanceof Members && seen.body.get("entries");
+/** Replaces the id and timestamp of each entry with its label, in JSON, NDJSON and CSV. */
+function viewEntries(normalized, call, memory) {
+  const list = normalized.body instanceof Members && normalized.body.get("entries");
   if (Array.isArray(list)) {
     const entries = list.map((entry) => viewEntry(entry, memory));
     if (call.unordered) entries.sort((a, b) => (writeJson(a) < writeJson(b) ? -1 : 1));
-    if (call.path.startsWith("/export")) memory.remember(call.object, entries);
-    seen.body = seen.body.with("entries", call.countOnly ? { text: `${entries.length}` } : entries);
-  } else if (seen.headers["content-type"]?.startsWith("application/x-ndjson")) {
-    seen.body = seen.body
+    if (call.path.startsWith("/export")) memory.recordExport(call.object, entries);
+    normalized.body = normalized.body.with("entries", call.countOnly ? { text: `${entries.length}` } : entries);
+  } else if (normalized.headers["content-type"]?.startsWith("application/x-ndjson")) {
+    normalized.body = normalized.body
       .split("\n")
       .filter((line) => line !== "")
       .map((line) => viewEntry(readJson(line), memory));
-  } else if (seen.headers["content-type"]?.startsWith("text/csv")) {
-    seen.body = seen.body.replace(/^([0-9a-f-]{32,36}),([^,\r\n]*),/gm, (line, id, time) => {
+  } else if (normalized.headers["content-type"]?.startsWith("text/csv")) {
+    normalized.body = normalized.body.replace(/^([0-9a-f-]{32,36}),([^,\r\n]*),/gm, (line, id, time) => {
       const log = memory.logOf(id);
       return log === undefined
         ? line
@@ -118,11 +126,14 @@ function viewEntry(entry, memory) {
   const named = entry.with("id", new Relation([log.label]));
   const timeMs = numberOf(entry.get("timestamp"));
   if (!isTimeOf(log, timeMs)) return named;
-  memory.seen(log, timeMs);
+  memory.recordTimestamp(log, timeMs);
   return named.with("timestamp", new Relation([`time of ${log.label}`]));
 }
 
-/** An entry's time lies within its call, and stays what it was. */
+/**
+ * Returns true if `timeMs` equals the entry's known timestamp or, if none is known, lies within the call that logged
+ * it.
+ */
 function isTimeOf(log, timeMs) {
   if (log.timeMs !== undefined) return log.timeMs === timeMs;
   return timeMs >= log.sentMs - SLACK_MS && timeMs <= log.receivedMs + SLACK_MS;

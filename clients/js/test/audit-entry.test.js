@@ -1,11 +1,11 @@
-/** Entries with values that JSON lacks. vectors.test.js has those that all clients treat alike. */
+/** Tests audit entries with values that JSON cannot represent. vectors.test.js has the cases shared by all clients. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
 import { serializeEntry } from "../dist/audit/entry.js";
 
-const entry = (more) => ({ type: "login", action: "failed", ...more });
+const entry = (fields) => ({ type: "login", action: "failed", ...fields });
 
 test("an entry that is valid JSON is sent unchanged", () => {
   const plain = entry({ userId: "half \ud83d", details: { nan: NaN, at: new Date(0), skipped: undefined } });
@@ -13,14 +13,14 @@ test("an entry that is valid JSON is sent unchanged", () => {
   assert.match(serializeEntry(plain), /half \\ud83d/);
 });
 
-test("a value that is no JSON is replaced by itself", () => {
-  const round = { name: "round" };
-  round.self = round;
+test("a value that cannot be serialized is replaced, and the rest of the entry is kept", () => {
+  const cyclic = { name: "cyclic" };
+  cyclic.self = cyclic;
   let deep = {};
   for (let level = 0; level < 100_000; level++) deep = { deep };
   const details = {
     big: 12n,
-    round,
+    cyclic,
     get broken() {
       throw new Error("mine");
     },
@@ -29,7 +29,7 @@ test("a value that is no JSON is replaced by itself", () => {
         throw new Error("its");
       },
     },
-    list: [1n, round],
+    list: [1n, cyclic],
     text: "kept",
     at: new Date(0),
   };
@@ -39,10 +39,10 @@ test("a value that is no JSON is replaced by itself", () => {
     entry({
       details: {
         big: "12",
-        round: { name: "round", self: "[circular]" },
+        cyclic: { name: "cyclic", self: "[circular]" },
         broken: "[cannot be read: Error: mine]",
         json: "[cannot be read: Error: its]",
-        list: ["1", { name: "round", self: "[circular]" }],
+        list: ["1", { name: "cyclic", self: "[circular]" }],
         text: "kept",
         at: "1970-01-01T00:00:00.000Z",
       },
@@ -51,11 +51,11 @@ test("a value that is no JSON is replaced by itself", () => {
   assert.match(serializeEntry(entry({ details: { deep, text: "kept" } })), /\[too deep\].*"text":"kept"/);
 });
 
-test("thousands of large values are cut in a moment", () => {
+test("an entry with thousands of large values is truncated in bounded CPU time", () => {
   const details = Object.fromEntries(Array.from({ length: 5_000 }, (_, index) => [`m${index}`, "x".repeat(1_500)]));
-  // Other processes may use the processor too.
-  const began = process.cpuUsage();
+  // Measure CPU time, because elapsed time depends on the load of the machine.
+  const startUsage = process.cpuUsage();
   const json = serializeEntry(entry({ details }));
   assert.ok(json.length <= 1_048_576);
-  assert.ok(process.cpuUsage(began).user < 5_000_000);
+  assert.ok(process.cpuUsage(startUsage).user < 5_000_000);
 });

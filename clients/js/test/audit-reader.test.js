@@ -1,21 +1,21 @@
-/** Queries and exports of the audit log. */
+/** Tests queries and exports of the audit log. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
 import { Client } from "tallykeep-client";
 
-import { fakeNode, json, problem } from "./support/fake.js";
+import { startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
 
 const textOf = (stream) => new Response(stream).text();
 
-const all = async (client, filter) => (await client.query(filter)).entries;
+const queryEntries = async (client, filter) => (await client.query(filter)).entries;
 
-test("entries are read with every filter, and in pages", async (t) => {
-  const client = new Client({ url: cluster.url });
+test("queries and exports apply every filter, and queries are paginated", async (t) => {
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const common = { type: "login", action: "failed", userId: "alice", ip: "1.2.3.4" };
   const others = ["type", "action", "userId", "ip"].map((member) => ({ ...common, [member]: "other" }));
   const logged = [common, ...others, common].map((entry, index) =>
@@ -33,7 +33,7 @@ test("entries are read with every filter, and in pages", async (t) => {
 
   const [{ timestamp, writtenBy }] = rest.entries.slice(-1);
   for (const [name, value] of Object.entries(common)) {
-    const indexes = (await all(client, { [name]: value, order: "asc" })).map(({ details }) => details.index);
+    const indexes = (await queryEntries(client, { [name]: value, order: "asc" })).map(({ details }) => details.index);
     assert.deepEqual(
       indexes,
       [0, 1, 2, 3, 4, 5].filter((index) => (others[index - 1] ?? common)[name] === value),
@@ -41,11 +41,11 @@ test("entries are read with every filter, and in pages", async (t) => {
     );
   }
   const filter = { ...common, startTime: timestamp, endTime: Date.now() + 60_000 };
-  assert.deepEqual(await all(client, filter), [
+  assert.deepEqual(await queryEntries(client, filter), [
     { id: ids[5], timestamp: newest.entries[0].timestamp, writtenBy, ...common, details: { index: 5 } },
     { id: ids[0], timestamp, writtenBy, ...common, details: { index: 0 } },
   ]);
-  assert.deepEqual(await all(client, { endTime: timestamp - 1 }), []);
+  assert.deepEqual(await queryEntries(client, { endTime: timestamp - 1 }), []);
 
   const lines = (await textOf(await client.export({ format: "ndjson", ...filter }))).trimEnd().split("\n");
   assert.deepEqual(
@@ -59,8 +59,8 @@ test("entries are read with every filter, and in pages", async (t) => {
   );
 });
 
-test("a filter may have several values, and look into details", async (t) => {
-  const client = new Client({ url: cluster.url });
+test("a query filter accepts several values and matches fields in details", async (t) => {
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   for (const type of ["a", "b", "c"]) {
     for (const id of [1, 2])
       await client.logInBackground({ type, action: "x", details: { order: { id }, note: `${type}\n` } });
@@ -76,8 +76,8 @@ test("a filter may have several values, and look into details", async (t) => {
   await assert.rejects(client.export("csv"), TypeError);
 });
 
-test("text that the log has altered is found by what was sent", async (t) => {
-  const client = new Client({ url: cluster.url });
+test("a query for the original user id finds an entry whose user id was escaped or truncated", async (t) => {
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   for (const userId of ["a b&c=é+", "mallory\n", "\ud800", "x".repeat(600)]) {
     const { id } = await client.logInBackground({ type: "login", action: "failed", userId });
     assert.deepEqual(
@@ -89,9 +89,9 @@ test("text that the log has altered is found by what was sent", async (t) => {
   }
 });
 
-test("no number loses digits", async (t) => {
-  const client = new Client({ url: cluster.url });
-  // JavaScript has these numbers, however they are written.
+test("queries and exports preserve every digit of a number", async (t) => {
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
+  // A JavaScript number represents each of these values without losing digits.
   const kept = [
     "0",
     "-0",
@@ -132,37 +132,37 @@ test("no number loses digits", async (t) => {
     "12345678901234567890": 1,
   });
   assert.equal(entry.quotes, quotes);
-  // An export has them as they were written.
+  // An export contains the numbers exactly as they were logged.
   assert.ok((await textOf(await client.export({ format: "ndjson" }))).includes(`[${lost}]`));
 });
 
-test("a long page that breaks off, or does not go on, is asked of the next node", async (t) => {
+test("a query is retried on the next node if a large response is truncated or stalls", async (t) => {
   const page = { entries: [{ id: "a", details: { text: "x".repeat(3_000_000) } }] };
-  const whole = await fakeNode(t, (_, response) => json(response, 200, page));
+  const healthy = await startFakeNode(t, (_, response) => json(response, 200, page));
   for (const end of [(response) => response.destroy(), () => {}]) {
-    const broken = await fakeNode(t, (_, response) => {
+    const broken = await startFakeNode(t, (_, response) => {
       response.write(JSON.stringify(page).slice(0, 2_000_000), () => end(response));
     });
-    const client = new Client({ endpoints: [broken.endpoint, whole.endpoint], timeoutMs: 60_000 });
+    const client = new Client({ endpoints: [broken.endpoint, healthy.endpoint], timeoutMs: 60_000 });
     assert.deepEqual(await client.query(), page);
     const alone = new Client({ endpoints: [broken.endpoint], timeoutMs: 1_000 });
     await assert.rejects(alone.query(), { name: "TallykeepError", retryable: true });
   }
 });
 
-test("an invalid response is an error", async (t) => {
-  const answering = async (answer) => new Client({ endpoints: [(await fakeNode(t, answer)).endpoint] });
-  const refusing = await answering((_, response) => problem(response, 403, "scope_missing"));
-  const foreign = await answering((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));
+test("query and export reject an error response or an invalid response", async (t) => {
+  const createClient = async (handler) => new Client({ endpoints: [(await startFakeNode(t, handler)).endpoint] });
+  const forbidden = await createClient((_, response) => problem(response, 403, "scope_missing"));
+  const foreign = await createClient((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));
   for (const [name, call] of [
     ["query", (client) => client.query()],
     ["export", (client) => client.export({ format: "csv" })],
   ]) {
     const message = `the ${name} failed: 403 detail of scope_missing`;
-    await assert.rejects(call(refusing), { name: "TallykeepError", message, status: 403, code: "scope_missing" });
+    await assert.rejects(call(forbidden), { name: "TallykeepError", message, status: 403, code: "scope_missing" });
     await assert.rejects(call(foreign), { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
   }
-  const breaking = await answering((request, response) => {
+  const breaking = await createClient((request, response) => {
     response.write("id,timestamp\r\n", () => request.socket.destroy());
   });
   await assert.rejects(async () => textOf(await breaking.export({ format: "csv" })));

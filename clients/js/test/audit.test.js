@@ -1,4 +1,4 @@
-/** Logging: batches, bounds, fallbacks, and the end of a program. */
+/** Tests audit logging: batching, queue limits, the console fallback, and process exit. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -9,8 +9,8 @@ import { promisify } from "node:util";
 import { Client, durableObjects, logAudit } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { errorLines } from "./support/console.js";
-import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
@@ -22,16 +22,16 @@ const ENTRY = {
   details: { path: "/api/wix/content", method: "POST", status: 200 },
 };
 
-/** Mutes the console. Returns functions that return the written entries, and the lines of errors. */
-function silence(t) {
+/** Mutes the console. Returns functions that list the lines written to stdout and to stderr. */
+function captureConsole(t) {
   const log = t.mock.method(console, "log", () => {}).mock;
-  return { lines: () => log.calls.map((call) => call.arguments[0]), errors: errorLines(t) };
+  return { lines: () => log.calls.map((call) => call.arguments[0]), errors: captureErrors(t) };
 }
 
-/** A log that accepts batches, like `POST /log/batch`. */
-function batchNode(t, statusOf = () => 200) {
+/** Starts a fake node that serves `POST /log/batch`. */
+function startLogNode(t, statusOf = () => 200) {
   let count = 0;
-  return fakeNode(t, (_, response, body) => {
+  return startFakeNode(t, (_, response, body) => {
     const result = (entry) => {
       const status = statusOf(entry);
       return status === 200
@@ -43,24 +43,24 @@ function batchNode(t, statusOf = () => 200) {
 }
 
 const today = () => new Date().toISOString().slice(0, 10);
-const entry = (action, more) => ({ type: "t", action, ...more });
+const entry = (action, fields) => ({ type: "t", action, ...fields });
 
-test("entries of one moment go in one batch, and each gets its own response", async (t) => {
-  const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
+test("concurrent audit entries share one batch, and each gets its own result", async (t) => {
+  const node = await startLogNode(t, ({ action }) => (action === "bad" ? 400 : 200));
   const client = new Client({ endpoints: [node.endpoint] });
-  const shown = silence(t);
+  const output = captureConsole(t);
   const results = await Promise.all(["a", "bad", "c"].map((action) => client.logInBackground(entry(action))));
   assert.deepEqual(results, [{ success: true, id: "id-1" }, { success: false }, { success: true, id: "id-2" }]);
   assert.equal(node.requests.length, 1);
   assert.equal(node.requests[0].path, "/log/batch?binding=AUDIT_LOGGER");
   assert.deepEqual(JSON.parse(node.requests[0].body), { entries: ["a", "bad", "c"].map((action) => entry(action)) });
   assert.match(node.requests[0].headers["idempotency-key"], /^"[0-9a-f-]{36}";ttl=360$/);
-  assert.deepEqual(shown.lines(), [JSON.stringify(entry("bad"))]);
-  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry failed: 400 no"]);
+  assert.deepEqual(output.lines(), [JSON.stringify(entry("bad"))]);
+  assert.deepEqual(output.errors(), ["tallykeep: an entry was not logged: the entry failed: 400 no"]);
 });
 
-test("a flush waits for all entries, also for those of the guide's function", async (t) => {
-  const node = await batchNode(t);
+test("flush waits for the entries of both logInBackground and logAudit", async (t) => {
+  const node = await startLogNode(t);
   const client = new Client({ endpoints: [node.endpoint] });
   const done = [];
   for (const log of [() => client.logInBackground(ENTRY), () => logAudit(durableObjects({ client }), ENTRY)]) {
@@ -70,46 +70,46 @@ test("a flush waits for all entries, also for those of the guide's function", as
   }
 });
 
-test("log returns the id, and throws where logInBackground would keep or print the entry", async (t) => {
-  const shown = silence(t);
-  const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
+test("log returns the entry's id on success, and throws on failure", async (t) => {
+  const output = captureConsole(t);
+  const node = await startLogNode(t, ({ action }) => (action === "bad" ? 400 : 200));
   const client = new Client({ endpoints: [node.endpoint] });
-  const ends = await Promise.allSettled(["a", "bad"].map((action) => client.log(entry(action))));
-  assert.deepEqual([ends[0].value, ends[1].reason.code, node.requests.length], ["id-1", "invalid_field", 1]);
+  const outcomes = await Promise.allSettled(["a", "bad"].map((action) => client.log(entry(action))));
+  assert.deepEqual([outcomes[0].value, outcomes[1].reason.code, node.requests.length], ["id-1", "invalid_field", 1]);
   await assert.rejects(client.log({ type: "t" }), TypeError);
   await assert.rejects(new Client({ endpoints: [await deadEndpoint()] }).log(ENTRY), { retryable: true });
-  assert.deepEqual(shown.lines(), []);
+  assert.deepEqual(output.lines(), []);
 });
 
-test("what cannot be logged goes to the console, as what POST /log takes, and nothing is thrown", async (t) => {
-  const unauthorized = await fakeNode(t, (_, response) => problem(response, 401, "unauthorized"));
-  const strange = await fakeNode(t, (_, response) => json(response, 200, {}));
+test("logInBackground prints a rejected entry to the console as JSON instead of throwing", async (t) => {
+  const unauthorized = await startFakeNode(t, (_, response) => problem(response, 401, "unauthorized"));
+  const malformed = await startFakeNode(t, (_, response) => json(response, 200, {}));
   const cases = [
     [unauthorized.endpoint, /401 detail of unauthorized/],
-    [strange.endpoint, /is the endpoint a tallykeep node/],
+    [malformed.endpoint, /is the endpoint a tallykeep node/],
   ];
-  for (const [endpoint, why] of cases) {
+  for (const [endpoint, reason] of cases) {
     for (const count of [1, 2]) {
       const client = new Client({ endpoints: [endpoint] });
-      const shown = silence(t);
+      const output = captureConsole(t);
       const results = await Promise.all(Array.from({ length: count }, (_, i) => client.logInBackground(entry(`${i}`))));
       assert.deepEqual(results, Array(count).fill({ success: false }));
       assert.deepEqual(
-        shown.lines().toSorted(),
+        output.lines().toSorted(),
         Array.from({ length: count }, (_, i) => JSON.stringify(entry(`${i}`))),
       );
-      assert.equal(shown.errors().length, 1);
-      assert.match(shown.errors()[0], why);
+      assert.equal(output.errors().length, 1);
+      assert.match(output.errors()[0], reason);
       t.mock.restoreAll();
     }
   }
 });
 
-test("what is the program's own mistake is thrown at once, also if nobody waits for the promise", async (t) => {
-  const node = await batchNode(t);
+test("logging throws synchronously if the entry is invalid or the binding is missing", async (t) => {
+  const node = await startLogNode(t);
   const client = new Client({ endpoints: [node.endpoint] });
-  for (const none of [undefined, {}, process.env]) {
-    assert.throws(() => logAudit(none, ENTRY), { name: "TypeError", message: /env has no AUDIT_LOGGER/ });
+  for (const env of [undefined, {}, process.env]) {
+    assert.throws(() => logAudit(env, ENTRY), { name: "TypeError", message: /env has no AUDIT_LOGGER/ });
   }
   for (const bad of [undefined, {}, { type: "t" }, { type: "", action: "a" }, { type: "t", action: 7 }]) {
     assert.throws(() => client.logInBackground(bad), {
@@ -120,15 +120,15 @@ test("what is the program's own mistake is thrown at once, also if nobody waits 
   assert.equal(node.requests.length, 0);
 });
 
-test("nobody can choose a text that keeps an entry out of the log", async (t) => {
+test("the audit log accepts entries with malformed, oversized or deeply nested values", async (t) => {
   const cluster = await installCluster(t);
-  const client = new Client({ url: cluster.url });
-  const shown = silence(t);
-  const round = {};
-  round.self = round;
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
+  const output = captureConsole(t);
+  const cyclic = {};
+  cyclic.self = cyclic;
   let deep = {};
   for (let level = 0; level < 1_000; level++) deep = { deep };
-  const more = [
+  const fields = [
     { details: deep },
     { trace: deep },
     { details: { "\ud800": 1, "\\ud800": 2 } },
@@ -137,43 +137,43 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
     { userId: "half \ud83d" },
     { userId: "m".repeat(600) },
     { ip: "\0" },
-    { details: round },
+    { details: cyclic },
     { details: { big: 1n } },
     { details: { body: "x".repeat(3_000_000) } },
     { details: { text: "\ud83d\0" } },
     { details: { long: "x".repeat(300_000) } },
     { trace: "\u0085" },
   ];
-  const results = await Promise.all(more.map((one) => client.logInBackground(entry("failed", one))));
+  const results = await Promise.all(fields.map((one) => client.logInBackground(entry("failed", one))));
   assert.deepEqual(
     results.map(({ success }) => success),
-    more.map(() => true),
-    shown.errors()[0],
+    fields.map(() => true),
+    output.errors()[0],
   );
   const stub = durableObjects({ client }).AUDIT_LOGGER.getByName(today());
   const found = await stub.fetch("https://any/query", {
     method: "POST",
     body: JSON.stringify({ action: "failed", limit: 100 }),
   });
-  assert.equal((await found.json()).count, more.length);
+  assert.equal((await found.json()).count, fields.length);
 });
 
-test("at most 100 batches wait, each within 1 MiB: the rest goes to the console", async (t) => {
-  const node = await batchNode(t);
+test("at most 100 batches of up to 1 MiB are queued, and further entries are printed to the console", async (t) => {
+  const node = await startLogNode(t);
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const shown = silence(t);
+  const output = captureConsole(t);
   const large = entry("a", { details: { x: "€".repeat(180_000) } });
   const results = await Promise.all(Array.from({ length: 101 }, () => client.logInBackground(large)));
   assert.deepEqual(
     results.map(({ success }) => success),
     [...Array(100).fill(true), false],
   );
-  assert.deepEqual(shown.lines(), [JSON.stringify(large)]);
+  assert.deepEqual(output.lines(), [JSON.stringify(large)]);
   for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
 });
 
-test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => {
-  const node = await batchNode(t);
+test("logInBackground registers its promise with ctx.waitUntil", async (t) => {
+  const node = await startLogNode(t);
   const client = new Client({ endpoints: [node.endpoint] });
   const contexts = [[], []].map((promises) => ({ promises, waitUntil: (promise) => promises.push(promise) }));
   const [one, two] = contexts;
@@ -191,10 +191,10 @@ test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => 
 
 const PENDING = { success: false, pending: true };
 
-test("logInBackground returns after its timeout, and the batch is resent with the same key and token", async (t) => {
-  const shown = silence(t);
+test("logInBackground resends a timed-out batch with the same idempotency key and token", async (t) => {
+  const output = captureConsole(t);
   const advance = stopClock(t);
-  const node = await fakeNode(t, (_, response) => {
+  const node = await startFakeNode(t, (_, response) => {
     if (node.requests.length === 1) advance(100);
     else json(response, 200, { results: [{ status: 200, id: "id" }] });
   });
@@ -208,48 +208,48 @@ test("logInBackground returns after its timeout, and the batch is resent with th
     node.requests.map(({ headers }) => headers.authorization),
     ["Bearer old", "Bearer old", "Bearer new"],
   );
-  assert.deepEqual(shown.lines(), []);
+  assert.deepEqual(output.lines(), []);
 });
 
-test("entries go to the console on overflow, after five minutes, and after a failed flush", async (t) => {
-  const shown = silence(t);
+test("undelivered audit entries are printed on queue overflow, after five minutes, or if a flush fails", async (t) => {
+  const output = captureConsole(t);
   const advance = stopClock(t);
   const client = new Client({ endpoints: [await deadEndpoint()] });
   const large = entry("a", { details: { x: "x".repeat(900_000) } });
   for (let count = 0; count < 10; count++) assert.deepEqual(await client.logInBackground(large), PENDING);
   assert.deepEqual(await client.logInBackground(ENTRY), { success: false });
-  assert.deepEqual(shown.lines(), [JSON.stringify(ENTRY)]);
-  assert.match(shown.errors()[0], /must be resent.*ECONNREFUSED/);
+  assert.deepEqual(output.lines(), [JSON.stringify(ENTRY)]);
+  assert.match(output.errors()[0], /must be resent.*ECONNREFUSED/);
 
   advance(300_000);
-  await waitFor("the entries expire", () => shown.lines().length === 11);
+  await waitFor("the entries expire", () => output.lines().length === 11);
 
   assert.deepEqual(await client.logInBackground(ENTRY), PENDING);
   const flushed = client.flush();
   advance(6_000);
   await flushed;
-  assert.deepEqual(shown.lines().slice(11), [JSON.stringify(ENTRY)]);
+  assert.deepEqual(output.lines().slice(11), [JSON.stringify(ENTRY)]);
 });
 
-test("a flush waits for as long as the backlog is draining", async (t) => {
-  const shown = silence(t);
+test("flush keeps waiting as long as queued audit entries are being delivered", async (t) => {
+  const output = captureConsole(t);
   const advance = stopClock(t);
-  let isBack = false;
-  const node = await fakeNode(t, async (_, response) => {
-    if (!isBack) return problem(response, 503, "no_leader", { "Retry-After": "60" });
+  let hasRecovered = false;
+  const node = await startFakeNode(t, async (_, response) => {
+    if (!hasRecovered) return problem(response, 503, "no_leader", { "Retry-After": "60" });
     advance(100);
     json(response, 200, { results: [{ status: 200, id: "id" }] });
   });
   const client = new Client({ endpoints: [node.endpoint] });
   for (let count = 0; count < 160; count++) assert.deepEqual(await client.logInBackground(ENTRY), PENDING);
-  isBack = true;
+  hasRecovered = true;
   await client.flush();
-  assert.deepEqual(shown.lines(), []);
+  assert.deepEqual(output.lines(), []);
 });
 
-const program = promisify(execFile);
+const execFileAsync = promisify(execFile);
 const run = (code, ...args) =>
-  program(process.execPath, ["--input-type=module", "-e", code, ...args], {
+  execFileAsync(process.execPath, ["--input-type=module", "-e", code, ...args], {
     cwd: fileURLToPath(new URL("..", import.meta.url)),
   });
 const LOG_ONE = `
@@ -257,8 +257,8 @@ const LOG_ONE = `
   const client = new Client({ endpoints: [process.argv[1]] });
   client.logInBackground({ type: "t", action: "last" });`;
 
-test("a program that ends by itself sends what waits before", async (t) => {
-  const node = await batchNode(t);
+test("a program sends its queued entries before it exits normally", async (t) => {
+  const node = await startLogNode(t);
   const { stdout } = await run(LOG_ONE, node.endpoint);
   assert.equal(stdout, "");
   assert.deepEqual(
@@ -267,8 +267,8 @@ test("a program that ends by itself sends what waits before", async (t) => {
   );
 });
 
-test("a program that is ended by process.exit writes what waits to the console", async (t) => {
-  const node = await batchNode(t);
+test("a program prints its queued entries to the console on process.exit", async (t) => {
+  const node = await startLogNode(t);
   const { stdout, stderr } = await run(`${LOG_ONE} process.exit(0);`, node.endpoint);
   assert.equal(stdout, `${JSON.stringify(entry("last"))}\n`);
   assert.match(stderr, /the program exited before the cluster responded/);

@@ -1,4 +1,4 @@
-/** Calls that travel together, the nodes that they go to, and their connections. */
+/** Tests batching, node selection and connection reuse. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -11,8 +11,8 @@ import { Worker } from "node:worker_threads";
 import { Client, durableObjects } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { errorLines } from "./support/console.js";
-import { ALLOWED, COUNTED, checkingNode, fakeNode, json } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, COUNTED, startCheckNode, startFakeNode, json } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
 const LIMIT = { requests: 100, windowMs: 3_600_000 };
@@ -20,25 +20,25 @@ const times = (length, call) => Array.from({ length }, (_, index) => call(index)
 const sizesOf = (node) => node.requests.map(({ body }) => JSON.parse(body).checks.length);
 const allow = (response, headers) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] }, headers);
 
-test("checks of one turn of the event loop go together, and each gets its own result or error", async (t) => {
-  const node = await checkingNode(t, ({ identifier }) => {
+test("checks in one turn of the event loop are batched, and each gets its own result or error", async (t) => {
+  const node = await startCheckNode(t, ({ identifier }) => {
     return identifier === "7" ? { status: 400, code: "no_policy" } : { ...ALLOWED, remaining: Number(identifier) };
   });
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  // Each in a callback of its own, as the requests of different users are.
+  // Each check starts in a separate callback, as the requests of different users do.
   const check = (index) => new Promise(setImmediate).then(() => client.check({ identifier: `${index}`, type: "api" }));
-  const ends = await Promise.allSettled(times(2_500, check));
+  const outcomes = await Promise.allSettled(times(2_500, check));
   assert.deepEqual(
-    ends.map(({ value, reason }) => value?.remaining ?? reason.code),
+    outcomes.map(({ value, reason }) => value?.remaining ?? reason.code),
     times(2_500, (at) => (at === 7 ? "no_policy" : at)),
   );
   assert.deepEqual(sizesOf(node).sort(), [1_000, 1_000, 500]);
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 3);
 });
 
-test("four batches are in flight, and meanwhile the next one fills", async (t) => {
+test("while four batches are in flight, further checks accumulate in the next batch", async (t) => {
   const held = [];
-  const node = await checkingNode(t, () =>
+  const node = await startCheckNode(t, () =>
     node.requests.length > 4 ? ALLOWED : new Promise((resolve) => held.push(resolve)),
   );
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
@@ -53,8 +53,8 @@ test("four batches are in flight, and meanwhile the next one fills", async (t) =
   assert.deepEqual(sizesOf(node), [1, 1, 1, 1, 6]);
 });
 
-test("batches stay within the bytes of a body", async (t) => {
-  const node = await checkingNode(t, () => ALLOWED);
+test("a batch of checks never exceeds the body limit of 1 MiB", async (t) => {
+  const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   await Promise.all(
     times(1_500, (index) =>
@@ -64,9 +64,9 @@ test("batches stay within the bytes of a body", async (t) => {
   for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
 });
 
-test("single requests wait while 64 are in flight, and a signal ends the wait", async (t) => {
+test("unbatched requests are queued while 64 are in flight, and can be aborted in the queue", async (t) => {
   const held = [];
-  const node = await fakeNode(t, (_, response) =>
+  const node = await startFakeNode(t, (_, response) =>
     held.length < 64 ? held.push(response) : json(response, 200, { refunded: 1 }),
   );
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
@@ -84,27 +84,27 @@ test("single requests wait while 64 are in flight, and a signal ends the wait", 
   assert.equal(node.requests.length, 70);
 });
 
-test("requests go from node to node until the leader responds, and then stay there", async (t) => {
+test("the client rotates through the nodes until it finds the leader, and then keeps using it", async (t) => {
   stopClock(t);
   let leader = 2;
-  const asked = [];
+  const contacted = [];
   const nodes = await Promise.all(
     times(3, (index) =>
-      fakeNode(t, (_, response) => {
-        asked.push(index);
+      startFakeNode(t, (_, response) => {
+        contacted.push(index);
         allow(response, index === leader ? { "Tallykeep-Leader": "true" } : {});
       }),
     ),
   );
   const client = new Client({ endpoints: nodes.map(({ endpoint }) => endpoint) });
   for (leader of [2, 2, 2, 2, 1, 1, 1, 1]) await client.check({ identifier: "a", type: "api", limits: LIMIT });
-  assert.deepEqual(asked, [0, 1, 2, 2, 2, 0, 1, 1]);
+  assert.deepEqual(contacted, [0, 1, 2, 2, 2, 0, 1, 1]);
 });
 
-test("a node that has failed is asked last for 5 s", async (t) => {
-  const pass = stopClock(t);
-  const broken = await fakeNode(t, (request) => request.socket.destroy());
-  const node = await checkingNode(t, () => ALLOWED);
+test("a node that has failed is tried last for 5 s", async (t) => {
+  const advance = stopClock(t);
+  const broken = await startFakeNode(t, (request) => request.socket.destroy());
+  const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [broken.endpoint, node.endpoint] });
   for (const [durationMs, requests] of [
     [0, 1],
@@ -112,16 +112,16 @@ test("a node that has failed is asked last for 5 s", async (t) => {
     [4_999, 1],
     [1, 2],
   ]) {
-    pass(durationMs);
+    advance(durationMs);
     assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
     assert.equal(broken.requests.length, requests);
   }
 });
 
-test("after 200 ms the next node is asked too, with the same key, and the overtaken one is then asked last", async (t) => {
-  const pass = stopClock(t);
-  const slow = await fakeNode(t, () => pass(200));
-  const node = await checkingNode(t, () => ALLOWED);
+test("a check is hedged after 200 ms with the same idempotency key, and the slow node is then tried last", async (t) => {
+  const advance = stopClock(t);
+  const slow = await startFakeNode(t, () => advance(200));
+  const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [slow.endpoint, node.endpoint] });
   for (let call = 0; call < 3; call++)
     assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
@@ -129,10 +129,12 @@ test("after 200 ms the next node is asked too, with the same key, and the overta
   assert.deepEqual(slow.requests.map(sent), [sent(node.requests[0])]);
 });
 
-test("no attempt is given up before the deadline", async (t) => {
-  const silent = await Promise.all(times(2, () => fakeNode(t, () => {})));
-  const slow = await checkingNode(t, async () => {
-    await waitFor("the others were asked", () => silent.every(({ requests }) => requests.length === 1));
+test("a slow attempt can still succeed after the request was hedged to other nodes", async (t) => {
+  const silent = await Promise.all(times(2, () => startFakeNode(t, () => {})));
+  const slow = await startCheckNode(t, async () => {
+    await waitFor("the other nodes have received the request", () =>
+      silent.every(({ requests }) => requests.length === 1),
+    );
     return ALLOWED;
   });
   const client = new Client({ endpoints: [slow, ...silent].map(({ endpoint }) => endpoint), timeoutMs: 60_000 });
@@ -140,21 +142,21 @@ test("no attempt is given up before the deadline", async (t) => {
   assert.equal(slow.requests.length, 1);
 });
 
-test("a query is asked of a second node only after 2 s", async (t) => {
-  const slow = await fakeNode(t, () => {});
-  const node = await fakeNode(t, (_, response) => json(response, 200, { entries: [] }));
-  const beganMs = performance.now();
+test("a query is hedged to a second node only after 2 s", async (t) => {
+  const slow = await startFakeNode(t, () => {});
+  const node = await startFakeNode(t, (_, response) => json(response, 200, { entries: [] }));
+  const startMs = performance.now();
   await new Client({ endpoints: [slow.endpoint, node.endpoint], timeoutMs: 60_000 }).query();
-  assert.ok(performance.now() - beganMs >= 2_000);
+  assert.ok(performance.now() - startMs >= 2_000);
 });
 
-test("connections are kept, and one that the node has closed is no failure of a check", async (t) => {
-  const lines = errorLines(t);
+test("connections are reused, and a check is retried if the node has closed its connection", async (t) => {
+  const lines = captureErrors(t);
   for (const options of [{}, { fetch }]) {
     let isClosing = false;
     const ports = new Set();
-    const node = await fakeNode(t, (request, response) => {
-      // As if it had closed an idle connection while the request was on its way.
+    const node = await startFakeNode(t, (request, response) => {
+      // Simulate a node that closes an idle connection while a request is in transit.
       if (isClosing && ports.has(request.socket.remotePort)) return request.socket.destroy();
       ports.add(request.socket.remotePort);
       allow(response);
@@ -170,7 +172,7 @@ test("connections are kept, and one that the node has closed is no failure of a 
 });
 
 test("neither an idle connection nor a timer keeps a program alive", async (t) => {
-  const node = await checkingNode(t, () => ALLOWED);
+  const node = await startCheckNode(t, () => ALLOWED);
   const program = `
     import { Client } from "tallykeep-client";
     const client = new Client({ endpoints: [process.argv[1]], timeoutMs: 600_000 });
@@ -187,12 +189,12 @@ test("neither an idle connection nor a timer keeps a program alive", async (t) =
   assert.equal(stdout, "\n");
 });
 
-test("a response that has come while the program was busy is not late", async (t) => {
-  // A node in a separate thread, which answers while this thread is blocked.
+test("a response that arrived while the event loop was blocked does not time out", async (t) => {
+  // The node runs in a separate thread, so that it can respond while this thread is blocked.
   const node = new Worker(
     `const { parentPort } = require("node:worker_threads");
      const server = require("node:http").createServer((request, response) => {
-       parentPort.postMessage("asked");
+       parentPort.postMessage("received");
        setTimeout(() => response.end(${JSON.stringify(JSON.stringify({ results: [{ status: 200, ...ALLOWED }] }))}), 50);
      });
      server.listen(0, "127.0.0.1", () => parentPort.postMessage(server.address().port));`,

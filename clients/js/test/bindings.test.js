@@ -1,4 +1,4 @@
-/** Other bindings than the guide's, and tokens that are restricted to them, on a real node. */
+/** Tests custom bindings, and tokens that are restricted to them, on a real node. */
 
 import assert from "node:assert/strict";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
@@ -17,10 +17,10 @@ const BINDINGS = {
   LOG: { className: "AuditLogger", scriptName: "shop" },
 };
 
-test("bindings of a team", async (t) => {
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
-  t.after(() => rm(folder, { recursive: true, force: true }));
-  const wrangler = join(folder, "wrangler.toml");
+test("a client with a restricted token can use custom bindings", async (t) => {
+  const directory = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
+  t.after(() => rm(directory, { recursive: true, force: true }));
+  const wrangler = join(directory, "wrangler.toml");
   const tables = Object.entries(BINDINGS).map(([name, { className, scriptName }]) => {
     return `\n[[durable_objects.bindings]]\nname = "${name}"\nclass_name = "${className}"\nscript_name = "${scriptName}"\n`;
   });
@@ -29,18 +29,18 @@ test("bindings of a team", async (t) => {
     (await readFile(new URL("../../../cluster/wrangler.toml", import.meta.url), "utf8")) + tables.join(""),
   );
   const cluster = await installCluster(t, 1, "--wrangler", wrangler);
-  const connect = async (name, members, options) => {
-    const answer = await cluster.fetch("/admin/tokens", {
+  const connect = async (name, fields, options) => {
+    const response = await cluster.fetch("/admin/tokens", {
       method: "POST",
       headers: { "Content-Type": "application/json" },
-      body: JSON.stringify({ name, ...members }),
+      body: JSON.stringify({ name, ...fields }),
     });
-    const { token } = await answer.json();
+    const { token } = await response.json();
     return new Client({ url: cluster.url, token, fallback: "deny", timeoutMs: 60_000, ...options });
   };
-  const guide = await connect("guide", { scopes: ["check", "read"] });
+  const defaultClient = await connect("guide", { scopes: ["check", "read"] });
 
-  await t.test("a token with a prefix can make all limiter calls, and another name fails alone", async () => {
+  await t.test("a token restricted to a name prefix can use only limiters with that prefix", async () => {
     const client = await connect("limits", { scopes: ["check"], bindings: ["LIMITS"], namePrefixes: ["a:"] }, TEAM);
     const subject = { identifier: "bob\ufffd", type: "a" };
     const check = { ...subject, limits: LIMIT };
@@ -52,12 +52,12 @@ test("bindings of a team", async (t) => {
     assert.deepEqual(await client.refund({ ...subject, amount: 2 }), { refunded: 2 });
     const stub = durableObjects({ client, bindings: BINDINGS }).LIMITS.getByName(`a:${subject.identifier}`);
     assert.equal((await stub.count(LIMIT, { key: subject.identifier })).remaining, 5);
-    assert.equal((await guide.check({ ...check, cost: 0 })).remaining, 10);
+    assert.equal((await defaultClient.check({ ...check, cost: 0 })).remaining, 10);
     await client.reset(subject);
     assert.equal((await client.check(check)).remaining, 9);
   });
 
-  await t.test("its log is written and read", async () => {
+  await t.test("entries in a custom log binding are readable there, and absent from the default binding", async () => {
     const client = await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, TEAM);
     const id = await client.log({ type: "order", action: "paid" });
     assert.deepEqual(
@@ -65,14 +65,14 @@ test("bindings of a team", async (t) => {
       [id],
     );
     assert.match(await new Response(await client.export({ format: "csv" })).text(), new RegExp(`\r\n${id},`));
-    assert.deepEqual((await guide.query({ type: "order" })).entries, []);
+    assert.deepEqual((await defaultClient.query({ type: "order" })).entries, []);
   });
 });
 
-test("a wrangler file with only ratelimits serves a ratelimit binding", async (t) => {
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
-  t.after(() => rm(folder, { recursive: true, force: true }));
-  const wrangler = join(folder, "wrangler.toml");
+test("a node serves a ratelimit binding from a wrangler file that declares no Durable Objects", async (t) => {
+  const directory = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
+  t.after(() => rm(directory, { recursive: true, force: true }));
+  const wrangler = join(directory, "wrangler.toml");
   const table = '[[ratelimits]]\nname = "RATE_LIMITER"\nnamespace_id = "1001"\nsimple = { limit = 1, period = 60 }\n';
   await writeFile(wrangler, `name = "gate"\n${table}`);
   const { url } = await installCluster(t, 1, "--wrangler", wrangler);

@@ -1,4 +1,4 @@
-/** Three real nodes, through the package. */
+/** Tests the client against a cluster of three real nodes. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
@@ -13,12 +13,12 @@ const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier,
 
 const cluster = await installCluster(test, 3);
 
-test("a real cluster", async (t) => {
-  // Without a wrangler file, ids are derived from the cluster's name.
+test("Durable Object stubs reach their objects in a real cluster", async (t) => {
+  // Without a wrangler file, the nodes derive object ids from the cluster's name, so `scriptName` must be that name.
   const env = durableObjects({ url: cluster.url, scriptName: "tallykeep", timeoutMs: 30_000 });
   const { RATE_LIMITER } = env;
 
-  await t.test("a name, its id and the bare digits are one object", async () => {
+  await t.test("a name, its id and the id's hexadecimal string address the same object", async () => {
     const names = ["wix:a", "a/b?c#d%2e", "日本 😀", "x".repeat(1_025), " ", "%", "...", "e\u0301"];
     for (const name of names) {
       const id = RATE_LIMITER.idFromName(name);
@@ -34,37 +34,37 @@ test("a real cluster", async (t) => {
     }
   });
 
-  await t.test("an id of no name works", async () => {
+  await t.test("an object addressed by newUniqueId enforces its limit", async () => {
     const stub = RATE_LIMITER.get(RATE_LIMITER.newUniqueId());
-    assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 200);
-    assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 429);
+    assert.equal((await stub.fetch("https://any/check", check("i", 1))).status, 200);
+    assert.equal((await stub.fetch("https://any/check", check("i", 1))).status, 429);
   });
 });
 
-/** Runs `lanes` loops of calls until `isOver`. Returns every result, or throws the first failure. */
-async function load(lanes, isOver, call) {
+/** Repeats `call` in `concurrency` loops until `shouldStop()`. Returns all results, or throws the first error. */
+async function generateLoad(concurrency, shouldStop, call) {
   const results = [];
-  const lane = async () => {
-    while (!isOver()) results.push(await call(results.length));
+  const runLoop = async () => {
+    while (!shouldStop()) results.push(await call(results.length));
   };
-  await Promise.all(Array.from({ length: lanes }, lane));
+  await Promise.all(Array.from({ length: concurrency }, runLoop));
   return results;
 }
 
-for (const [what, signal, repair] of [
+for (const [description, signal, repair] of [
   ["the leader is killed", "SIGKILL", (id) => cluster.start(id)],
   ["the leader freezes", "SIGSTOP", (id) => cluster.signal(id, "SIGCONT")],
 ]) {
-  test(`no call fails while ${what}`, async (t) => {
+  test(`no call fails while ${description}`, async (t) => {
     const client = new Client({ url: cluster.url, timeoutMs: 30_000 });
     let checks = 0;
     let entries = 0;
-    let isOver = false;
+    let shouldStop = false;
     const failures = t.mock.method(console, "error").mock;
     const loads = [
-      load(
+      generateLoad(
         6,
-        () => isOver,
+        () => shouldStop,
         async () => {
           const { counted, remaining } = await client.check({
             identifier: signal,
@@ -79,9 +79,9 @@ for (const [what, signal, repair] of [
           return remaining;
         },
       ),
-      load(
+      generateLoad(
         2,
-        () => isOver,
+        () => shouldStop,
         async (index) => {
           const result = await client.logInBackground({ type: "load", action: `${index}` });
           assert.equal(result.success, true);
@@ -95,17 +95,20 @@ for (const [what, signal, repair] of [
       const leader = await cluster.leader();
       await cluster.signal(leader, signal);
       t.after(() => repair(leader));
-      const [checksThen, entriesThen] = [checks, entries];
-      await waitFor("the load goes on", () => checks >= checksThen + 500 && entries >= entriesThen + 50);
+      const [checksBefore, entriesBefore] = [checks, entries];
+      await waitFor(
+        "the load continues after the fault",
+        () => checks >= checksBefore + 500 && entries >= entriesBefore + 50,
+      );
     } finally {
-      isOver = true;
+      shouldStop = true;
     }
     const [remaining, ids] = await Promise.all(loads);
     assert.deepEqual(
       failures.calls.map((call) => call.arguments),
       [],
     );
-    // Every answer is a distinct grant, and every entry has a distinct id.
+    // Every check saw a different remaining count, and every entry has a different id.
     assert.equal(new Set(remaining).size, remaining.length);
     assert.equal(new Set(ids).size, ids.length);
     // Each request was counted once, however often it was sent.
@@ -113,7 +116,7 @@ for (const [what, signal, repair] of [
   });
 }
 
-test("without a majority, calls throw, checks are counted in the process, and entries wait", async (t) => {
+test("without a quorum, stubs throw, checks are counted locally, and audit entries are queued", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 1_500 });
   const limits = { requests: 5, windowMs: 60_000 };
   await cluster.signal(1, "SIGKILL");
@@ -123,15 +126,15 @@ test("without a majority, calls throw, checks are counted in the process, and en
   await assert.rejects(stub.fetch("https://any/check", check("a", 5)), { name: "TallykeepError", retryable: true });
   assert.deepEqual(await logged, { success: false, pending: true });
   const error = t.mock.method(console, "error", () => {}).mock;
-  const open = await client.check({ identifier: "a", type: "wix", limits });
-  assert.deepEqual([open.allowed, open.remaining, open.counted], [true, 4, false]);
+  const local = await client.check({ identifier: "a", type: "wix", limits });
+  assert.deepEqual([local.allowed, local.remaining, local.counted], [true, 4, false]);
   assert.equal(error.calls.length, 1);
   await cluster.start(1);
-  const back = await waitFor("checks are decided again", async () => {
+  const recovered = await waitFor("checks are decided again", async () => {
     const result = await client.check({ identifier: "b", type: "wix", limits });
     return result.counted && result;
   });
-  assert.equal(back.allowed, true);
+  assert.equal(recovered.allowed, true);
   await client.flush();
   const { entries } = await waitFor("the log is readable", () => client.query({ type: "outage" }));
   assert.equal(entries.length, 1);

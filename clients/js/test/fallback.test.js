@@ -1,4 +1,4 @@
-/** Checks for which no decision arrives. vectors.test.js has the arithmetic of the count in the process. */
+/** Tests the fallback, which decides checks when the cluster cannot. vectors.test.js covers its arithmetic. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
@@ -8,26 +8,26 @@ import vm from "node:vm";
 import { Client, rateLimitBinding } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { errorLines } from "./support/console.js";
-import { ALLOWED, COUNTED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, COUNTED, startCheckNode, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 const LIMIT = { requests: 2, windowMs: 600_000 };
 const times = (length, call) => Array.from({ length }, (_, index) => call(index));
 
-/** How many of `count` calls at once are allowed. */
-async function passing(count, call) {
+/** Makes `count` concurrent calls, and returns how many were allowed. */
+async function countAllowed(count, call) {
   return (await Promise.all(times(count, call))).filter(({ allowed }) => allowed).length;
 }
 
-async function deadClient(t, options) {
-  errorLines(t);
+async function createOfflineClient(t, options) {
+  captureErrors(t);
   return new Client({ endpoints: [await deadEndpoint()], ...options });
 }
 
-test("each anchor day of a week has its own count in the process", async (t) => {
-  const client = await deadClient(t);
+test("during an outage, weekly limits that start on different days are counted separately", async (t) => {
+  const client = await createOfflineClient(t);
   const check = (anchorDay) =>
     client.check({ identifier: "a", type: "login", limits: { requests: 1, period: "week", anchorDay } });
   assert.equal((await check()).allowed, true);
@@ -37,22 +37,22 @@ test("each anchor day of a week has its own count in the process", async (t) => 
 
 const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
 const CAUSES = {
-  silence: () => {},
+  "a timeout": () => {},
   "a broken connection": (request) => request.socket.destroy(),
   overload: failing(503, "overloaded"),
-  "a bug": failing(500, "internal"),
-  "the token's rate": failing(429, "token_rate_limited"),
+  "an internal error": failing(500, "internal"),
+  "a rate-limited token": failing(429, "token_rate_limited"),
   "a full quota": failing(507, "objects_full"),
-  "too many keys": failing(507, "idempotency_keys_full"),
-  "a body that came late": failing(400, "slow_body"),
+  "too many idempotency keys": failing(507, "idempotency_keys_full"),
+  "a slow request body": failing(400, "slow_body"),
   "a proxy's error": (_, response) => response.writeHead(502).end("<h1>"),
-  "a proxy's own limit": (_, response) => response.writeHead(429).end("<h1>"),
+  "a 429 from a proxy": (_, response) => response.writeHead(429).end("<h1>"),
 };
 
-for (const [cause, answer] of Object.entries(CAUSES)) {
-  test(`after ${cause}, the option fallback decides`, async (t) => {
-    errorLines(t);
-    const { endpoint } = await fakeNode(t, answer);
+for (const [cause, respond] of Object.entries(CAUSES)) {
+  test(`after ${cause}, checks are decided according to the fallback option`, async (t) => {
+    captureErrors(t);
+    const { endpoint } = await startFakeNode(t, respond);
     const check = (type) => ({ identifier: "a", type, limits: LIMIT });
     const calls = [
       (client) => client.check({ identifier: "a", type: "one", limits: LIMIT }),
@@ -63,11 +63,11 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
       [undefined, 2],
       ["allow", 5],
       ["deny", 0],
-    ].flatMap(([fallback, wanted]) =>
+    ].flatMap(([fallback, expected]) =>
       calls.map(async (call) => {
         const client = new Client({ endpoints: [endpoint], fallback, timeoutMs: 200 });
         const results = await Promise.all(times(5, () => call(client)));
-        assert.equal(results.filter(({ allowed }) => allowed).length, wanted);
+        assert.equal(results.filter(({ allowed }) => allowed).length, expected);
         assert.ok(
           results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter === 1)),
         );
@@ -77,19 +77,19 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
   });
 }
 
-test("a quota that is full for one identifier leaves the others to the cluster", async (t) => {
-  errorLines(t);
-  const node = await checkingNode(t, ({ identifier }) =>
+test("a storage quota error for one identifier does not send other identifiers to the fallback", async (t) => {
+  captureErrors(t);
+  const node = await startCheckNode(t, ({ identifier }) =>
     identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED,
   );
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  assert.equal(await passing(5, () => client.check({ identifier: "new", type: "api", limits: LIMIT })), 2);
+  assert.equal(await countAllowed(5, () => client.check({ identifier: "new", type: "api", limits: LIMIT })), 2);
   assert.deepEqual(await client.check({ identifier: "old", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("calls beyond 100 waiting batches are counted in the process", async (t) => {
-  errorLines(t);
-  const node = await checkingNode(t, () => ({ ...ALLOWED, allowed: false }));
+test("checks are counted locally once 100 batches are queued", async (t) => {
+  captureErrors(t);
+  const node = await startCheckNode(t, () => ({ ...ALLOWED, allowed: false }));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 120_000 });
   const results = await Promise.all(
     times(100_005, () => client.check({ identifier: "a", type: "api", limits: LIMIT })),
@@ -100,49 +100,49 @@ test("calls beyond 100 waiting batches are counted in the process", async (t) =>
   );
 });
 
-test("checks that a stall of the program has made late are counted in the process, and begin no outage", async (t) => {
-  errorLines(t);
-  const node = await checkingNode(t, () => ALLOWED);
+test("a timeout caused by a stalled client process does not mark the cluster unavailable", async (t) => {
+  captureErrors(t);
+  const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const passed = passing(5, () => client.check({ identifier: "a", type: "api", limits: LIMIT }));
+  const passed = countAllowed(5, () => client.check({ identifier: "a", type: "api", limits: LIMIT }));
   stopClock(t)(60_001);
   assert.equal(await passed, 2);
   assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("in a known outage checks return at once, one probe is in flight, and its decision ends the outage", async (t) => {
-  const lines = errorLines(t);
-  const pass = stopClock(t);
+test("during an outage, checks return immediately until a single background probe succeeds", async (t) => {
+  const lines = captureErrors(t);
+  const advance = stopClock(t);
   const probes = [];
   const allow = (response) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
-  const node = await fakeNode(t, (_, response, body) => {
+  const node = await startFakeNode(t, (_, response, body) => {
     if (JSON.parse(body).checks[0].cost === 0) probes.push(response);
     else if (probes.length === 0) problem(response, 503, "no_leader", { "Retry-After": "99" });
     else allow(response);
   });
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const check = () => client.check({ identifier: "a", type: "login", limits: LIMIT });
-  const why = `tallykeep at ${node.endpoint} returned 503: detail of no_leader`;
+  const reason = `tallykeep at ${node.endpoint} returned 503: detail of no_leader`;
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
-  assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${why}`]);
+  assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${reason}`]);
   await waitFor("the probe has arrived", () => probes.length === 1);
-  // More than 5 s, but the probe is still in flight.
-  pass(10_000);
+  // Even after more than 5 s, no second probe is sent while the first is in flight.
+  advance(10_000);
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
-  assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${why}`]);
+  assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${reason}`]);
   assert.equal(node.requests.length, 2);
   allow(probes[0]);
   await waitFor("the cluster decides again", async () => (await check()).counted !== false);
   assert.equal(probes.length, 1);
 });
 
-test("a policy, its plans and the terms of identifiers apply as the cluster has told them", async (t) => {
-  errorLines(t);
+test("during an outage, the client enforces each customer's cached limits", async (t) => {
+  captureErrors(t);
   const cluster = await installCluster(t);
   const send = async (method, path, body) => {
     const init = { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const answer = await cluster.fetch(path, init);
-    assert.ok(answer.ok, await answer.text());
+    const response = await cluster.fetch(path, init);
+    assert.ok(response.ok, await response.text());
   };
   const putPlan = (name, change) => send("PUT", `/admin/policies/api/plans/${name}`, { limits: { "10m": change } });
   await send("PUT", "/admin/policies/api", { limits: { requests: 2, windowMs: 600_000 } });
@@ -169,7 +169,7 @@ test("a policy, its plans and the terms of identifiers apply as the cluster has 
   await client.reserve({ identifier: "trial", type: "api" });
   await cluster.signal(1, "SIGKILL");
 
-  const passed = (identifier, type, of = client) => passing(10, () => of.check({ identifier, type }));
+  const passed = (identifier, type, of = client) => countAllowed(10, () => of.check({ identifier, type }));
   const expected = { anybody: 2, gold: 5, soft: 10, anchored: 2, former: 2, evil: 0, trial: 6 };
   for (const [identifier, count] of Object.entries(expected)) {
     assert.equal(await passed(identifier, "api"), count, identifier);
@@ -180,8 +180,8 @@ test("a policy, its plans and the terms of identifiers apply as the cluster has 
   assert.deepEqual([await passed("trial", "api"), await passed("evil", "api")], [5, 2]);
 });
 
-test("a soft limit is not enforced, and does not set the result", async (t) => {
-  const client = await deadClient(t);
+test("the fallback neither enforces a soft limit nor reports its remaining count", async (t) => {
+  const client = await createOfflineClient(t);
   const soft = { identifier: "a", type: "trial", limits: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
   const mixed = { identifier: "a", type: "api", limits: [soft.limits, { ...LIMIT, requests: 5 }], cost: 2 };
   const results = [];
@@ -192,17 +192,17 @@ test("a soft limit is not enforced, and does not set the result", async (t) => {
   );
 });
 
-test("checks together are counted in all, or in none, also if they have the same identifier", async (t) => {
-  const client = await deadClient(t);
+test("the fallback applies checkAll atomically, even if an identifier is repeated", async (t) => {
+  const client = await createOfflineClient(t);
   const user = { identifier: "user", type: "api", limits: LIMIT };
   const company = { identifier: "company", type: "api", limits: { ...LIMIT, requests: 3 } };
-  const left = async (checks) =>
+  const getRemaining = async (checks) =>
     (await client.checkAll({ checks })).results.map(({ allowed, remaining }) => [allowed, remaining]);
-  assert.deepEqual(await left([user, company]), [
+  assert.deepEqual(await getRemaining([user, company]), [
     [true, 1],
     [true, 2],
   ]);
-  assert.deepEqual(await left([company, user, user]), [
+  assert.deepEqual(await getRemaining([company, user, user]), [
     [true, 2],
     [true, 1],
     [false, 1],
@@ -210,63 +210,66 @@ test("checks together are counted in all, or in none, also if they have the same
   assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
 });
 
-test("settling a reservation corrects the count in the process, once", async (t) => {
-  const client = await deadClient(t);
+test("settling a reservation made during an outage corrects the local count exactly once", async (t) => {
+  const client = await createOfflineClient(t);
   for (const algorithm of ["fixed-window", "token-bucket"]) {
     const tokens = { requests: 100, windowMs: 30_000_000_000, algorithm, name: "tokens" };
     const limits = [{ requests: 1, algorithm: "concurrency" }, tokens];
     const reserve = () => client.reserve({ identifier: "a", type: algorithm, limits, cost: 30, ttlMs: 600_000 });
-    const left = async () =>
+    const getRemaining = async () =>
       (await client.check({ identifier: "a", type: algorithm, limits: tokens, cost: 0 })).remaining;
     const { reservation } = await reserve();
-    assert.deepEqual([(await reserve()).reservation, await left()], [undefined, 70]);
+    assert.deepEqual([(await reserve()).reservation, await getRemaining()], [undefined, 70]);
     await reservation.extend(1_000);
     for (const _ of [1, 2]) await reservation.commit({ tokens: 10 });
     await client.reservation(reservation.id).release();
-    assert.equal(await left(), 90);
+    assert.equal(await getRemaining(), 90);
     await (await reserve()).reservation.release();
-    assert.equal(await left(), 90);
+    assert.equal(await getRemaining(), 90);
     await (await reserve()).reservation.commit(80);
-    assert.equal(await left(), 10);
+    assert.equal(await getRemaining(), 10);
   }
 });
 
-test("a release in a later window gives nothing back there", async (t) => {
-  const client = await deadClient(t);
+test("releasing a reservation made during an outage adds no capacity to a later window", async (t) => {
+  const client = await createOfflineClient(t);
   const { reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
   const laterMs = Date.now() + LIMIT.windowMs;
   t.mock.method(Date, "now", () => laterMs);
-  assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
+  assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
   await reservation.release();
-  assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 0);
+  assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 0);
 });
 
-test("a reset deletes the count in the process, and still fails", async (t) => {
-  const client = await deadClient(t);
+test("during an outage, reset clears the local count and throws", async (t) => {
+  const client = await createOfflineClient(t);
   for (const _ of [1, 2]) {
-    assert.equal(await passing(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
+    assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
     await assert.rejects(client.reset({ identifier: "a", type: "api" }), { name: "TallykeepError" });
   }
 });
 
-test("Cloudflare's rate limiting binding has the fallback too", async (t) => {
-  const limiter = rateLimitBinding(await deadClient(t), { namespaceId: "1001", simple: { limit: 1, period: 600 } });
+test("rateLimitBinding uses the fallback during an outage", async (t) => {
+  const limiter = rateLimitBinding(await createOfflineClient(t), {
+    namespaceId: "1001",
+    simple: { limit: 1, period: 600 },
+  });
   assert.deepEqual(
     [await limiter.limit({ key: "a" }), await limiter.limit({ key: "a" })],
     [{ success: true }, { success: false }],
   );
 });
 
-test("a flood of identifiers takes bounded memory, evicts no count, and gets nobody more than the limit", async (t) => {
+test("under a flood of identifiers, the fallback bounds its memory and still enforces every limit", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
-  const client = await deadClient(t);
+  const client = await createOfflineClient(t);
   let nowMs = Date.now();
-  // A mock would record each call.
+  // Replace the function by hand, because a mock would record each call and distort the memory measurement.
   const { now } = Date;
   Date.now = () => nowMs;
   t.after(() => (Date.now = now));
-  const passed = (identifier) => passing(3, () => client.check({ identifier, type: "api", limits: LIMIT }));
+  const passed = (identifier) => countAllowed(3, () => client.check({ identifier, type: "api", limits: LIMIT }));
   const flood = async (name, count, limits) => {
     for (let index = 0; index < count; index++)
       await client.check({ identifier: `${name}${index}`, type: "flood", limits });
@@ -279,20 +282,20 @@ test("a flood of identifiers takes bounded memory, evicts no count, and gets nob
   assert.equal(await passed("early"), 2);
   const short = { requests: 1, windowMs: 60_000 };
   const fullBytes = await flood("a", 150_000, short);
-  // Without a bound, these would take over 10 MB.
+  // Without a memory bound, the counts of 100,000 more identifiers would take over 10 MB.
   assert.ok((await flood("b", 100_000, short)) - fullBytes < 3_000_000);
   assert.deepEqual([await passed("early"), await passed("late")], [0, 2]);
-  // The flood's counts end, and there is room again.
+  // The flood's windows expire, which frees space for new counts.
   nowMs += short.windowMs;
   assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
   assert.equal(
-    await passing(50_000, (index) => client.check({ identifier: `c${index}`, type: "flood", limits: short })),
+    await countAllowed(50_000, (index) => client.check({ identifier: `c${index}`, type: "flood", limits: short })),
     50_000,
   );
 });
 
-test("a cost with a name that no limit has is denied", async (t) => {
-  errorLines(t);
+test("a check is denied if its cost names an unknown limit", async (t) => {
+  captureErrors(t);
   const unknown = { status: 400, code: "unknown_limit" };
   const tokens = { ...LIMIT, name: "tokens" };
   const policies = [
@@ -300,7 +303,7 @@ test("a cost with a name that no limit has is denied", async (t) => {
     { type: "trial", limits: [{ ...tokens, requests: 1, soft: true }] },
   ];
   let isDown = false;
-  const node = await fakeNode(t, (_, response) => {
+  const node = await startFakeNode(t, (_, response) => {
     if (isDown) problem(response, 507, "objects_full");
     else json(response, 200, { results: [unknown], policies });
   });
@@ -329,21 +332,21 @@ test("a cost with a name that no limit has is denied", async (t) => {
   }
 });
 
-test("a bucket does not get back what has refilled", async (t) => {
-  const client = await deadClient(t);
+test("releasing a fallback reservation does not return tokens that the bucket has already refilled", async (t) => {
+  const client = await createOfflineClient(t);
   let nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
   const limits = { requests: 10, windowMs: 10_000, algorithm: "token-bucket" };
   const { reservation } = await client.reserve({ identifier: "a", type: "api", limits, cost: 10 });
   nowMs += 9_000;
-  assert.equal(await passing(11, () => client.check({ identifier: "a", type: "api", limits })), 9);
+  assert.equal(await countAllowed(11, () => client.check({ identifier: "a", type: "api", limits })), 9);
   await reservation.release();
-  assert.equal(await passing(11, () => client.check({ identifier: "a", type: "api", limits })), 1);
+  assert.equal(await countAllowed(11, () => client.check({ identifier: "a", type: "api", limits })), 1);
 });
 
-test("a reservation that has ended before its retry is no decision, and no outage", async (t) => {
-  errorLines(t);
-  const node = await fakeNode(t, ({ url, socket }, response) => {
+test("a reservation that expires before its request is retried is decided locally", async (t) => {
+  captureErrors(t);
+  const node = await startFakeNode(t, ({ url, socket }, response) => {
     if (!url.startsWith("/reserve")) json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
     else if (node.requests.length === 1) socket.destroy();
     else json(response, 200, { results: [{ status: 409, code: "reservation_expired" }] });
@@ -351,20 +354,20 @@ test("a reservation that has ended before its retry is no decision, and no outag
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const { counted, reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
   assert.deepEqual([counted, reservation.id], [false, "local"]);
-  // A caller that repeats its own key must not get a second reservation.
+  // A caller that repeats an explicit idempotency key must not get a second reservation from the fallback.
   const repeated = client.reserve({ identifier: "a", type: "api", limits: LIMIT, idempotencyKey: "mine" });
   await assert.rejects(repeated, { code: "reservation_expired" });
   assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("the first stage of terms that has not expired applies, of those in the last response", async (t) => {
-  errorLines(t);
+test("during an outage, a customer's next cached limits apply when the earlier limits expire", async (t) => {
+  captureErrors(t);
   let nowMs = 0;
   t.mock.method(Date, "now", () => nowMs);
-  const policy = (requests, more) => ({ type: "api", limits: [{ requests, windowMs: 1_000 }], ...more });
+  const policy = (requests, fields) => ({ type: "api", limits: [{ requests, windowMs: 1_000 }], ...fields });
   const stage = (requests, expiresTime) => policy(requests, { identifier: "a", expiresTime });
   const lists = [[stage(7)], [stage(0, 10_000), stage(5, 20_000)]];
-  const node = await fakeNode(t, (_, response) => {
+  const node = await startFakeNode(t, (_, response) => {
     if (lists.length === 0) problem(response, 507, "objects_full");
     else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies: [policy(2), ...lists.shift()] });
   });
@@ -372,14 +375,14 @@ test("the first stage of terms that has not expired applies, of those in the las
   const check = () => client.check({ identifier: "a", type: "api" });
   for (const _ of [1, 2]) await check();
   const passed = [];
-  for (nowMs of [0, 10_000, 20_000]) passed.push(await passing(9, check));
+  for (nowMs of [0, 10_000, 20_000]) passed.push(await countAllowed(9, check));
   assert.deepEqual(passed, [0, 5, 2]);
 });
 
-/** Returns a client that has cached these policies, and for which the cluster has then stopped deciding. */
-async function cachingClient(t, policies, options) {
-  errorLines(t);
-  const node = await fakeNode(t, (_, response) => {
+/** Returns a client that has cached `policies`, and whose further checks all use the fallback. */
+async function createClientWithPolicies(t, policies, options) {
+  captureErrors(t);
+  const node = await startFakeNode(t, (_, response) => {
     if (node.requests.length > 1) problem(response, 507, "objects_full");
     else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies });
   });
@@ -390,7 +393,7 @@ async function cachingClient(t, policies, options) {
 
 const monthly = (name, requests) => ({ name, requests, period: "month", metered: true });
 
-test("a denial by the fallback says to retry within a second, unless waiting cannot help", async (t) => {
+test("a denial during an outage has a retry delay of at most a second if a retry could succeed", async (t) => {
   const nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
   const block = (identifier, expiresTime) => {
@@ -406,7 +409,7 @@ test("a denial by the fallback says to retry within a second, unless waiting can
     [{ type: "sold", cost: { tokens: 11 } }, 1_000],
     [{ type: "prepaid" }, 1_000],
     [{ type: "sold", identifier: "paused", cost: 2 }, 1_000],
-    // The policy may allow more than the `fallbackLimit`.
+    // A retry may succeed, because the cluster's policy may allow more than `fallbackLimit`.
     [{ type: "unknown", cost: 3 }, 1_000],
     [{ type: "sold", identifier: "banned" }],
     [{ type: "sold", cost: { calls: 6 } }],
@@ -415,26 +418,32 @@ test("a denial by the fallback says to retry within a second, unless waiting can
     [{ limits: { requests: 0, period: "month" } }],
   ];
   for (const fallback of ["local", "deny"]) {
-    const client = await cachingClient(t, policies, { fallback, fallbackLimit: LIMIT });
+    const client = await createClientWithPolicies(t, policies, { fallback, fallbackLimit: LIMIT });
     for (const [fields, waitMs] of cases) {
       const check = { identifier: "a", ...fields };
       for (const result of [await client.reserve(check), await client.checkAll({ checks: [check] })]) {
-        const what = `${fallback}: ${JSON.stringify([fields, result])}`;
-        assert.deepEqual([result.allowed, result.retryAfter, result.retryAfterMs], [false, waitMs && 1, waitMs], what);
+        const description = `${fallback}: ${JSON.stringify([fields, result])}`;
+        assert.deepEqual(
+          [result.allowed, result.retryAfter, result.retryAfterMs],
+          [false, waitMs && 1, waitMs],
+          description,
+        );
         for (const part of [result, ...(result.results ?? [])].flatMap((one) => [one, ...(one.limits ?? [])])) {
-          assert.ok(part.resetTime <= nowMs + 1_000 && (part.retryAfterMs ?? 0) <= 1_000, what);
+          assert.ok(part.resetTime <= nowMs + 1_000 && (part.retryAfterMs ?? 0) <= 1_000, description);
         }
       }
     }
   }
-  const client = await cachingClient(t, policies);
+  const client = await createClientWithPolicies(t, policies);
   const turn = { identifier: "a", limits: { requests: 4, windowMs: 1_000, algorithm: "token-bucket", burst: 1 } };
   await client.check(turn);
   assert.equal((await client.check(turn)).retryAfterMs, 250);
 });
 
-test("the fallback rejects one number for metered limits that were reserved with different costs", async (t) => {
-  const client = await cachingClient(t, [{ type: "sold", limits: [monthly("tokens", 100), monthly("images", 100)] }]);
+test("during an outage, commit rejects a single cost for limits reserved with different costs", async (t) => {
+  const client = await createClientWithPolicies(t, [
+    { type: "sold", limits: [monthly("tokens", 100), monthly("images", 100)] },
+  ]);
   const { reservation } = await client.reserve({ identifier: "a", type: "sold", cost: { tokens: 100, images: 1 } });
   await assert.rejects(reservation.commit(80), { status: 400, code: "invalid_field" });
   await reservation.commit(0);

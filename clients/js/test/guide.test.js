@@ -1,7 +1,4 @@
-/**
- * The samples of the guide, word for word except for the code around them: its chapters "Usage" of both objects, "API
- * Endpoints", "Naming Strategies" and "Best Practices".
- */
+/** Runs code samples that were written for Durable Objects, unchanged, against a real node. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
@@ -9,11 +6,11 @@ import test from "node:test";
 import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
 
 import { deadEndpoint } from "./support/fake.js";
-import { ownCheck, ownLog } from "./support/guide.js";
+import { checkWithStub, logWithStub } from "./support/guide.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
-/** "Rate Limiter", "Usage": `response` is what the request gets if it is allowed. */
+/** The rate limiting sample. Returns `response` if the request is allowed, and a 429 otherwise. */
 async function rateLimited(env, clientIp, response) {
   // Check rate limit
   const limitResult = await checkRateLimit(env, clientIp, "wix", {
@@ -39,11 +36,11 @@ async function rateLimited(env, clientIp, response) {
   return response;
 }
 
-test("the guide's samples", async (t) => {
+test("code samples written for Durable Objects run unchanged", async (t) => {
   const cluster = await installCluster(t);
   const env = { ...process.env, ...durableObjects({ url: cluster.url }) };
 
-  await t.test("rate limiter, usage", async () => {
+  await t.test("checkRateLimit allows 100 requests and denies the next", async () => {
     for (let remaining = 99; remaining >= 0; remaining--) {
       const response = await rateLimited(env, "9.9.9.9", new Response("hello"));
       assert.equal(response.status, 200);
@@ -54,32 +51,32 @@ test("the guide's samples", async (t) => {
     assert.match(response.headers.get("Retry-After"), /^([1-9]|[1-5]\d|60)$/);
   });
 
-  await t.test("rate limiter, configuration", async () => {
+  await t.test("checkRateLimit accepts window as an alias of windowMs", async () => {
     const RATE_LIMITS = { WIX: { requests: 100, window: 60000 } };
     const { remaining, resetTime } = await checkRateLimit(env, "8.8.8.8", "wix", RATE_LIMITS.WIX);
     assert.ok(remaining === 99 && resetTime <= Date.now() + 60000);
     assert.equal((await checkRateLimit(env, "8.8.8.8", "wix", { requests: 100, windowMs: 60000 })).remaining, 98);
   });
 
-  await t.test("the client that reads any status", async () => {
+  await t.test("a check through stub.fetch shares its count with checkRateLimit", async () => {
     const config = { requests: 1, windowMs: 60000 };
-    const allowed = await ownCheck(env, "gamma", "user-123", config);
+    const allowed = await checkWithStub(env, "gamma", "user-123", config);
     assert.deepEqual([allowed.allowed, allowed.remaining], [true, 0]);
-    const denied = await ownCheck(env, "gamma", "user-123", config);
+    const denied = await checkWithStub(env, "gamma", "user-123", config);
     assert.deepEqual([denied.allowed, denied.remaining], [false, 0]);
     assert.equal(denied.resetTime, allowed.resetTime);
-    // It is the same limiter as the helper's.
+    // `checkRateLimit` shares the count that the stub has just used up, so this check is denied.
     assert.equal((await checkRateLimit(env, "user-123", "gamma", config)).allowed, false);
   });
 
-  await t.test("the client that reads any status fails open", async (t) => {
+  await t.test("a hand-written check through stub.fetch can fail open during an outage", async (t) => {
     t.mock.method(console, "error", () => {});
     const dead = durableObjects({ endpoints: [await deadEndpoint()], timeoutMs: 100 });
-    const { allowed, remaining } = await ownCheck(dead, "gamma", "user-123", { requests: 1, windowMs: 60000 });
+    const { allowed, remaining } = await checkWithStub(dead, "gamma", "user-123", { requests: 1, windowMs: 60000 });
     assert.deepEqual([allowed, remaining], [true, 0]);
   });
 
-  await t.test("audit logger, usage and performance", async () => {
+  await t.test("entries logged through logAudit and stub.fetch can be queried and exported", async () => {
     const promises = [];
     const ctx = { waitUntil: (promise) => promises.push(promise) };
     const clientIp = "1.2.3.4";
@@ -103,7 +100,7 @@ test("the guide's samples", async (t) => {
       }),
     );
     await Promise.all(promises);
-    const own = await ownLog(env, { type: "own", action: "own" });
+    const own = await logWithStub(env, { type: "own", action: "own" });
     assert.deepEqual(Object.keys(await own.json()), ["success", "id"]);
 
     const stub = env.AUDIT_LOGGER.getByName(new Date().toISOString().split("T")[0]);
@@ -119,7 +116,7 @@ test("the guide's samples", async (t) => {
     assert.equal(count, 1);
     const { writtenBy, ...entry } = entries[0];
     assert.deepEqual(Object.keys(entry), ["id", "timestamp", "type", "action", "userId", "ip", "details"]);
-    await waitFor("all three are there", async () => (await query({})).count === 3);
+    await waitFor("all three entries are stored", async () => (await query({})).count === 3);
     const csv = await (await stub.fetch("https://audit-logger/export?format=csv")).text();
     assert.equal(csv.split("\r\n")[0], "id,timestamp,type,action,userId,ip,details,other");
     assert.equal((await (await stub.fetch("https://audit-logger/export?format=json")).json()).count, 3);

@@ -1,11 +1,11 @@
-/** Workers that call methods of a Durable Object, with the cluster in its place. */
+/** Tests `LimiterStub`, which replaces the RPC methods of a Durable Object class. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
 import { durableObjects, LimiterStub } from "tallykeep-client";
 
-import { errorLines } from "./support/console.js";
+import { captureErrors } from "./support/console.js";
 import { deadEndpoint } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
@@ -13,7 +13,7 @@ import { startWorker } from "./support/workerd.js";
 
 const cluster = await installCluster(test);
 
-/** A Worker with a class of its own. Each request says whether that is used, or the cluster. */
+/** A Worker with its own Durable Object class. A request with a `url` uses that cluster instead of the class. */
 const WORKER = `
   import { DurableObject } from "cloudflare:workers";
   import { durableObjects, LimiterStub } from "tallykeep-client";
@@ -39,7 +39,7 @@ const WORKER = `
     }
   }
 
-  async function ask(env) {
+  async function callMethods(env) {
     const results = {};
     for (const [method, ...args] of [["hit", 2, 60], ["attempt", "a"], ["attempt", "b"]]) {
       const stub = env.RATE_LIMITER.getByName(method);
@@ -54,41 +54,44 @@ const WORKER = `
       if (request.method !== "POST") return new Response("ready");
       const { url } = await request.json();
       const bindings = { RATE_LIMITER: { className: "RateLimiter", stub: Limiter } };
-      return Response.json(await ask(url ? durableObjects({ url, bindings }) : env));
+      return Response.json(await callMethods(url ? durableObjects({ url, bindings }) : env));
     },
   };`;
 
-test("a Worker gets the same results from its own class and from the cluster", async (t) => {
+test("a Worker gets the same results from its own Durable Object class and from LimiterStub", async (t) => {
   const worker = await startWorker(t, { "worker.js": WORKER }, { objects: true, ca: cluster.ca });
-  const ask = async (body) => {
-    const answer = await fetch(worker.url, { method: "POST", body: JSON.stringify(body) });
-    assert.equal(answer.status, 200, worker.output());
-    return answer.json();
+  const callWorker = async (body) => {
+    const response = await fetch(worker.url, { method: "POST", body: JSON.stringify(body) });
+    assert.equal(response.status, 200, worker.output());
+    return response.json();
   };
-  const own = await ask({});
-  assert.deepEqual(own["hit,2,60"], [true, true, false]);
-  assert.deepEqual(own["attempt,b"], [{ ok: true }, { ok: true }, { ok: false }]);
-  assert.deepEqual(await ask({ url: cluster.url }), own);
+  const native = await callWorker({});
+  assert.deepEqual(native["hit,2,60"], [true, true, false]);
+  assert.deepEqual(native["attempt,b"], [{ ok: true }, { ok: true }, { ok: false }]);
+  assert.deepEqual(await callWorker({ url: cluster.url }), native);
   await waitFor("the unknown method is logged", () => /configuration error: .*"consume"/.test(worker.output()));
 });
 
-test("requests are counted by object, by key and by cost, and a denial says when to retry", async () => {
+test("LimiterStub counts request costs separately for each object and key", async () => {
   const { RATE_LIMITER } = durableObjects({ url: cluster.url, scriptName: "tallykeep" });
   const config = { requests: 10, windowMs: 60_000 };
-  const left = async (stub, options) => (await stub.count(config, options)).remaining;
+  const getRemaining = async (stub, options) => (await stub.count(config, options)).remaining;
   const stub = RATE_LIMITER.getByName("a");
-  assert.deepEqual([await left(stub), await left(stub, { cost: 5 }), await left(stub, { key: "b" })], [9, 4, 9]);
-  // The same object by its id, and another one.
-  assert.equal(await left(RATE_LIMITER.get(RATE_LIMITER.idFromString(`${stub.id}`))), 3);
-  assert.equal(await left(RATE_LIMITER.getByName("b")), 9);
+  assert.deepEqual(
+    [await getRemaining(stub), await getRemaining(stub, { cost: 5 }), await getRemaining(stub, { key: "b" })],
+    [9, 4, 9],
+  );
+  // The id addresses the same object, whereas another name has a separate count.
+  assert.equal(await getRemaining(RATE_LIMITER.get(RATE_LIMITER.idFromString(`${stub.id}`))), 3);
+  assert.equal(await getRemaining(RATE_LIMITER.getByName("b")), 9);
   const denied = await stub.count({ requests: 1, windowMs: 60_000 });
   assert.deepEqual([denied.allowed, denied.remaining], [false, 0]);
   assert.ok(denied.retryAfter > 0 && denied.retryAfter <= 60);
 });
 
-test("a call that the node does not understand is logged, and its response is unchanged", async (t) => {
+test("stub.fetch logs a configuration error when the node rejects a malformed request", async (t) => {
   const post = (body) => ({ method: "POST", body });
-  const lines = errorLines(t);
+  const lines = captureErrors(t);
   for (const [binding, path, init, status] of [
     ["RATE_LIMITER", "/", post(), 404],
     ["RATE_LIMITER", "/log", post('{"type":"t","action":"a"}'), 404],
@@ -99,19 +102,19 @@ test("a call that the node does not understand is logged, and its response is un
     ["AUDIT_LOGGER", "/log", post('{"event":"login"}'), 400],
   ]) {
     const stub = durableObjects({ url: cluster.url, timeoutMs: 60_000 })[binding].getByName("wrong");
-    const known = lines().length;
-    // The second call is not logged, because it follows within 10 s.
+    const linesBefore = lines().length;
+    // Only the first call is logged, because the client suppresses repeated errors for 10 s.
     for (const _ of [1, 2]) {
       const response = await stub.fetch(`https://any${path}`, init);
       assert.deepEqual([response.status, (await response.json()).status], [status, status]);
     }
-    assert.equal(lines().length, known + 1, path);
+    assert.equal(lines().length, linesBefore + 1, path);
     assert.match(lines().at(-1), new RegExp(`configuration error: the call \\w+ ${path} failed: ${status} `));
   }
 });
 
-test("a denial and a missing entry are no configuration errors", async (t) => {
-  const lines = errorLines(t);
+test("a denial and a missing entry are not logged as configuration errors", async (t) => {
+  const lines = captureErrors(t);
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
   assert.equal((await RATE_LIMITER.getByName("none").count({ requests: 0, windowMs: 60_000 })).allowed, false);
   const proof = await AUDIT_LOGGER.getByName("empty").fetch("https://any/proof?id=a&timestamp=1");
@@ -119,28 +122,28 @@ test("a denial and a missing entry are no configuration errors", async (t) => {
   assert.deepEqual(lines(), []);
 });
 
-test("a call of an unknown method, or with other arguments, is rejected and logged", async (t) => {
-  const lines = errorLines(t);
+test("a call of an unknown method, or with invalid arguments, is rejected and logged", async (t) => {
+  const lines = captureErrors(t);
   for (const [binding, method, message] of [
     ...["hit", "checkLimit", "limit", "consume"].map((name) => ["RATE_LIMITER", name, `the method "${name}"`]),
     ["RATE_LIMITER", "count", "must be"],
     ["AUDIT_LOGGER", "count", 'the method "count"'],
   ]) {
     const stub = await durableObjects({ url: cluster.url })[binding].getByName("a");
-    const known = lines().length;
+    const linesBefore = lines().length;
     await assert.rejects(stub[method](3, 60), { name: "TypeError", message: new RegExp(message) });
-    assert.match(lines()[known], new RegExp(`configuration error: .*${message}`));
+    assert.match(lines()[linesBefore], new RegExp(`configuration error: .*${message}`));
   }
 });
 
-test("in an outage, methods throw as those of a Durable Object do", async (t) => {
-  errorLines(t);
+test("during an outage, LimiterStub methods throw like the methods of a Durable Object", async (t) => {
+  captureErrors(t);
   const { RATE_LIMITER } = durableObjects({ endpoints: [await deadEndpoint()] });
   const counted = RATE_LIMITER.getByName("a").count({ requests: 1, windowMs: 60_000 });
   await assert.rejects(counted, { name: "TallykeepError", retryable: true });
 });
 
-test("only a RateLimiter can have a stub of its own, which extends LimiterStub", () => {
+test("a custom stub must extend LimiterStub and belong to a RateLimiter binding", () => {
   class Limiter extends LimiterStub {}
   for (const binding of [
     { className: "AuditLogger", stub: Limiter },

@@ -1,4 +1,4 @@
-/** The Express and Hono middlewares, in real servers. */
+/** Tests the Express and Hono middlewares in real servers. */
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -10,8 +10,8 @@ import { Client, networkOf } from "tallykeep-client";
 import { rateLimit as expressLimit } from "tallykeep-client/express";
 import { rateLimit as honoLimit } from "tallykeep-client/hono";
 
-import { errorLines } from "./support/console.js";
-import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { startCheckNode, deadEndpoint, startFakeNode, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { serve } from "./support/serve.js";
 
@@ -20,16 +20,16 @@ await cluster.run("policy", "put", "model", "tokens=1000/year,metered");
 
 const LIMIT = { requests: 2, windowMs: 60_000 };
 
-/** The guide's answers to two requests that are allowed and one that is not. */
+/** Asserts that two requests are allowed and the third is denied, each with the correct headers. */
 async function assertLimited(get) {
   for (const remaining of ["1", "0"]) {
-    const answer = await get();
-    assert.equal(answer.status, 200);
-    assert.equal(await answer.text(), "hello");
-    assert.equal(answer.headers.get("x-ratelimit-limit"), "2");
-    assert.equal(answer.headers.get("x-ratelimit-remaining"), remaining);
-    assert.ok(Date.parse(answer.headers.get("x-ratelimit-reset")) > Date.now());
-    assert.equal(answer.headers.get("retry-after"), null);
+    const response = await get();
+    assert.equal(response.status, 200);
+    assert.equal(await response.text(), "hello");
+    assert.equal(response.headers.get("x-ratelimit-limit"), "2");
+    assert.equal(response.headers.get("x-ratelimit-remaining"), remaining);
+    assert.ok(Date.parse(response.headers.get("x-ratelimit-reset")) > Date.now());
+    assert.equal(response.headers.get("retry-after"), null);
   }
   const denied = await get();
   assert.equal(denied.status, 429);
@@ -38,7 +38,7 @@ async function assertLimited(get) {
   assert.ok(Number(denied.headers.get("retry-after")) >= 1);
 }
 
-test("Express", async (t) => {
+test("the Express middleware limits by address or custom identifier, and forwards errors", async (t) => {
   const client = new Client({ url: cluster.url });
   const app = express();
   app.get("/ip", expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
@@ -62,11 +62,11 @@ test("Express", async (t) => {
   await assertLimited(() => fetch(`${url}/key`, { headers: { "X-Api-Key": "two" } }));
   // All requests without a key share one count.
   await assertLimited(() => fetch(`${url}/key`));
-  const answer = await fetch(`${url}/broken`);
-  assert.deepEqual([answer.status, await answer.text()], [500, "mine"]);
+  const response = await fetch(`${url}/broken`);
+  assert.deepEqual([response.status, await response.text()], [500, "mine"]);
 });
 
-test("Express counts an IPv6 network as one client, and each IPv4 address by itself", async (t) => {
+test("Express counts an IPv6 network as one client, and each IPv4 address separately", async (t) => {
   const client = new Client({ url: cluster.url });
   const app = express().set("trust proxy", "loopback");
   app.use(expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
@@ -84,7 +84,7 @@ test("Express counts an IPv6 network as one client, and each IPv4 address by its
   }
 });
 
-test("networkOf groups IPv6 addresses by a shorter prefix", () => {
+test("networkOf maps an IPv6 address to its network for a custom prefix length", () => {
   for (const [prefixLength, network] of [
     [64, "2001:db8:1:2ff::/64"],
     [63, "2001:db8:1:2fe::/63"],
@@ -100,7 +100,7 @@ test("networkOf groups IPv6 addresses by a shorter prefix", () => {
     assert.throws(() => networkOf("1.2.3.4", { prefixLength }), TypeError);
 });
 
-test("Express 4, which does not look at promises, is told of errors", async () => {
+test("the middleware passes errors to next(), because Express 4 ignores rejected promises", async () => {
   const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   const error = new Error("mine");
   const limit = expressLimit({
@@ -111,20 +111,20 @@ test("Express 4, which does not look at promises, is told of errors", async () =
       throw error;
     },
   });
-  const told = [];
-  await limit({}, {}, (given) => told.push(given));
-  assert.deepEqual(told, [error]);
+  const forwarded = [];
+  await limit({}, {}, (thrown) => forwarded.push(thrown));
+  assert.deepEqual(forwarded, [error]);
 });
 
 /**
- * Both frameworks, with a middleware for each set of options in front of a handler that says hello. The returned
- * function sends a request with a plan.
+ * For each framework, starts an application with one middleware for each set of options. Returns a function that sends
+ * a request with an `X-Plan` header.
  */
 const servers = {
   Express: async (t, ...all) => {
     const app = express();
     app.get("/", ...all.map(expressLimit), (_, response) => response.send("hello"));
-    // Express's own handler takes the status from the error too.
+    // Take the status from the error, to behave like Express's default error handler.
     app.use((error, request, response, next) =>
       response.status(error.status ?? error.statusCode ?? 500).send(`${error.name}: ${error.message}`),
     );
@@ -145,7 +145,7 @@ function summarize({ status, headers }) {
   return { status, ...Object.fromEntries([...headers].filter(([name]) => /ratelimit|retry/.test(name))) };
 }
 
-/** Returns the options of a middleware with a count of its own, and the headers of the IETF draft. */
+/** Returns options for a middleware that has a separate count and sends the IETF draft's RateLimit headers. */
 function createOptions(client, type, requests, windowMs = 600_000) {
   const identifier = randomUUID();
   return { client, type, limits: { requests, windowMs }, identifier: () => identifier, standardHeaders: "draft-12" };
@@ -154,15 +154,15 @@ function createOptions(client, type, requests, windowMs = 600_000) {
 const planOf = { Express: (request) => request.get("X-Plan"), Hono: (c) => c.req.header("X-Plan") };
 
 for (const [name, start] of Object.entries(servers)) {
-  test(`${name}: an identifier that is looked up has its own count`, async (t) => {
+  test(`${name}: each identifier returned by an async function has its own count`, async (t) => {
     const identifier = async (request) => planOf[name](request);
     const client = new Client({ url: cluster.url });
     const get = await start(t, { client, type: name, limits: LIMIT, identifier });
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
-  test(`${name}: in an outage the fallback decides, and a denial says when to come back`, async (t) => {
-    errorLines(t);
+  test(`${name}: during an outage, requests are allowed or denied according to the fallback option`, async (t) => {
+    captureErrors(t);
     const endpoints = [await deadEndpoint()];
     for (const [fallback, statuses] of [
       ["local", [200, 200, 429]],
@@ -176,8 +176,8 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: a denial has no Retry-After if waiting cannot help`, async (t) => {
-    errorLines(t);
+  test(`${name}: a denial has no Retry-After header if a retry could never succeed`, async (t) => {
+    captureErrors(t);
     const [live, dead] = [new Client({ url: cluster.url }), new Client({ endpoints: [await deadEndpoint()] })];
     for (const client of [live, dead]) {
       for (const cost of [3, -1, { unknown: 1 }]) {
@@ -192,7 +192,7 @@ for (const [name, start] of Object.entries(servers)) {
     assert.deepEqual([denied.status, denied["retry-after"], denied["x-ratelimit-remaining"]], [429, undefined, "1000"]);
   });
 
-  test(`${name}: a denial that only a reservation causes says to retry in a second`, async (t) => {
+  test(`${name}: Retry-After is one second if a request is denied only because of an open reservation`, async (t) => {
     const client = new Client({ url: cluster.url });
     const { reservation } = await client.reserve({ identifier: name, type: "model", cost: { tokens: 900 } });
     const options = { client, type: "model", identifier: () => name, standardHeaders: "draft-12" };
@@ -204,7 +204,7 @@ for (const [name, start] of Object.entries(servers)) {
     assert.equal((await get()).status, 200);
   });
 
-  test(`${name}: several middlewares report the strictest limit, and list all`, async (t) => {
+  test(`${name}: with several middlewares, the X-RateLimit headers describe the strictest limit`, async (t) => {
     const client = new Client({ url: cluster.url });
     for (const order of [(all) => all, (all) => all.reverse()]) {
       const soft = { ...createOptions(client, "soft"), limits: { requests: 1, windowMs: 600_000, soft: true } };
@@ -222,17 +222,17 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: no header of an earlier middleware contradicts a later one`, async (t) => {
-    errorLines(t);
+  test(`${name}: rate limit headers of an earlier middleware never contradict a later middleware`, async (t) => {
+    captureErrors(t);
     const client = new Client({ url: cluster.url });
     const endpoints = [await deadEndpoint()];
-    for (const [later, wanted] of [
+    for (const [later, expected] of [
       [createOptions(new Client({ endpoints, fallback: "deny" }), "login", 1), { status: 429, "retry-after": "1" }],
       [createOptions(new Client({ endpoints }), "login", 1), { status: 200 }],
       [{ ...createOptions(client, "login", 1), cost: () => 2 }, { status: 429 }],
     ]) {
       const get = await start(t, createOptions(client, "api", 9), later);
-      assert.deepEqual(summarize(await get()), wanted);
+      assert.deepEqual(summarize(await get()), expected);
     }
     const unlisted = { ...createOptions(client, "login", 1), standardHeaders: undefined };
     const get = await start(t, createOptions(client, "api", 9), unlisted);
@@ -241,9 +241,9 @@ for (const [name, start] of Object.entries(servers)) {
     assert.deepEqual([denied.status, denied["x-ratelimit-remaining"], denied.ratelimit], [429, "0", undefined]);
   });
 
-  test(`${name}: a retry also waits for an earlier limit that the denied request has exhausted`, async (t) => {
+  test(`${name}: Retry-After also covers an earlier middleware's limit that the request used up`, async (t) => {
     const client = new Client({ url: cluster.url });
-    // The bucket has room again after one hour, and is full after two.
+    // The token bucket refills one token per hour, so Retry-After must be one hour, not the full window of two.
     const limits = { requests: 2, windowMs: 7_200_000, algorithm: "token-bucket" };
     const login = { ...createOptions(client, "login", 1), message: ({ retryAfter }) => `${retryAfter}` };
     const get = await start(t, { ...createOptions(client, "api"), limits }, login);
@@ -254,7 +254,7 @@ for (const [name, start] of Object.entries(servers)) {
     assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_600, waitS);
   });
 
-  test(`${name}: a retry also waits for an earlier limit that has less left than the request costs`, async (t) => {
+  test(`${name}: Retry-After also covers an earlier middleware's limit that has too little quota for a retry`, async (t) => {
     const client = new Client({ url: cluster.url });
     const hourly = { ...createOptions(client, "api"), limits: { requests: 13, windowMs: 3_600_000 }, cost: () => 5 };
     const get = await start(t, hourly, createOptions(client, "login", 1));
@@ -264,51 +264,51 @@ for (const [name, start] of Object.entries(servers)) {
     assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_601, waitS);
   });
 
-  test(`${name}: the application's own mistake is a 500 for its users`, async (t) => {
+  test(`${name}: a configuration error results in a 500 response`, async (t) => {
     for (const [status, code] of [
       [400, "no_policy"],
       [401, "unauthenticated"],
       [403, "scope_missing"],
     ]) {
-      const node = await fakeNode(t, (_, response) => problem(response, status, code));
+      const node = await startFakeNode(t, (_, response) => problem(response, status, code));
       const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "api" });
-      const answer = await get();
-      assert.equal(answer.status, 500);
-      assert.equal(await answer.text(), `TallykeepError: the check failed: ${status} detail of ${code}`);
+      const response = await get();
+      assert.equal(response.status, 500);
+      assert.equal(await response.text(), `TallykeepError: the check failed: ${status} detail of ${code}`);
     }
   });
 
-  test(`${name}: the headers of the IETF's draft are added on request`, async (t) => {
+  test(`${name}: standardHeaders adds the headers of the IETF draft`, async (t) => {
     const client = new Client({ url: cluster.url });
     const limits = [LIMIT, { requests: 9, windowMs: 3_600_000, name: "hour" }];
     const get = await start(t, { client, type: "api", limits, identifier: () => name, standardHeaders: "draft-12" });
-    for (const [status, left] of [
+    for (const [status, remaining] of [
       [200, 1],
       [200, 0],
       [429, 0],
     ]) {
-      const { status: seen, headers } = await get();
-      assert.equal(seen, status);
+      const { status: actual, headers } = await get();
+      assert.equal(actual, status);
       assert.equal(headers.get("ratelimit-policy"), '"api";q=2;w=60, "hour";q=9;w=3600');
       assert.match(
         headers.get("ratelimit"),
-        new RegExp(`^"api";a=${left};w=(60|5\\d), "hour";a=${7 + left};w=3\\d{3}$`),
+        new RegExp(`^"api";a=${remaining};w=(60|5\\d), "hour";a=${7 + remaining};w=3\\d{3}$`),
       );
       assert.equal(headers.get("x-ratelimit-limit"), "2");
     }
   });
 
-  test(`${name}: a denied request gets a body of one's own, and a skipped one is not counted`, async (t) => {
+  test(`${name}: a denied request gets the custom message, and a skipped request is not counted`, async (t) => {
     const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
-    const node = await checkingNode(t, () => denied);
+    const node = await startCheckNode(t, () => denied);
     const client = new Client({ endpoints: [node.endpoint] });
     const skip = async (request) => planOf[name](request) === "gold";
     const message = async ({ retryAfter }, request) => ({ plan: planOf[name](request), retryAfter });
     const get = await start(t, { client, type: "api", limits: LIMIT, skip, message });
-    const refused = await get();
-    assert.deepEqual([refused.status, await refused.json()], [429, { plan: "free", retryAfter: 45 }]);
-    assert.match(refused.headers.get("content-type"), /^application\/json/);
-    assert.equal(refused.headers.get("retry-after"), "45");
+    const deniedResponse = await get();
+    assert.deepEqual([deniedResponse.status, await deniedResponse.json()], [429, { plan: "free", retryAfter: 45 }]);
+    assert.match(deniedResponse.headers.get("content-type"), /^application\/json/);
+    assert.equal(deniedResponse.headers.get("retry-after"), "45");
     const skipped = await get("gold");
     assert.deepEqual(
       [skipped.status, await skipped.text(), skipped.headers.get("x-ratelimit-limit")],
@@ -320,8 +320,8 @@ for (const [name, start] of Object.entries(servers)) {
     assert.equal(await (await getText()).text(), "Slow down");
   });
 
-  test(`${name}: the limit may be the request's own, or the policy of the type`, async (t) => {
-    const node = await checkingNode(t, () => ({ allowed: true, remaining: 4, resetTime: 1634567890000 }));
+  test(`${name}: limits can be computed per request, and default to the stored policy`, async (t) => {
+    const node = await startCheckNode(t, () => ({ allowed: true, remaining: 4, resetTime: 1634567890000 }));
     const limits = async (request) => (planOf[name](request) === "gold" ? LIMIT : undefined);
     const cost = async (request) => (planOf[name](request) === "gold" ? undefined : 5);
     const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "api", limits, cost });
@@ -340,14 +340,14 @@ for (const [name, start] of Object.entries(servers)) {
   });
 }
 
-test("Hono", async (t) => {
+test("the Hono middleware limits requests, and adds its headers to every kind of response", async (t) => {
   const client = new Client({ url: cluster.url });
   const identifier = (c) => c.req.header("CF-Connecting-IP");
   const app = new Hono();
   app.use("/own/*", honoLimit({ client: (c) => c.env.client, type: "own", limits: LIMIT, identifier }));
   app.use("/given/*", honoLimit({ client, type: "given", limits: LIMIT, identifier }));
   app.get("/own/text", (c) => c.text("hello"));
-  // A response that the handler made itself, and one whose headers cannot be changed.
+  // These handlers return a hand-built response, and a response with immutable headers.
   app.get("/given/response", () => new Response("hello"));
   app.get("/given/fixed", () => fetch("data:text/plain,hello"));
 
@@ -357,14 +357,14 @@ test("Hono", async (t) => {
   await assertLimited(get("/given/fixed", "2.2.2.2"));
 });
 
-test("Hono leaves the headers of the handler's own denial alone", async () => {
+test("the Hono middleware does not overwrite the headers of a denial returned by the handler", async () => {
   const app = new Hono();
   app.use(honoLimit(createOptions(new Client({ url: cluster.url }), "api", 9)));
   app.get("/", (c) => c.text("no credits", 429, { "X-RateLimit-Remaining": "0" }));
   assert.deepEqual(summarize(await app.request("/")), { status: 429, "x-ratelimit-remaining": "0" });
 });
 
-test("options out of bounds are TypeErrors at the start", () => {
+test("creating a middleware with invalid options throws a TypeError", () => {
   const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   for (const options of [
     { client, type: "", limits: LIMIT },

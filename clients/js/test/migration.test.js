@@ -1,7 +1,8 @@
 /**
- * Moves a Worker with the code and the commands of moving-in.md, while it serves an access log.
+ * Migrates a Worker with the code and commands of docs/guide/moving-in.md, while replaying an access log against it.
  *
- * If `ACCESS_LOG` names a file, all of it is served, and the cluster has three machines, which are finally replaced.
+ * If `ACCESS_LOG` names a file, the whole file is replayed, and the cluster has three machines, each of which is
+ * replaced at the end.
  */
 
 import assert from "node:assert/strict";
@@ -20,7 +21,7 @@ import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
 
 const { ACCESS_LOG } = process.env;
-/** The limit of support/gate.js, and that of the page's `ratelimit` binding. */
+/** The request limit in support/gate.js, and in the `ratelimit` binding that moving-in.md configures. */
 const LIMIT = 10;
 const PROCESSES = 2;
 const FLOODER = "127.2.0.1";
@@ -32,7 +33,7 @@ const dayOf = (timeMs) => new Date(timeMs).toISOString().slice(0, 10);
 const page = await read("../../../docs/guide/moving-in.md");
 const workersPage = await read("../../../docs/guide/workers.md");
 
-/** Returns the page's only code block that contains `text`. */
+/** Returns the only code block of moving-in.md that contains `text`. */
 function findBlock(text) {
   const blocks = [...page.matchAll(/^( *)```\w+\n(.*?)^\1```$/gms)].filter((match) => match[2].includes(text));
   assert.equal(blocks.length, 1, text);
@@ -90,17 +91,17 @@ async function startOldWorker(t, source) {
   return startWorker(t, modules, { objects: true });
 }
 
-/** Writes and builds the new Worker in `folder`, as step 3 and workers.md say. */
-async function buildNewWorker(folder, source, ca) {
+/** Writes and builds the new Worker in `directory`, following step 3 of moving-in.md and workers.md. */
+async function buildNewWorker(directory, source, ca) {
   const app = applyDiff(source.replace(/^export { AuditLogger.*$/m, ""), findBlock("-async function"));
-  await mkdir(join(folder, "src"));
-  await writeFile(join(folder, "src/app.js"), app);
-  await writeFile(join(folder, "src/index.ts"), findBlock("rateLimitBinding("));
-  await copyFile(resolve("support/guide.js"), join(folder, "src/guide.js"));
-  await copyFile(resolve("../examples/worker/workerd.capnp"), join(folder, "workerd.capnp"));
-  await copyFile(ca, join(folder, "ca.crt"));
+  await mkdir(join(directory, "src"));
+  await writeFile(join(directory, "src/app.js"), app);
+  await writeFile(join(directory, "src/index.ts"), findBlock("rateLimitBinding("));
+  await copyFile(resolve("support/guide.js"), join(directory, "src/guide.js"));
+  await copyFile(resolve("../examples/worker/workerd.capnp"), join(directory, "workerd.capnp"));
+  await copyFile(ca, join(directory, "ca.crt"));
   const [, build] = /^npx (esbuild .*)$/m.exec(workersPage);
-  await promisify(execFile)("npx", ["--no", ...build.split(" ")], { cwd: folder });
+  await promisify(execFile)("npx", ["--no", ...build.split(" ")], { cwd: directory });
 }
 
 /** Returns the number of allowed requests of each address. */
@@ -110,14 +111,14 @@ function countAllowed(requests) {
   return counts;
 }
 
-test("a Worker is moved as moving-in.md says, while it serves an access log", async (t) => {
-  // Inside the package, so that `tallykeep-client` is this one.
+test("migrating a Worker under load by following moving-in.md enforces its limits and loses no audit entry", async (t) => {
+  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
   const home = await mkdtemp(resolve("./.work-"));
   t.after(() => rm(home, { recursive: true, force: true }));
   const repository = join(home, "tallykeep");
   await mkdir(repository);
   const variables = { FIXTURE: resolve("../../../tests/support/installed.sh") };
-  /** Runs the page's block that contains `text`. Queries print all their entries as JSON. */
+  /** Runs the code block of moving-in.md that contains `text`. Queries print all their entries as JSON. */
   const runBlock = async (text, own) => {
     const program = `tallykeep() { [ "$1" != query ] || set -- "$@" --all --json; "$FIXTURE" "$CLUSTER" run "$@"; }`;
     const env = { ...process.env, no_proxy: "*", ...variables, ...own };
@@ -127,7 +128,10 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
 
   const visits = await readVisits();
   const served = [];
-  /** Sends a request from `ip`. Cloudflare sets the header for the old Worker, and the callers of the new one forge it. */
+  /**
+   * Sends a request from `ip`. The client address header is genuine for the old Worker, as on Cloudflare, and forged
+   * for the new Worker, which must ignore it.
+   */
   const send = async (worker, { ip, path }, number = 0) => {
     const claimed = worker === old ? ip : `10.0.${number >> 8}.${number % 256}`;
     const options = {
@@ -145,7 +149,7 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
     return Object.assign(record, await send(worker, request, served.push(record) - 1));
   };
   let next = 0;
-  /** Lets the workers take turns serving `count` lines. The lines are spread over the duration of `meanwhile`. */
+  /** Replays `count` access log lines against the Workers in turn, spread over the time that `meanwhile` runs. */
   const serve = async (workers, count, meanwhile) => {
     const [first, end] = [served.length, Math.min(next + count, visits.length)];
     const call = async () => {
@@ -182,7 +186,7 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
       return count === served.filter(({ isOld }) => isOld).length && days;
     });
 
-  // Steps 1 to 3.
+  // Steps 1 to 3 of moving-in.md: install the cluster and build the new Worker.
   await runBlock("mkdir ../gate");
   await runBlock("cp ../gate/wrangler.toml");
   await runBlock("cat >> ../gate/nodes.toml");
@@ -196,13 +200,13 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
   await waitUntilIdle();
   await fetch(`${old.url}/midnight`);
 
-  // Step 4.
+  // Step 4: import yesterday's audit log.
   const importYesterday = async () => {
     for (const text of ["curl", "import --dry-run", 'import "../gate']) await runBlock(text, { day: yesterday });
   };
   await serve([old], share(0.15), importYesterday());
 
-  // Step 5. For a while, the old and the new Worker both serve and log.
+  // Step 5 of moving-in.md: switch the traffic. For a while, both the old and the new Worker serve requests.
   const TALLYKEEP_URL = await cluster.runFromPage(workersPage, "tokens create");
   const start = () => serveWorker(t, join(home, "gate/workerd.capnp"), { TALLYKEEP_URL });
   const moved = [];
@@ -217,18 +221,18 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
   await serve(moved, share(0.15), importRemainingDays());
   await old.end();
 
-  // Forged headers gain nothing, and the processes share their counts.
+  // Forged headers do not bypass the limit, and the processes share their counts.
   assert.equal(countAllowed(await flood(moved)).get(FLOODER), LIMIT - 1);
   assert.equal(await countSearches(moved), LIMIT);
   for (const worker of moved) assert.doesNotMatch(worker.output(), /tallykeep:/);
 
-  // The outage is short, because a Worker resends its entries for only 25 s.
+  // Keep the outage short, because a Worker stops resending its audit entries after 25 s.
   await Promise.all(machines.map((id) => cluster.signal(id, "SIGKILL")));
   const outage = [...(await serve(moved, Math.min(share(0.15), 100))), ...(await flood(moved))];
   assert.equal(await countSearches(moved), PROCESSES * LIMIT);
   await cluster.start(...machines);
   for (const worker of moved) {
-    // Only the cluster knows the window that began before the outage.
+    // Only the cluster has the reset time from before the outage, so seeing it again shows that the outage is over.
     await waitFor("the cluster decides", async () => (await visit(worker, { ip: FLOODER, path: "/" })).reset === reset);
   }
   const allowedInOutage = countAllowed(outage);
@@ -246,7 +250,8 @@ test("a Worker is moved as moving-in.md says, while it serves an access log", as
 
   const entries = await waitFor("every request is in the log", async () => {
     const outputs = await Promise.all(remainingDays.map((day) => runBlock("tallykeep query", { day })));
-    // If the test has crossed midnight, there is a second output, which repeats the default binding.
+    // If the test has crossed midnight, two days are queried. Both outputs include the default binding's entries, so
+    // remove the duplicates.
     const [first, second = []] = outputs.map((output) => output.trimEnd().split("\n"));
     const all = [...first, ...second.filter((line) => !first.includes(line))];
     return all.length >= served.length && all.map((line) => JSON.parse(line));

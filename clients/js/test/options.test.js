@@ -3,21 +3,21 @@ import test from "node:test";
 
 import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
 
-const GOOD = { endpoints: ["http://127.0.0.1:7001"] };
+const VALID = { endpoints: ["http://127.0.0.1:7001"] };
 
-test("the guide's bindings are there by default, and nothing else", () => {
-  const env = { OTHER: "x", ...durableObjects(GOOD) };
+test("durableObjects returns only RATE_LIMITER and AUDIT_LOGGER by default", () => {
+  const env = { OTHER: "x", ...durableObjects(VALID) };
   assert.deepEqual(Object.keys(env), ["OTHER", "RATE_LIMITER", "AUDIT_LOGGER"]);
-  // src/http/bindings.rs and workerd make the same id: test/workerd.test.js.
+  // This id must not change, because the server and workerd derive the same id from the name.
   assert.equal(
     env.RATE_LIMITER.idFromName("wix:a").toString(),
     "e318b287ece8fa9ceb8725ac41cc8c6f64201c41d6af06be1188c03425065f4c",
   );
 });
 
-test("bindings of other names, scripts and classes have other ids", () => {
+test("object ids depend on the binding's script and class", () => {
   const { LIMITS, LOG, RATE_LIMITER } = durableObjects({
-    ...GOOD,
+    ...VALID,
     scriptName: "gate",
     bindings: {
       LIMITS: { className: "RateLimiter" },
@@ -27,14 +27,14 @@ test("bindings of other names, scripts and classes have other ids", () => {
   });
   const ids = [LIMITS, LOG, RATE_LIMITER].map((namespace) => namespace.idFromName("wix:a").toString());
   assert.equal(new Set(ids).size, 3);
-  assert.equal(ids[2], durableObjects(GOOD).RATE_LIMITER.idFromName("wix:a").toString());
+  assert.equal(ids[2], durableObjects(VALID).RATE_LIMITER.idFromName("wix:a").toString());
 });
 
-test("options out of bounds are TypeErrors that name them", () => {
+test("an invalid option throws a TypeError that names the option", () => {
   const cases = [
     [undefined, /endpoints/],
     [{}, /either endpoints, or a connection string in url or TALLYKEEP_URL/],
-    [{ ...GOOD, url: "tallykeep://a:1" }, /either endpoints/],
+    [{ ...VALID, url: "tallykeep://a:1" }, /either endpoints/],
     ...[
       "https://secret@a:1",
       "tallykeep://secret@a:1?ca=AA",
@@ -50,26 +50,26 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ endpoints: ["http://u:p@a"] }, /not contain a user, query or fragment/],
     [{ endpoints: ["http://a?b"] }, /not contain a user, query or fragment/],
     [{ endpoints: ["http://a", "http://a/"] }, /an endpoint appears twice/],
-    [{ ...GOOD, timeout: 5 }, /unknown option timeout/],
-    [{ ...GOOD, timeoutMs: 0 }, /timeoutMs must be an integer from 1 to 600000/],
-    [{ ...GOOD, timeoutMs: "5" }, /timeoutMs must be an integer/],
-    [{ ...GOOD, fallback: "open" }, /fallback must be one of local, allow, deny/],
-    [{ ...GOOD, fallbackLimit: { requests: 1 } }, /windowMs must be an integer/],
-    [{ ...GOOD, token: "" }, /token must be a string of visible ASCII/],
-    [{ ...GOOD, token: "a\nb" }, /token must be a string of visible ASCII/],
-    [{ ...GOOD, fetch: 7 }, /fetch must be a function/],
-    [{ ...GOOD, scriptName: "" }, /scriptName must be a string/],
-    [{ ...GOOD, logBinding: "" }, /logBinding must be a string/],
+    [{ ...VALID, timeout: 5 }, /unknown option timeout/],
+    [{ ...VALID, timeoutMs: 0 }, /timeoutMs must be an integer from 1 to 600000/],
+    [{ ...VALID, timeoutMs: "5" }, /timeoutMs must be an integer/],
+    [{ ...VALID, fallback: "open" }, /fallback must be one of local, allow, deny/],
+    [{ ...VALID, fallbackLimit: { requests: 1 } }, /windowMs must be an integer/],
+    [{ ...VALID, token: "" }, /token must be a string of visible ASCII/],
+    [{ ...VALID, token: "a\nb" }, /token must be a string of visible ASCII/],
+    [{ ...VALID, fetch: 7 }, /fetch must be a function/],
+    [{ ...VALID, scriptName: "" }, /scriptName must be a string/],
+    [{ ...VALID, logBinding: "" }, /logBinding must be a string/],
     [{ client: {} }, /client must be a Client/],
-    [{ client: new Client(GOOD), fallback: "deny" }, /unknown option fallback/],
-    [{ ...GOOD, bindings: {} }, /bindings must be an object of at least one/],
-    [{ ...GOOD, bindings: { A: { className: "Counter" } } }, /className of A must be RateLimiter or AuditLogger/],
-    [{ ...GOOD, bindings: { A: { className: "RateLimiter", scriptName: 7 } } }, /scriptName must be/],
+    [{ client: new Client(VALID), fallback: "deny" }, /unknown option fallback/],
+    [{ ...VALID, bindings: {} }, /bindings must be an object of at least one/],
+    [{ ...VALID, bindings: { A: { className: "Counter" } } }, /className of A must be RateLimiter or AuditLogger/],
+    [{ ...VALID, bindings: { A: { className: "RateLimiter", scriptName: 7 } } }, /scriptName must be/],
   ];
   for (const [options, message] of cases) {
     assert.throws(() => durableObjects(options), { name: "TypeError", message }, JSON.stringify(options));
   }
-  const client = new Client(GOOD);
+  const client = new Client(VALID);
   for (const options of [
     {},
     { namespaceId: "a" },

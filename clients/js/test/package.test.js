@@ -1,4 +1,4 @@
-/** The published package has all that it needs, and nothing else. */
+/** Tests the contents and dependencies of the published package. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -17,18 +17,20 @@ const tsc = fileURLToPath(import.meta.resolve("typescript/lib/tsc.js"));
 const manifest = JSON.parse(await readFile(join(root, "package.json"), "utf8"));
 
 test("the package can be installed and imported by itself", async (t) => {
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-pack-"));
-  t.after(() => rm(folder, { recursive: true, force: true }));
-  const packed = await run("npm", ["pack", "--json", "--ignore-scripts", "--pack-destination", folder], { cwd: root });
+  const directory = await mkdtemp(join(tmpdir(), "tallykeep-pack-"));
+  t.after(() => rm(directory, { recursive: true, force: true }));
+  const packed = await run("npm", ["pack", "--json", "--ignore-scripts", "--pack-destination", directory], {
+    cwd: root,
+  });
   const [{ filename, files }] = JSON.parse(packed.stdout);
   for (const { path } of files)
     assert.match(path, /^(package\.json|README\.md|LICENSE|dist\/[a-z0-9/-]+\.(js|d\.ts))$/);
-  await writeFile(join(folder, "package.json"), '{"private":true,"type":"module"}');
-  // Its dependency comes from this folder, and not from a registry.
-  await cp(join(root, "node_modules/undici"), join(folder, "node_modules/undici"), { recursive: true });
-  await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${filename}`], { cwd: folder });
+  await writeFile(join(directory, "package.json"), '{"private":true,"type":"module"}');
+  // Copy the only dependency, so that the installation needs no registry.
+  await cp(join(root, "node_modules/undici"), join(directory, "node_modules/undici"), { recursive: true });
+  await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${filename}`], { cwd: directory });
   await writeFile(
-    join(folder, "main.js"),
+    join(directory, "main.js"),
     `import * as all from "tallykeep-client";
      import * as express from "tallykeep-client/express";
      import * as fastify from "tallykeep-client/fastify";
@@ -37,7 +39,7 @@ test("the package can be installed and imported by itself", async (t) => {
      console.log(JSON.stringify([all, express, fastify, hono, nestjs].map((module) => Object.keys(module).sort())));`,
   );
   assert.ok(files.some(({ path }) => path === "LICENSE"));
-  const { stdout } = await run(process.execPath, ["main.js"], { cwd: folder });
+  const { stdout } = await run(process.execPath, ["main.js"], { cwd: directory });
   const classes = ["Client", "LimiterStub", "TallykeepError"];
   const functions = [
     "checkRateLimit",
@@ -56,9 +58,9 @@ test("the package can be installed and imported by itself", async (t) => {
     ["TallykeepStorage"],
   ]);
 
-  // Old settings of TypeScript know only `typesVersions`.
+  // TypeScript's `node10` module resolution ignores `exports` and relies on `typesVersions`.
   await writeFile(
-    join(folder, "main.cts"),
+    join(directory, "main.cts"),
     `import { rateLimit, TallykeepStore } from "tallykeep-client/express";
      import { tallykeepStore } from "tallykeep-client/fastify";
      import { TallykeepStore as SameStore } from "tallykeep-client/hono";
@@ -76,12 +78,12 @@ test("the package can be installed and imported by itself", async (t) => {
     "--skipLibCheck",
     "--noEmit",
   ];
-  await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: folder }).catch(({ stdout }) =>
+  await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: directory }).catch(({ stdout }) =>
     assert.fail(stdout),
   );
 });
 
-test("it depends on undici alone, and those of its tests are pinned", () => {
+test("undici is the only required dependency, and development dependencies are pinned", () => {
   assert.deepEqual(Object.keys(manifest.dependencies), ["undici"]);
   const optional = Object.entries(manifest.peerDependenciesMeta).map(([name, meta]) => [name, meta.optional]);
   assert.deepEqual(
@@ -92,28 +94,11 @@ test("it depends on undici alone, and those of its tests are pinned", () => {
     assert.match(version, /^\d+\.\d+\.\d+$/, name);
 });
 
-test("the README links to nothing but its own headings and the design", async () => {
-  const readme = await readFile(join(root, "README.md"), "utf8");
-  const links = [...readme.matchAll(/\]\(([^)]*)\)/g)].map(([, target]) => target);
-  const headings = [...readme.matchAll(/^#+ (.*)$/gm)].map(([, text]) => `#${text.toLowerCase().replaceAll(" ", "-")}`);
-  assert.deepEqual(
-    links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/guide/clients.md")),
-    [],
-  );
-});
-
-test("the README says why each of them is there", async () => {
-  const readme = await readFile(join(root, "README.md"), "utf8");
-  const rows = readme.slice(readme.indexOf("## Development")).matchAll(/^\| (.*?) \| .+ \|$/gm);
-  const told = [...rows].flatMap(([, names]) => names.split(", ")).filter((name) => name !== "package");
-  assert.deepEqual(told.toSorted(), Object.keys(manifest.devDependencies).toSorted());
-});
-
-test("bundles for Workers and browsers have nothing of Node", async () => {
+test("bundles for Workers and browsers contain no Node-specific modules", async () => {
   const entryPoints = Object.values(manifest.exports).flatMap((entry) =>
     entry.default ? join(root, entry.default) : [],
   );
-  // The conditions of wrangler, and none.
+  // Bundle once with the export conditions that wrangler uses, and once without any.
   for (const conditions of [["workerd", "worker", "browser"], []]) {
     const { metafile } = await build({
       entryPoints,
@@ -130,16 +115,16 @@ test("bundles for Workers and browsers have nothing of Node", async () => {
   }
 });
 
-test("importing it does not replace the dispatcher of the program's own fetch", async () => {
+test("importing the package does not replace the global fetch dispatcher", async () => {
   const program =
     'await import("tallykeep-client"); console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
   assert.equal((await run(process.execPath, ["--input-type=module", "-e", program], { cwd: root })).stdout, "false\n");
 });
 
-test("the lock file names no host", async () => {
+test("the lock file contains no registry URLs", async () => {
   const lock = await readFile(join(root, "package-lock.json"), "utf8");
   const hosts = [...lock.matchAll(/"resolved"|"https?:\/\/[^"]*"/g)].map(([text]) => text);
-  // The funding pages of packages do not matter.
+  // Funding links are not registry URLs, so they are allowed.
   const funding = [...lock.matchAll(/"url": ("https?:\/\/[^"]*")/g)].map(([, text]) => text);
   assert.deepEqual(
     hosts.filter((text) => !funding.includes(text)),

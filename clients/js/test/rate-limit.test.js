@@ -1,25 +1,25 @@
-/** Checks, their headers, and the guide's and Cloudflare's forms of them; charges and refunds. */
+/** Tests checks, charges, refunds, response headers, `checkRateLimit` and `rateLimitBinding`. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
 import { checkRateLimit, Client, durableObjects, rateLimitBinding, rateLimitHeaders } from "tallykeep-client";
 
-import { errorLines } from "./support/console.js";
-import { ALLOWED, COUNTED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, COUNTED, startCheckNode, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
 
 const LIMIT = { requests: 2, windowMs: 60_000 };
 
-test("several limits and a cost are sent, and the result of each limit is returned", async (t) => {
+test("a check with several limits returns a result for each limit", async (t) => {
   const denied = { allowed: false, remaining: 2, resetTime: 1634567890000, retryAfter: 1, retryAfterMs: 250 };
   const results = [
     { name: null, limit: 5, ...ALLOWED },
     { name: "tokens", limit: 20, ...denied },
   ];
-  const node = await checkingNode(t, () => ({ ...denied, limits: results }));
+  const node = await startCheckNode(t, () => ({ ...denied, limits: results }));
   const client = new Client({ endpoints: [node.endpoint] });
   const limits = [LIMIT, { ...LIMIT, algorithm: "token-bucket", burst: 20, name: "tokens" }];
   assert.deepEqual(await client.check({ identifier: "a", type: "login", limits, cost: { tokens: 18 } }), {
@@ -37,8 +37,8 @@ test("several limits and a cost are sent, and the result of each limit is return
   );
 });
 
-test("a charge takes and returns what a check does, and a refund returns how many requests it gave back", async (t) => {
-  const node = await fakeNode(t, (request, response) => {
+test("charge returns a result in the format of check, and refund returns the refunded amount", async (t) => {
+  const node = await startFakeNode(t, (request, response) => {
     json(
       response,
       200,
@@ -69,26 +69,26 @@ test("a charge takes and returns what a check does, and a refund returns how man
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);
 });
 
-test("a charge, a refund or a reset without a result is an error, also in an outage", async (t) => {
-  const lines = errorLines(t);
+test("charge, refund and reset throw on failure instead of using the fallback", async (t) => {
+  const lines = captureErrors(t);
   const calls = [
     ["charge", (client) => client.charge({ identifier: "a", type: "login", limits: LIMIT })],
     ["refund", (client) => client.refund({ identifier: "a", type: "login", amount: 1 })],
     ["reset", (client) => client.reset({ identifier: "a", type: "login" })],
   ];
   for (const [name, call] of calls) {
-    const answering = async (answer) => {
-      const node = await fakeNode(t, answer);
+    const withNode = async (handler) => {
+      const node = await startFakeNode(t, handler);
       return call(new Client({ endpoints: [node.endpoint] }));
     };
-    const refused = answering((_, response) => problem(response, 400, "unknown_limit"));
-    await assert.rejects(refused, {
+    const rejected = withNode((_, response) => problem(response, 400, "unknown_limit"));
+    await assert.rejects(rejected, {
       message: `the ${name} failed: 400 detail of unknown_limit`,
       code: "unknown_limit",
     });
-    const foreign = answering((_, response) => json(response, 200, {}));
+    const foreign = withNode((_, response) => json(response, 200, {}));
     await assert.rejects(foreign, { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
-    const unavailable = answering((_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
+    const unavailable = withNode((_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
     await assert.rejects(unavailable, { name: "TallykeepError", status: 503, code: "no_leader", retryable: true });
     const dead = call(new Client({ endpoints: [await deadEndpoint()] }));
     await assert.rejects(dead, { name: "TallykeepError", status: undefined, retryable: true });
@@ -96,7 +96,7 @@ test("a charge, a refund or a reset without a result is an error, also in an out
   assert.deepEqual(lines(), []);
 });
 
-test("without limits, the limit is the policy of the type", async (t) => {
+test("a check without limits uses the stored policy of its type", async (t) => {
   const client = new Client({ url: cluster.url });
   await assert.rejects(client.check({ identifier: "1.2.3.4", type: "login" }), {
     name: "TallykeepError",
@@ -120,11 +120,11 @@ test("without limits, the limit is the policy of the type", async (t) => {
     ],
   );
   assert.equal(rateLimitHeaders(results[0])["X-RateLimit-Limit"], "1");
-  // A check with its own limits counts in the same limiter.
+  // A check with explicit limits shares its count with the checks that used the stored policy.
   assert.equal((await client.check({ identifier: "1.2.3.4", type: "login", limits: LIMIT })).remaining, 0);
 });
 
-test("no value of JSON, as an identifier or a cost, is an error or disturbs its batch", async (t) => {
+test("an arbitrary JSON value as an identifier or cost neither throws nor affects the rest of its batch", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   let deep = [];
   for (let level = 0; level < 100_000; level++) deep = [deep];
@@ -149,24 +149,26 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
     );
   }
   const many = Object.fromEntries(Array.from({ length: 100_000 }, (_, index) => [`name${index}`, 1]));
-  const odd = [null, { "\ud800": 1 }, { ["x".repeat(2_000_000)]: 1 }, many, { tokens: { a: 1 } }];
+  const invalidCosts = [null, { "\ud800": 1 }, { ["x".repeat(2_000_000)]: 1 }, many, { tokens: { a: 1 } }];
   const results = await Promise.all([
-    ...odd.map((cost) => client.check({ identifier: "a", type: "costs", limits: { ...LIMIT, name: "tokens" }, cost })),
+    ...invalidCosts.map((cost) =>
+      client.check({ identifier: "a", type: "costs", limits: { ...LIMIT, name: "tokens" }, cost }),
+    ),
     client.check({ identifier: "a", type: "costs", limits: LIMIT, cost: { toString: 1 } }),
     client.check({ identifier: "a", type: "costs", limits: LIMIT }),
   ]);
   assert.deepEqual(
     results.map(({ allowed }) => allowed),
-    [...odd.map(() => false), false, true],
+    [...invalidCosts.map(() => false), false, true],
   );
 });
 
-test("what is the program's own mistake is an error, and no open door", async (t) => {
-  const answering = async (answer) => {
-    const node = await fakeNode(t, answer);
+test("a check throws on a configuration error instead of failing open", async (t) => {
+  const withNode = async (handler) => {
+    const node = await startFakeNode(t, handler);
     return new Client({ endpoints: [node.endpoint] });
   };
-  const lines = errorLines(t);
+  const lines = captureErrors(t);
   for (const env of [undefined, null, {}, { RATE_LIMITER: undefined }, process.env, { RATE_LIMITER: {} }]) {
     await assert.rejects(checkRateLimit(env, "a", "login", LIMIT), {
       name: "TypeError",
@@ -179,7 +181,7 @@ test("what is the program's own mistake is an error, and no open door", async (t
     [403, "scope_missing"],
     [404, "not_found"],
   ]) {
-    const client = await answering((_, response) => problem(response, status, code));
+    const client = await withNode((_, response) => problem(response, status, code));
     await assert.rejects(client.check({ identifier: "a", type: "login", limits: LIMIT }), {
       name: "TallykeepError",
       message: `the check failed: ${status} detail of ${code}`,
@@ -188,15 +190,15 @@ test("what is the program's own mistake is an error, and no open door", async (t
       retryable: false,
     });
   }
-  // Answers of another server, or of a path outside the API.
-  for (const answer of [
+  // These responses come from a server other than tallykeep, or from a path outside the API.
+  for (const handler of [
     (_, response) => response.end("<h1>"),
     (_, response) => json(response, 200, { ok: true }),
     (_, response) => json(response, 200, null),
     (_, response) => response.writeHead(404).end("Not Found"),
     (_, response) => response.writeHead(308, { Location: "https://elsewhere/" }).end(),
   ]) {
-    const client = await answering(answer);
+    const client = await withNode(handler);
     await assert.rejects(client.check({ identifier: "a", type: "login", limits: LIMIT }), {
       name: "TallykeepError",
       message: /is the endpoint a tallykeep node/,
@@ -207,7 +209,7 @@ test("what is the program's own mistake is an error, and no open door", async (t
   assert.deepEqual(lines(), []);
 });
 
-test("a limit or a type out of bounds is the program's fault and thrown", async () => {
+test("an invalid limit, cost, identifier or type throws a TypeError", async () => {
   const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
   const configs = [
     [null, /requests/],
@@ -264,23 +266,23 @@ test("a limit or a type out of bounds is the program's fault and thrown", async 
   }
 });
 
-test("the guide's function returns the guide's result, and shares the batches and counts of its client", async (t) => {
-  errorLines(t);
+test("checkRateLimit returns results in the format of the Durable Objects Guide", async (t) => {
+  captureErrors(t);
   const resetTime = Date.now() + 3_600_000;
   t.mock.method(Date, "now", () => resetTime - 44_500);
   const denied = { allowed: false, remaining: 0, resetTime };
-  const answers = {
+  const responses = {
     allowed: { ...ALLOWED, limit: 2 },
     denied: { ...denied, retryAfter: 3, retryAfterMs: 2_500 },
     never: denied,
     full: { status: 507, code: "objects_full" },
   };
-  const node = await checkingNode(t, ({ identifier }) => answers[identifier]);
+  const node = await startCheckNode(t, ({ identifier }) => responses[identifier]);
   const client = new Client({ endpoints: [node.endpoint], limiterBinding: "LIMITS", timeoutMs: 60_000 });
   const env = durableObjects({ client });
   const [, ...results] = await Promise.all([
     client.check({ identifier: "full", type: "api", limits: LIMIT }),
-    ...Object.keys(answers).map((identifier) => checkRateLimit(env, identifier, "api", LIMIT)),
+    ...Object.keys(responses).map((identifier) => checkRateLimit(env, identifier, "api", LIMIT)),
   ]);
   assert.deepEqual(results, [
     ALLOWED,
@@ -294,7 +296,7 @@ test("the guide's function returns the guide's result, and shares the batches an
   );
 });
 
-test("limits without a type count by the identifier alone", async () => {
+test("checks without a type are counted by their identifier alone", async () => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const check = async () => (await client.check({ identifier: "untyped", limits: LIMIT })).remaining;
   assert.deepEqual([await check(), await check()], [1, 0]);
@@ -302,7 +304,7 @@ test("limits without a type count by the identifier alone", async () => {
   assert.equal(await check(), 1);
 });
 
-test("the headers are the guide's", () => {
+test("rateLimitHeaders returns the X-RateLimit and Retry-After headers", () => {
   const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
   const reset = "2021-10-18T14:38:10.000Z";
   assert.deepEqual(rateLimitHeaders(ALLOWED), { "X-RateLimit-Remaining": "95", "X-RateLimit-Reset": reset });
@@ -320,7 +322,7 @@ test("the headers are the guide's", () => {
   assert.equal(rateLimitHeaders({ ...denied, limits })["X-RateLimit-Limit"], "20");
 });
 
-test("the headers of the IETF's draft name each limit, what is left of it, and for how long", async (t) => {
+test("the IETF draft headers report each limit's name, remaining quota and reset time", async (t) => {
   const now = 1634567890000;
   t.mock.method(Date, "now", () => now);
   const standard = (result, limits, type = "api") => {
@@ -334,7 +336,7 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   assert.deepEqual(standard(allowed, LIMIT), ['"api";q=100;w=60', '"api";a=99;w=42']);
   assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, LIMIT));
   assert.deepEqual(standard(denied, { ...LIMIT, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
-  // The policy is the cluster's own.
+  // The caller does not know the limits of a stored policy, so `RateLimit-Policy` is omitted.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
   const limits = [
     { name: null, limit: 100, ...allowed },
@@ -348,14 +350,14 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
     '"api";a=99;w=42, "tokens";a=0;w=1',
   ]);
 
-  // Whole seconds and never 0, integers of 15 digits, and names in ASCII.
+  // Windows are rounded up to at least one second, integers are capped at 15 digits, and names are escaped to ASCII.
   const all = { ...allowed, remaining: Number.MAX_SAFE_INTEGER, resetTime: now };
   const most = { requests: Number.MAX_SAFE_INTEGER, windowMs: 1 };
   assert.deepEqual(standard(all, most, 'a"\\é€'), [
     String.raw`"a\"\\%C3%A9%E2%82%AC";q=999999999999999;w=1`,
     String.raw`"a\"\\%C3%A9%E2%82%AC";a=999999999999999;w=1`,
   ]);
-  // These have no window of a fixed length.
+  // Calendar and concurrency limits have no fixed window length, so the header omits the `w` parameter.
   assert.equal(standard(allowed, { requests: 5, period: "month" })[0], '"api";q=5');
   assert.equal(standard(allowed, { requests: 4, algorithm: "concurrency" })[0], '"api";q=4;qu="concurrent-requests"');
 
@@ -370,7 +372,7 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   });
 });
 
-test("Cloudflare's rate limit binding", async (t) => {
+test("rateLimitBinding counts requests per namespace and key", async (t) => {
   const client = new Client({ url: cluster.url });
   const options = { namespaceId: "1001", simple: { limit: 2, period: 60 } };
   const env = { MY_LIMITER: rateLimitBinding(client, options), SAME: rateLimitBinding(client, options) };

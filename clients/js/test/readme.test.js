@@ -1,4 +1,4 @@
-/** Every sample of the README, unchanged except for the addresses, does what the README says. */
+/** Runs every code sample of the README, with only the addresses changed, and checks its documented output. */
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -8,7 +8,7 @@ import test from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
 import { installCluster } from "./support/installed.js";
-import { freePorts } from "./support/ports.js";
+import { reservePorts } from "./support/ports.js";
 import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
 
@@ -18,25 +18,26 @@ const samples = [...readme.matchAll(/```js\n(.*?)```\n(?:```text\n(.*?)```\n)?/g
   code,
   output,
 }));
-/** What differs from run to run. */
+/** Patterns for the parts of the output that vary between runs. */
 const PLACEHOLDERS = { number: "\\d+", time: "\\d{4}-\\d\\d-\\d\\dT[\\d:.]{12}Z", id: "[0-9a-f-]{36}" };
 
-test("there are samples, and no code of other languages", () => {
-  assert.equal(samples.length, 11);
+test("the README's code samples are found, and none is skipped because of its language", () => {
+  assert.ok(samples.length > 0);
+  assert.equal(samples.length, readme.match(/^ *```js$/gm).length);
   const fences = readme.match(/^```\w*$/gm).filter((fence) => fence !== "```");
   assert.deepEqual(new Set(fences), new Set(["```js", "```text", "```sh"]));
 });
 
-test("the samples", async (t) => {
+test("the README's code samples run against a real node", async (t) => {
   const cluster = await installCluster(t);
-  // Inside the package, so that `tallykeep-client` is this one.
-  const folder = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
-  t.after(() => rm(folder, { recursive: true, force: true }));
+  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
+  const directory = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
+  t.after(() => rm(directory, { recursive: true, force: true }));
 
   for (const [index, { code, output }] of samples.entries()) {
-    await t.test(`sample ${index + 1}`, async (t) => {
-      const [port] = await freePorts(1);
-      const file = join(folder, `${index}.js`);
+    await t.test(`README sample ${index + 1} behaves as documented`, async (t) => {
+      const [port] = await reservePorts(1);
+      const file = join(directory, `${index}.js`);
       const real = code
         .replace(/endpoints: \[[^\]]*\]/, `url: "${cluster.url}"`)
         .replace("listen(3000)", `listen(${port}, "127.0.0.1")`);
@@ -44,11 +45,11 @@ test("the samples", async (t) => {
 
       if (code.includes("export default app")) {
         const { default: app } = await import(pathToFileURL(file));
-        const answer = await app.request("/", { headers: { "CF-Connecting-IP": "9.9.9.9" } });
-        return assertHello(answer);
+        const response = await app.request("/", { headers: { "CF-Connecting-IP": "9.9.9.9" } });
+        return assertHello(response);
       }
       const child = start(process.execPath, [file], {
-        cwd: folder,
+        cwd: directory,
         env: { ...process.env, TALLYKEEP_URL: cluster.url },
       });
       t.after(() => stop(child));
@@ -57,8 +58,8 @@ test("the samples", async (t) => {
       child.stdout.on("data", (chunk) => (stdout += chunk));
       child.stderr.on("data", (chunk) => (stderr += chunk));
       if (code.includes("app.listen")) {
-        const answer = await waitFor("the server answers", () => fetch(`http://127.0.0.1:${port}/`));
-        return assertHello(answer);
+        const response = await waitFor("the server responds", () => fetch(`http://127.0.0.1:${port}/`));
+        return assertHello(response);
       }
       const [status] = await once(child, "close");
       assert.deepEqual([status, stderr], [0, ""]);
@@ -72,8 +73,8 @@ test("the samples", async (t) => {
   }
 });
 
-async function assertHello(answer) {
-  assert.equal(answer.status, 200);
-  assert.equal(await answer.text(), "hello");
-  assert.equal(answer.headers.get("x-ratelimit-remaining"), "99");
+async function assertHello(response) {
+  assert.equal(response.status, 200);
+  assert.equal(await response.text(), "hello");
+  assert.equal(response.headers.get("x-ratelimit-remaining"), "99");
 }

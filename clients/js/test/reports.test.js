@@ -1,4 +1,7 @@
-/** Reports of the fallback's usage, against nodes that fail in chosen ways. reservation.test.js checks a real bill. */
+/**
+ * Tests how the client sends the cluster the usage that it allowed during an outage. reservation.test.js checks the
+ * resulting bill.
+ */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -9,15 +12,15 @@ import { Client } from "tallykeep-client";
 
 import { getLimiter } from "../dist/client.js";
 import { stopClock } from "./support/clock.js";
-import { errorLines } from "./support/console.js";
-import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
-/** Fails a request so that its call ends at once. */
+/** Responds with a 503 whose `Retry-After` exceeds the deadline, so that the call fails immediately. */
 const fail = (response, code) => problem(response, 503, code, { "Retry-After": "600" });
 
-test("a report outlasts any outage, but has one key and five minutes once its outcome is unknown", async (t) => {
-  errorLines(t);
+test("usage that the cluster may already have billed is resent for at most five minutes", async (t) => {
+  captureErrors(t);
   const lines = t.mock.method(console, "log", () => {}).mock;
   const advance = stopClock(t);
   const steps = [
@@ -26,7 +29,7 @@ test("a report outlasts any outage, but has one key and five minutes once its ou
     ["no_leader", 300_000],
   ];
   const keys = [];
-  const node = await fakeNode(t, ({ url, headers }, response) => {
+  const node = await startFakeNode(t, ({ url, headers }, response) => {
     if (url.startsWith("/check/batch")) return fail(response, "unknown_outcome");
     if (url.startsWith("/check")) return json(response, 200, {});
     const [code, elapsedMs] = steps[keys.push(headers["idempotency-key"]) - 1];
@@ -47,15 +50,15 @@ test("a report outlasts any outage, but has one key and five minutes once its ou
   );
 });
 
-test("charges are summed in bounded memory, and the excess and the rejected ones are logged", async (t) => {
-  errorLines(t);
+test("usage from an outage is printed to the console if the buffer is full or the cluster rejects it", async (t) => {
+  captureErrors(t);
   const lines = t.mock.method(console, "log", () => {}).mock;
   stopClock(t);
-  const node = await fakeNode(t, (_, response, body) => {
+  const node = await startFakeNode(t, (_, response, body) => {
     json(response, 200, { results: JSON.parse(body).charges?.map(({ cost }) => ({ status: cost > 1 ? 400 : 200 })) });
   });
   const client = new Client({ endpoints: [node.endpoint], fallback: "allow" });
-  // This many checks would take seconds.
+  // Add the usage to the buffer directly, because making this many checks would take seconds.
   const { reports } = getLimiter(client).fallback;
   for (let index = 0; index <= 100_000; index++) reports.add({ type: "t", identifier: `${index}` }, 1, 5_000);
   reports.add({ type: "t", identifier: "7" }, 2, 5_999);
@@ -69,7 +72,7 @@ test("charges are summed in bounded memory, and the excess and the rejected ones
   );
 });
 
-test("waiting reports do not keep a program alive, and are logged at its exit", async () => {
+test("a program with undelivered usage exits without waiting, and prints that usage", async () => {
   const program = `
     import { Client } from "tallykeep-client";
     for (const options of [{}, { fetch }]) {

@@ -1,13 +1,13 @@
-/** Checks together, reservations, and their bills. */
+/** Tests atomic checks, reservations and billing. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
 import { Client, rateLimitHeaders } from "tallykeep-client";
 
-import { ALLOWED, COUNTED, deadEndpoint, fakeNode, json } from "./support/fake.js";
+import { ALLOWED, COUNTED, deadEndpoint, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
-import { errorLines } from "./support/console.js";
+import { captureErrors } from "./support/console.js";
 import { waitFor } from "./support/wait.js";
 
 const cluster = await installCluster(test);
@@ -16,7 +16,7 @@ const LIMIT = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000 };
 
-test("several checks are counted together, or none", async (t) => {
+test("checkAll counts either all of its checks or none", async (t) => {
   const client = new Client({ url: cluster.url });
   const user = { identifier: "user", type: "api", limits: LIMIT };
   const company = { identifier: "company", type: "api", limits: { requests: 3, windowMs: 60_000 } };
@@ -26,16 +26,16 @@ test("several checks are counted together, or none", async (t) => {
     both.results.map(({ remaining }) => remaining),
     [1, 2],
   );
-  const refused = await client.checkAll({ checks: [company, { ...user, cost: 2 }] });
-  assert.deepEqual([refused.allowed, refused.remaining, refused.retryAfter > 0], [false, 1, true]);
+  const denied = await client.checkAll({ checks: [company, { ...user, cost: 2 }] });
+  assert.deepEqual([denied.allowed, denied.remaining, denied.retryAfter > 0], [false, 1, true]);
   assert.deepEqual(
-    refused.results.map(({ allowed, remaining }) => [allowed, remaining]),
+    denied.results.map(({ allowed, remaining }) => [allowed, remaining]),
     [
       [true, 2],
       [false, 1],
     ],
   );
-  // They are the limiters of single checks.
+  // `check` and `checkAll` share the same limiters.
   assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
   for (const cost of [3, -1])
     assert.equal((await client.checkAll({ checks: [company, { ...user, cost }] })).allowed, false);
@@ -43,26 +43,26 @@ test("several checks are counted together, or none", async (t) => {
   await assert.rejects(invalid, { name: "TallykeepError", status: 400, code: "no_policy" });
 });
 
-test("a reservation counts an estimate, and then the real cost", async (t) => {
+test("a reservation counts its estimated cost until the actual cost is committed", async (t) => {
   const client = new Client({ url: cluster.url });
   const limits = [
     { requests: 10, period: "day", timeZone: "Europe/Berlin" },
     { requests: 100, windowMs: 60_000, name: "tokens" },
   ];
   const check = { identifier: "a", type: "chat", limits, cost: { tokens: 60 } };
-  const left = async () =>
+  const getRemaining = async () =>
     (await client.check({ identifier: "a", type: "chat", limits, cost: 0 })).limits.map(({ remaining }) => remaining);
 
   const { allowed, reservation } = await client.reserve(check);
-  assert.deepEqual([allowed, await left()], [true, [9, 40]]);
-  const refused = await client.reserve(check);
-  assert.deepEqual([refused.allowed, refused.reservation], [false, undefined]);
+  assert.deepEqual([allowed, await getRemaining()], [true, [9, 40]]);
+  const denied = await client.reserve(check);
+  assert.deepEqual([denied.allowed, denied.reservation], [false, undefined]);
   await reservation.extend(120_000);
   await reservation.commit({ tokens: 25 });
-  // Another process repeats it.
+  // Repeating the commit through another handle, as another process would, has no effect.
   const same = client.reservation(reservation.id);
   await same.commit({ tokens: 25 });
-  assert.deepEqual(await left(), [9, 75]);
+  assert.deepEqual(await getRemaining(), [9, 75]);
   await assert.rejects(same.commit({ tokens: 26 }), {
     name: "TallykeepError",
     status: 409,
@@ -76,11 +76,11 @@ test("a reservation counts an estimate, and then the real cost", async (t) => {
     [true, true],
   );
   await second.reservation.release();
-  assert.deepEqual(await left(), [9, 75]);
+  assert.deepEqual(await getRemaining(), [9, 75]);
   await assert.rejects(client.reservation(ID).commit(), { status: 404, code: "unknown_reservation" });
 });
 
-test("requests at the same time are limited until their reservations end", async (t) => {
+test("a concurrency limit denies requests until the open reservation ends", async (t) => {
   const client = new Client({ url: cluster.url });
   const limits = { requests: 1, algorithm: "concurrency" };
   const check = { identifier: "a", type: "render", limits };
@@ -113,9 +113,9 @@ test("a soft limit allows every request, sets no headers, and reports wouldDeny"
   assert.match(headers.RateLimit, /^"new";a=8;w=\d+$/);
 });
 
-test("checks and reservations go to the cluster's own paths", async (t) => {
+test("checkAll and the reservation methods send the expected paths and bodies", async (t) => {
   const results = [{ status: 200, ...ALLOWED }];
-  const node = await fakeNode(t, ({ url }, response) => {
+  const node = await startFakeNode(t, ({ url }, response) => {
     const held = { ...HELD, results: [{ status: 200, ...ALLOWED, ...HELD }] };
     json(response, 200, url.startsWith("/check") ? { ...ALLOWED, results } : held);
   });
@@ -147,7 +147,7 @@ test("checks and reservations go to the cluster's own paths", async (t) => {
   );
 });
 
-test("a commit and a release are tried even if all nodes refuse the connection", async () => {
+test("a commit and a release are retried even if all nodes refuse the connection", async () => {
   const dead = await deadEndpoint();
   for (const settle of ["commit", "release"]) {
     let attempts = 0;
@@ -155,13 +155,13 @@ test("a commit and a release are tried even if all nodes refuse the connection",
     const send = async (url, init) => (attempts++ < 3 ? fetch(url, init) : Response.json(settled));
     const client = new Client({ endpoints: [dead], timeoutMs: 60_000, fetch: send });
     await client.reservation(ID)[settle]();
-    // Other calls give up.
+    // Other calls fail as soon as all nodes have refused the connection.
     attempts = 0;
     await assert.rejects(client.reservation(ID).extend(1_000), { name: "TallykeepError", message: /ECONNREFUSED/ });
   }
 });
 
-test("arguments out of bounds are the program's fault and thrown", async () => {
+test("client methods throw a TypeError for invalid arguments", async () => {
   const endpoints = ["http://127.0.0.1:1"];
   const client = new Client({ endpoints });
   const check = { identifier: "a", type: "login", limits: LIMIT };
@@ -194,7 +194,7 @@ test("arguments out of bounds are the program's fault and thrown", async () => {
   }
 });
 
-/** Returns the billed total of each limit. It reads pages of one period, so that it needs the cursor. */
+/** Returns the billed total of each limit. It requests one billing period per page, to exercise pagination. */
 async function readTotals(client, identifier, type) {
   const totals = {};
   let cursor;
@@ -206,7 +206,7 @@ async function readTotals(client, identifier, type) {
   return totals;
 }
 
-test("credits are granted once, used, listed and revoked, and a reset keeps the bill", async () => {
+test("the client can grant, spend, list and revoke prepaid credits", async () => {
   await cluster.run("policy", "put", "prepaid", "tokens=0/year,metered", "burst=1/1h");
   const url = await cluster.createToken(["check", "billing"], "--connection-string");
   const client = new Client({ url, timeoutMs: 60_000 });
@@ -236,7 +236,7 @@ test("credits are granted once, used, listed and revoked, and a reset keeps the 
   );
 });
 
-test("a billing token changes terms, and reads the usage log", async () => {
+test("a billing token can change a customer's plan and read the usage log", async () => {
   await cluster.run("policy", "put", "sold", "tokens=10/year,metered");
   await cluster.run("plans", "put", "sold", "pro", "tokens=50");
   const url = await cluster.createToken(["billing"], "--connection-string");
@@ -256,7 +256,7 @@ test("a billing token changes terms, and reads the usage log", async () => {
   );
 });
 
-test("a billing token follows the usage log", async () => {
+test("a billing token can receive new usage log entries as they are written", async () => {
   await cluster.run("policy", "put", "followed", "tokens=10/year,metered");
   const url = await cluster.createToken(["billing"], "--connection-string");
   const client = new Client({ url, timeoutMs: 60_000, logBinding: "tallykeep.usage" });
@@ -272,8 +272,8 @@ test("a billing token follows the usage log", async () => {
   }
 });
 
-test("a long poll outlasts the timeout, and is not hedged", async (t) => {
-  const silent = [await fakeNode(t, () => {}), await fakeNode(t, () => {})];
+test("a long poll waits on a single node for longer than the request timeout", async (t) => {
+  const silent = [await startFakeNode(t, () => {}), await startFakeNode(t, () => {})];
   const client = new Client({ endpoints: silent.map(({ endpoint }) => endpoint), timeoutMs: 100 });
   const startMs = performance.now();
   await assert.rejects(client.readFeed({ waitMs: 2_200 }), { retryable: true });
@@ -281,8 +281,8 @@ test("a long poll outlasts the timeout, and is not hedged", async (t) => {
   assert.deepEqual([silent[0].requests.length, silent[1].requests.length], [1, 0]);
 });
 
-test("the statement includes what the fallback served while all nodes were down", async (t) => {
-  errorLines(t);
+test("billed usage includes the requests that the client allowed while all nodes were down", async (t) => {
+  captureErrors(t);
   await cluster.run("policy", "put", "plan", "small=20/year,metered", "large=100/year,metered");
   await cluster.run("plans", "put", "plan", "payg", "small=soft");
   await cluster.run("terms", "plan", "plan", "b", "payg");
@@ -296,7 +296,7 @@ test("the statement includes what the fallback served while all nodes were down"
   await cluster.signal(1, "SIGKILL");
   const running = new Client({ url: cluster.url, timeoutMs: 1_000 }).reservation(id);
   await assert.rejects(running.commit({ large: 1_000 }));
-  // The first check may be written to a connection that is already closed.
+  // The first check may be written to a closed connection and would then not be billed, so give it a cost of 0.
   await use(0);
   const repeated = await reserve(4);
   await repeated.commit({ large: 2 });
@@ -331,7 +331,7 @@ test("the statement includes what the fallback served while all nodes were down"
   assert.equal(await use({ small: 1 }), false);
   await client.check({ identifier: "a", type: "plan", limits: LIMIT });
   await reserve({ large: 9 });
-  // This client has never seen the policy.
+  // Usage must be billed even if the client was created during the outage and has no cached policy.
   const fresh = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
   await (await reserve(undefined, fresh)).commit({ large: 300 });
   await cluster.start(1);

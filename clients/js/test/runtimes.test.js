@@ -1,4 +1,4 @@
-/** The scenarios of all clients, and incorrect configurations, inside the request handler of each runtime's server. */
+/** Runs the shared client scenarios, and misconfigured clients, inside a request handler of each JavaScript runtime. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -14,7 +14,7 @@ import { promisify } from "node:util";
 
 import { Client } from "tallykeep-client";
 
-import { deadEndpoint, fakeNode } from "./support/fake.js";
+import { deadEndpoint, startFakeNode } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
@@ -28,21 +28,23 @@ const cluster = await installCluster(test, 3, "--wrangler", resolve("../../../cl
 for (const command of setup) await cluster.run(...command);
 const url = await cluster.createToken(["check", "log", "read", "billing"], "--connection-string");
 
-const folder = await mkdtemp(join(tmpdir(), "tallykeep-runtimes-"));
-test.after(() => rm(folder, { recursive: true, force: true }));
-const caches = { DENO_DIR: folder, DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
+const directory = await mkdtemp(join(tmpdir(), "tallykeep-runtimes-"));
+test.after(() => rm(directory, { recursive: true, force: true }));
+const caches = { DENO_DIR: directory, DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
 const env = { ...process.env, TALLYKEEP_URL: cluster.url, NO_PROXY: "*", ...caches };
-/** This is below the timeout of the cases, so a call that waits despite a refused connection fails the test. */
+/**
+ * This limit is shorter than the clients' timeout, so a call that waits despite a refused connection fails the test.
+ */
 const TIME_LIMIT_MS = 60_000;
 
-// Like a node that dies during the TLS handshake, or a TCP proxy without a node behind it.
+// Simulates a node that crashes during the TLS handshake, or a TCP proxy without a node behind it.
 const closing = createServer((socket) => socket.on("error", () => {}).once("data", () => socket.end()));
 await once(closing.listen(0, "127.0.0.1").unref(), "listening");
 
 const withoutCa = cluster.url.replace(/\?.*/, "");
 const failsWith = (code) => [code, code, false, code];
 const OUTAGE = ["outage", false, false, "outage"];
-/** The options of each case, the outcomes of its calls, and the line that `stub.fetch` logs. */
+/** For each client configuration: its options, the expected call results, and the line that `stub.fetch` should log. */
 const CASES = {
   correct: [{ scriptName: "wix-gamma-integration" }, [4, 3, true, 1], /^$/],
   staging: [{ scriptName: "gate-staging" }, failsWith("script_not_allowed"), /another environment/],
@@ -75,19 +77,19 @@ async function call(routeUrl, body, limitMs = TIME_LIMIT_MS) {
   return result;
 }
 
-/** Runs each scenario in a request of its own, and then restarts the node that they have killed. */
+/** Runs each scenario in a separate request, and then restarts the leader if a scenario has killed it. */
 async function runScenarios(t, serverUrl) {
   // The leader is looked up beforehand, so that it dies while calls are in flight.
   const leader = await cluster.leader();
-  const killer = await fakeNode(t, async (_, response) => {
+  const killer = await startFakeNode(t, async (_, response) => {
     await cluster.signal(leader, "SIGKILL");
     response.end();
   });
   await call(`${serverUrl}/prepare`, { url, scenarios, killUrl: killer.endpoint });
   try {
     for (const [index, name] of Object.keys(scenarios).entries()) {
-      // One request finds the server idle, because a timer of an earlier call would wake a runtime that hangs. Its time
-      // limit is short, because the runtime also wakes after about 30 s.
+      // Let the server become idle before one request, because a timer of an earlier call would wake a hung runtime and
+      // hide the hang. That request has a short time limit, because a hung runtime also wakes after about 30 s.
       const isIdle = index === 1;
       if (isIdle) await sleep(500);
       await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`, undefined, isIdle ? 15_000 : TIME_LIMIT_MS);
@@ -103,7 +105,7 @@ for (const [program, ...args] of [
   ["deno", "run", "--no-lock", "--allow-net", "--allow-env=TALLYKEEP_URL"],
   ["bun"],
 ]) {
-  test(program, async (t) => {
+  test(`in ${program}, the client passes the shared scenarios and reports misconfiguration`, async (t) => {
     const child = start(program, [...args, resolve("support/server.js")], { env, stdio: ["pipe", "pipe", "inherit"] });
     t.after(() => stop(child));
     let output = "";
@@ -120,7 +122,7 @@ for (const [program, ...args] of [
   });
 }
 
-test("workerd", async (t) => {
+test("in workerd, the client passes the shared scenarios and reports misconfiguration", async (t) => {
   const modules = {
     "worker.js": `
       import { handle } from "application.js";
@@ -136,10 +138,10 @@ test("workerd", async (t) => {
   }
 });
 
-test("in workerd, a commit with ctx survives the end of its request", async (t) => {
+test("in workerd, ctx.waitUntil lets a reservation commit finish after the response is sent", async (t) => {
   const source = `
     import { Client } from "tallykeep-client";
-    // The commit leaves only after the response, when workerd has dropped all work that ctx does not wait for.
+    // Delay the commit until after the response, when workerd cancels all work not passed to ctx.waitUntil.
     async function fetchLate(input, init) {
       if (String(input).includes("/settle/")) await scheduler.wait(100);
       return fetch(input, init);
@@ -160,7 +162,7 @@ test("in workerd, a commit with ctx survives the end of its request", async (t) 
   assert.equal(await waitFor("the commit is billed", queryTotal), 7);
 });
 
-test("the edge runtime", async () => {
+test("in the edge runtime, the client reaches the cluster and reports misconfiguration", async () => {
   for (const [cases, variables] of [[CASES, { NODE_EXTRA_CA_CERTS: cluster.ca }], [UNTRUSTED]]) {
     const args = [resolve("support/edge.js"), `tryAll("edge", ${JSON.stringify(listOptions(cases))})`];
     const options = { env: { ...env, ...variables }, timeout: TIME_LIMIT_MS };

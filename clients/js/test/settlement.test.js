@@ -1,4 +1,4 @@
-/** How reservations end, and how their calls travel. runtimes.test.js checks the resulting bills. */
+/** Tests how reservations are committed, released and batched. runtimes.test.js checks the resulting bills. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -8,8 +8,8 @@ import { promisify } from "node:util";
 import { Client } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { errorLines } from "./support/console.js";
-import { ALLOWED, fakeNode, json, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, startFakeNode, json, problem } from "./support/fake.js";
 
 const CHECK = { identifier: "a", type: "model" };
 const FAILURE = new RangeError("mine");
@@ -22,7 +22,7 @@ const commitOf = (cost) => ({ reservation: "a", action: "commit", ...(cost !== u
  */
 async function setUp(t, intercept = () => {}) {
   const batches = [];
-  const node = await fakeNode(t, async ({ headers }, response, body) => {
+  const node = await startFakeNode(t, async ({ headers }, response, body) => {
     const [[kind, items]] = Object.entries(JSON.parse(body));
     batches.push({ kind, items, key: headers["idempotency-key"] });
     await intercept(kind, response);
@@ -49,7 +49,7 @@ test("concurrent reservations, settlements and charges each share a batch", asyn
   ]);
 });
 
-test("a call with the caller's key travels alone", async (t) => {
+test("a call with an explicit idempotency key is sent in a separate batch", async (t) => {
   const { client, batches } = await setUp(t);
   const calls = {
     checks: (options) => client.check({ ...CHECK, ...options }),
@@ -64,12 +64,12 @@ test("a call with the caller's key travels alone", async (t) => {
   }
 });
 
-test("a flood of checks neither drops nor delays a commit", async (t) => {
-  errorLines(t);
+test("a flood of checks neither drops nor delays the commit of a reservation", async (t) => {
+  captureErrors(t);
   let unblock;
   const blocked = new Promise((resolve) => (unblock = resolve));
   const { client, batches } = await setUp(t, (kind) => kind === "checks" && blocked);
-  // Long checks fill the queue with fewer calls.
+  // Long limit names make each check larger, so fewer calls are needed to fill the queue.
   const limits = times(8, (index) => ({ requests: 1, windowMs: 1_000, name: `${index}`.repeat(64) }));
   const check = { identifier: "a".repeat(512), type: "t".repeat(512), limits };
   const flood = times(20_000, () => client.check(check));
@@ -81,7 +81,7 @@ test("a flood of checks neither drops nor delays a commit", async (t) => {
   await Promise.all(flood);
 });
 
-test("a scope commits the recorded cost, which after a failure is 0 for the named limits", async (t) => {
+test("reservation.run commits the recorded cost whether its callback returns or throws", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const named = { tokens: 500, images: 2 };
   for (const [reserved, records, finished, failed] of [
@@ -111,8 +111,8 @@ test("a scope commits the recorded cost, which after a failure is 0 for the name
   assert.deepEqual(listSettlements().at(-1), commitOf({ tokens: 0, images: 0 }));
 });
 
-test("a scope settles only what is still open, and never masks its error", async (t) => {
-  const lines = errorLines(t);
+test("reservation.run rethrows the callback's error even if the commit also fails", async (t) => {
+  const lines = captureErrors(t);
   let isRejecting = false;
   const { client, listSettlements } = await setUp(t, (kind, response) => {
     if (isRejecting && kind === "settlements") problem(response, 400, "unknown_limit");
@@ -130,7 +130,7 @@ test("a scope settles only what is still open, and never masks its error", async
   assert.match(lines().join(), /a reservation was not settled: the commit failed: 400/);
 });
 
-test("a commit is sent although its caller has cancelled, and ctx and a flush wait for it", async (t) => {
+test("a reservation's commit is still sent after the caller aborts its signal", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const promises = [];
   const ctx = { waitUntil: (promise) => promises.push(promise) };
@@ -154,7 +154,7 @@ test("a reservation that arrives after its caller has cancelled is released", as
   assert.deepEqual(listSettlements(), [{ reservation: "a", action: "release" }]);
 });
 
-test("a cancelled reservation stays open if its caller can repeat the key", async (t) => {
+test("a cancelled reservation stays open if it has an explicit idempotency key", async (t) => {
   const abort = new AbortController();
   const { client, listSettlements } = await setUp(t, () => abort.abort(FAILURE));
   await assert.rejects(client.reserve({ ...CHECK, signal: abort.signal, idempotencyKey: "k" }), FAILURE);
@@ -163,7 +163,7 @@ test("a cancelled reservation stays open if its caller can repeat the key", asyn
   assert.deepEqual(listSettlements(), []);
 });
 
-test("close commits what a running scope has recorded, and flush does not", async (t) => {
+test("close commits the cost recorded by an unfinished reservation.run, and flush does not", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const { reservation } = await client.reserve({ ...CHECK, cost: { tokens: 9, images: 1 } });
   await reservation.run(async () => {
@@ -176,7 +176,7 @@ test("close commits what a running scope has recorded, and flush does not", asyn
   assert.deepEqual(listSettlements(), [commitOf({ tokens: 2, images: 0 })]);
 });
 
-test("an outage does not fail a finished scope", async (t) => {
+test("reservation.run returns its result during an outage, and the commit is resent later", async (t) => {
   let isDown = true;
   const { client, batches, listSettlements } = await setUp(t, (_, response) => {
     if (isDown) problem(response, 503, "no_leader", { "Retry-After": "600" });
@@ -189,7 +189,7 @@ test("an outage does not fail a finished scope", async (t) => {
   assert.deepEqual(listSettlements(), [commitOf(7)]);
 });
 
-test("a limit that a commit omits has its recorded cost", async (t) => {
+test("commit uses the recorded cost for limits that its argument omits", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const reservation = client.reservation("a");
   reservation.record({ tokens: 5, images: 2 });
@@ -197,8 +197,8 @@ test("a limit that a commit omits has its recorded cost", async (t) => {
   assert.deepEqual(listSettlements(), [commitOf({ tokens: 5, images: 1 })]);
 });
 
-test("after an outage the first settlement is resent, until a flush gives up and logs it", async (t) => {
-  errorLines(t);
+test("a commit that fails during an outage is resent until flush times out", async (t) => {
+  captureErrors(t);
   const lines = t.mock.method(console, "log", () => {}).mock;
   const advance = stopClock(t);
   let isDown = true;
@@ -224,7 +224,7 @@ test("after an outage the first settlement is resent, until a flush gives up and
   );
 });
 
-test("a program sends its last commit before it ends, or logs it if it exits", async (t) => {
+test("a pending commit is sent before a normal exit, and printed to the console on process.exit", async (t) => {
   const { node, listSettlements } = await setUp(t);
   const run = async (end) => {
     const program = `

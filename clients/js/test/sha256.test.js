@@ -1,13 +1,15 @@
 import assert from "node:assert/strict";
-import { createHash, createHmac, randomBytes } from "node:crypto";
+import { createHash, createHmac } from "node:crypto";
 import test from "node:test";
 
+import { Random } from "../conformance/random.js";
 import { hmacSha256, sha256 } from "../dist/util/sha256.js";
+import { SEED } from "./support/seed.js";
 
 const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const ascii = (text) => new TextEncoder().encode(text);
 
-test("SHA-256 gives the vectors of FIPS 180-4 and RFC 6234", () => {
+test("SHA-256 matches the test vectors of FIPS 180-4 and RFC 6234", () => {
   const vectors = [
     ["", "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"],
     ["abc", "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"],
@@ -24,7 +26,7 @@ test("SHA-256 gives the vectors of FIPS 180-4 and RFC 6234", () => {
   for (const [message, digest] of vectors) assert.equal(hex(sha256(ascii(message))), digest);
 });
 
-test("HMAC-SHA-256 gives the vectors of RFC 4231", () => {
+test("HMAC-SHA-256 matches the test vectors of RFC 4231", () => {
   const repeat = (byte, count) => new Uint8Array(count).fill(byte);
   const vectors = [
     [repeat(0x0b, 20), ascii("Hi There"), "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"],
@@ -55,11 +57,17 @@ test("HMAC-SHA-256 gives the vectors of RFC 4231", () => {
   for (const [key, message, mac] of vectors) assert.equal(hex(hmacSha256(key, message)), mac);
 });
 
-test("both agree with OpenSSL at every length around the blocks", () => {
+test("SHA-256 and HMAC match OpenSSL for every input length up to 200 bytes", () => {
+  const random = new Random(SEED);
+  const randomBytes = (length) => Uint8Array.from({ length }, () => random.int(0, 255));
   for (let length = 0; length <= 200; length++) {
     const message = randomBytes(length);
-    assert.equal(hex(sha256(message)), createHash("sha256").update(message).digest("hex"));
+    assert.equal(hex(sha256(message)), createHash("sha256").update(message).digest("hex"), `seed ${SEED}`);
     const key = randomBytes(length);
-    assert.equal(hex(hmacSha256(key, message)), createHmac("sha256", key).update(message).digest("hex"));
+    assert.equal(
+      hex(hmacSha256(key, message)),
+      createHmac("sha256", key).update(message).digest("hex"),
+      `seed ${SEED}`,
+    );
   }
 });

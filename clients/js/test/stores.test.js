@@ -1,4 +1,4 @@
-/** The stores for limiters of other projects, each in that project's own server. */
+/** Tests the stores for third-party rate limiting libraries, each in a real server of its framework. */
 
 import "reflect-metadata";
 
@@ -20,8 +20,8 @@ import { tallykeepStore } from "tallykeep-client/fastify";
 import { TallykeepStore as HonoStore } from "tallykeep-client/hono";
 import { TallykeepStorage } from "tallykeep-client/nestjs";
 
-import { errorLines } from "./support/console.js";
-import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { startCheckNode, deadEndpoint, startFakeNode, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { serve } from "./support/serve.js";
 import { waitFor } from "./support/wait.js";
@@ -29,13 +29,13 @@ import { waitFor } from "./support/wait.js";
 const cluster = await installCluster(test, 3);
 
 /**
- * The servers say hello to `limit` requests in `windowMs`, and answer `/fail` with a 500. The returned function sends a
- * request. `more` are the project's own options.
+ * For each library, starts a server that allows `limit` requests per `windowMs`, and returns a function that sends a
+ * request. The Express and Hono servers respond to `/fail` with a 500.
  */
 const servers = {
-  "express-rate-limit": async (t, options, { limit, windowMs }, more = {}) => {
+  "express-rate-limit": async (t, options, { limit, windowMs }, libraryOptions = {}) => {
     const app = express();
-    const limiter = rateLimit({ limit, windowMs, store: new TallykeepStore(options), ...more });
+    const limiter = rateLimit({ limit, windowMs, store: new TallykeepStore(options), ...libraryOptions });
     app.use(limiter);
     app.get("/", (_, response) => response.send("hello"));
     app.get("/fail", (_, response) => response.status(500).send("failed"));
@@ -43,31 +43,38 @@ const servers = {
     const url = await serve(t, app);
     return Object.assign((path = "/") => fetch(url + path), { limiter });
   },
-  "hono-rate-limiter": async (t, options, { limit, windowMs }, more = {}) => {
+  "hono-rate-limiter": async (t, options, { limit, windowMs }, libraryOptions = {}) => {
     const app = new Hono();
-    app.use(rateLimiter({ limit, windowMs, store: new HonoStore(options), keyGenerator: () => "a", ...more }));
+    app.use(
+      rateLimiter({ limit, windowMs, store: new HonoStore(options), keyGenerator: () => "a", ...libraryOptions }),
+    );
     app.get("/", (c) => c.text("hello"));
     app.get("/fail", (c) => c.text("failed", 500));
     app.onError((error, c) => c.text(error.message, 500));
     return async (path = "/") => app.request(path);
   },
-  "@fastify/rate-limit": async (t, options, { limit, windowMs }, more = {}) => {
+  "@fastify/rate-limit": async (t, options, { limit, windowMs }, libraryOptions = {}) => {
     const app = fastify();
-    await app.register(fastifyRateLimit, { max: limit, timeWindow: windowMs, store: tallykeepStore(options), ...more });
+    await app.register(fastifyRateLimit, {
+      max: limit,
+      timeWindow: windowMs,
+      store: tallykeepStore(options),
+      ...libraryOptions,
+    });
     app.get("/", async () => "hello");
     t.after(() => app.close());
     const url = await app.listen({ host: "127.0.0.1", port: 0 });
     return (path = "/") => fetch(url + path);
   },
-  "@nestjs/throttler": async (t, options, { limit, windowMs }, more = {}) => {
-    const throttlers = [{ limit, ttl: windowMs, ...more }];
+  "@nestjs/throttler": async (t, options, { limit, windowMs }, libraryOptions = {}) => {
+    const throttlers = [{ limit, ttl: windowMs, ...libraryOptions }];
     class HelloController {
       hello() {
         return "hello";
       }
     }
     class AppModule {}
-    // What TypeScript makes of decorators.
+    // Apply the decorators by hand, as compiled TypeScript does.
     const { prototype } = HelloController;
     Get()(prototype, "hello", Object.getOwnPropertyDescriptor(prototype, "hello"));
     Controller()(HelloController);
@@ -85,22 +92,22 @@ const servers = {
 };
 
 /** Sends `count` requests, one after the other. Returns the statuses. */
-async function statuses(get, count, path) {
+async function collectStatuses(get, count, path) {
   const all = [];
   for (let index = 0; index < count; index += 1) {
-    const answer = await get(path);
-    await answer.text();
-    all.push(answer.status);
+    const response = await get(path);
+    await response.text();
+    all.push(response.status);
   }
   return all;
 }
 
-test("exactly the limit passes in all processes together, while the leader is killed", async (t) => {
+test("servers that share a limit allow exactly that many requests while the leader is killed", async (t) => {
   const [limit, requests] = [150, 200];
   const leader = await cluster.leader();
   const limiters = [];
   for (const [name, start] of Object.entries(servers)) {
-    // Like two processes: each has its own connections.
+    // Two clients with separate connections simulate two processes.
     const gets = await Promise.all(
       [0, 1].map(() => {
         const client = new Client({ url: cluster.url, timeoutMs: 30_000 });
@@ -112,71 +119,71 @@ test("exactly the limit passes in all processes together, while the leader is ki
   let sent = 0;
   let killed;
   // The limiters take turns, so that all have requests in flight when the leader dies.
-  const lane = async (_, index) => {
+  const sendRequests = async (_, index) => {
     while (sent < requests * limiters.length) {
       const { gets, counts } = limiters[sent++ % limiters.length];
-      const answer = await gets[index % gets.length]();
-      await answer.text();
-      counts[answer.status] = (counts[answer.status] ?? 0) + 1;
+      const response = await gets[index % gets.length]();
+      await response.text();
+      counts[response.status] = (counts[response.status] ?? 0) + 1;
       if (counts[200] >= limit / 3) killed ??= cluster.signal(leader, "SIGKILL");
     }
   };
-  await Promise.all(Array.from({ length: 32 }, lane));
+  await Promise.all(Array.from({ length: 32 }, sendRequests));
   await killed;
   await cluster.start(leader);
   for (const { name, counts } of limiters) assert.deepEqual(counts, { 200: limit, 429: requests - limit }, name);
 });
 
-test("what the limiters ask of their stores", async (t) => {
+test("each store implements the interface of its rate limiting library", async (t) => {
   const client = new Client({ url: cluster.url });
   const two = { limit: 2, windowMs: 60_000 };
 
-  await t.test("express-rate-limit: it has nothing to say against the store", async (t) => {
-    const said = [];
-    const logger = { warn: (...all) => said.push(all), error: (...all) => said.push(all) };
+  await t.test("express-rate-limit: the store passes validation without warnings", async (t) => {
+    const warnings = [];
+    const logger = { warn: (...all) => warnings.push(all), error: (...all) => warnings.push(all) };
     const get = await servers["express-rate-limit"](t, { client, type: "valid" }, two, {
       logger,
       standardHeaders: "draft-8",
     });
-    // A second limiter that counts the same request.
+    // Add a second limiter for the same request, which must not trigger a warning about double counting.
     const both = express().use(get.limiter);
     both.use(rateLimit({ logger, store: new TallykeepStore({ client, type: "valid too" }) }));
     both.use((_, response) => response.send("hello"));
     const url = await serve(t, both);
-    const answer = await fetch(url);
-    assert.match(answer.headers.get("ratelimit"), /^"2-in-1min"; r=1; t=\d\d$/);
-    assert.deepEqual(await statuses(get, 2), [200, 429]);
-    assert.deepEqual(said, []);
+    const response = await fetch(url);
+    assert.match(response.headers.get("ratelimit"), /^"2-in-1min"; r=1; t=\d\d$/);
+    assert.deepEqual(await collectStatuses(get, 2), [200, 429]);
+    assert.deepEqual(warnings, []);
   });
 
   await t.test("express-rate-limit: a key can be read and reset", async (t) => {
     const get = await servers["express-rate-limit"](t, { client, type: "key" }, two);
     const key = "127.0.0.1";
     assert.equal(await get.limiter.getKey(key), undefined);
-    assert.deepEqual(await statuses(get, 3), [200, 200, 429]);
+    assert.deepEqual(await collectStatuses(get, 3), [200, 200, 429]);
     const { totalHits, resetTime } = await get.limiter.getKey(key);
     assert.equal(totalHits, 3);
     assert.ok(resetTime > new Date() && resetTime <= new Date(Date.now() + 60_000));
     await get.limiter.resetKey(key);
-    assert.deepEqual(await statuses(get, 3), [200, 200, 429]);
+    assert.deepEqual(await collectStatuses(get, 3), [200, 200, 429]);
   });
 
-  await t.test("express-rate-limit: failed requests are given back, and denied ones too", async (t) => {
+  await t.test("express-rate-limit: failed requests are refunded, including denied ones", async (t) => {
     const get = await servers["express-rate-limit"](t, { client, type: "skip" }, two, { skipFailedRequests: true });
     const hits = async () => (await get.limiter.getKey("127.0.0.1"))?.totalHits ?? 0;
     for (const _ of [1, 2, 3]) {
-      assert.deepEqual(await statuses(get, 1, "/fail"), [500]);
-      await waitFor("it is given back", async () => (await hits()) === 0);
+      assert.deepEqual(await collectStatuses(get, 1, "/fail"), [500]);
+      await waitFor("the failed request is refunded", async () => (await hits()) === 0);
     }
-    assert.deepEqual(await statuses(get, 3), [200, 200, 429]);
-    await waitFor("the refused one is given back", async () => (await hits()) === 2);
-    assert.deepEqual(await statuses(get, 1), [429]);
+    assert.deepEqual(await collectStatuses(get, 3), [200, 200, 429]);
+    await waitFor("the denied request is refunded", async () => (await hits()) === 2);
+    assert.deepEqual(await collectStatuses(get, 1), [429]);
   });
 
-  await t.test("hono-rate-limiter: failed requests are given back", async (t) => {
+  await t.test("hono-rate-limiter: failed requests are refunded", async (t) => {
     const get = await servers["hono-rate-limiter"](t, { client, type: "hono" }, two, { skipFailedRequests: true });
-    assert.deepEqual(await statuses(get, 3, "/fail"), [500, 500, 500]);
-    assert.deepEqual(await statuses(get, 4), [200, 200, 429, 429]);
+    assert.deepEqual(await collectStatuses(get, 3, "/fail"), [500, 500, 500]);
+    assert.deepEqual(await collectStatuses(get, 4), [200, 200, 429, 429]);
   });
 
   for (const [name, start] of Object.entries(servers)) {
@@ -184,7 +191,7 @@ test("what the limiters ask of their stores", async (t) => {
       // express-rate-limit warns about a limit of 0.
       t.mock.method(console, "warn", () => {});
       // @fastify/rate-limit replaces an infinite value with its default, which has the same effect here.
-      for (const [limit, windowMs, wanted] of [
+      for (const [limit, windowMs, expected] of [
         [Infinity, 60_000, [200, 200]],
         [1e30, 60_000, [200, 200]],
         [1.5, 60_000.5, [200, 429]],
@@ -195,19 +202,22 @@ test("what the limiters ask of their stores", async (t) => {
       ]) {
         const type = `${name}: ${limit} in ${windowMs}`;
         const get = await start(t, { client, type }, { limit, windowMs });
-        assert.deepEqual(await statuses(get, wanted.length), wanted, type);
+        assert.deepEqual(await collectStatuses(get, expected.length), expected, type);
       }
     });
 
     await t.test(`${name}: requests pass again when the window ends`, async (t) => {
       const get = await start(t, { client, type: `${name} window` }, { limit: 1, windowMs: 1_000 });
-      await waitFor("one passes, and the next does not", async () => (await statuses(get, 2)).join() === "200,429");
+      await waitFor(
+        "one passes, and the next does not",
+        async () => (await collectStatuses(get, 2)).join() === "200,429",
+      );
       await waitFor("one passes again", async () => (await get()).status === 200);
     });
   }
 
   await t.test(
-    "@fastify/rate-limit: routes with their own settings have their own counts, and groups share one",
+    "@fastify/rate-limit: routes with custom settings are counted separately unless they share a group",
     async (t) => {
       const app = fastify();
       t.after(() => app.close());
@@ -229,37 +239,40 @@ test("what the limiters ask of their stores", async (t) => {
       const paths = ["/a", "/b", "/own", "/too", "/send", "/resend", "/a", "/b"];
       const all = [];
       for (const path of paths) all.push(await get(path));
-      // The last one is banned.
+      // The last request exceeds the `ban` threshold, and gets a 403.
       assert.deepEqual(all, [200, 200, 200, 200, 200, 429, 429, 403]);
     },
   );
 
-  await t.test("@fastify/rate-limit: a request can be given back, and looked at", async (t) => {
-    const app = fastify();
-    t.after(() => app.close());
-    await app.register(fastifyRateLimit, { global: false, store: tallykeepStore({ client, type: "manual" }) });
-    const limit = app.createRateLimit({ max: 2, timeWindow: 60_000 });
-    app.get("/", async (request) => {
-      const all = [];
-      assert.equal((await limit(request, { increment: false })).ttl, 0, "a key that is not used has no window");
-      for (const options of [{}, {}, { increment: false }, {}, { refund: true }, { refund: true }, {}]) {
-        const { remaining, isExceeded, ttl } = await limit(request, options);
-        assert.ok(ttl > 0 && ttl <= 60_000);
-        all.push([remaining, isExceeded]);
-      }
-      return all;
-    });
-    const answer = await app.inject("/");
-    assert.deepEqual(answer.json(), [
-      [1, false],
-      [0, false],
-      [0, true],
-      [0, true],
-      [0, false],
-      [1, false],
-      [0, false],
-    ]);
-  });
+  await t.test(
+    "@fastify/rate-limit: a request can be refunded, and the count can be read without incrementing it",
+    async (t) => {
+      const app = fastify();
+      t.after(() => app.close());
+      await app.register(fastifyRateLimit, { global: false, store: tallykeepStore({ client, type: "manual" }) });
+      const limit = app.createRateLimit({ max: 2, timeWindow: 60_000 });
+      app.get("/", async (request) => {
+        const all = [];
+        assert.equal((await limit(request, { increment: false })).ttl, 0, "a key that is not used has no window");
+        for (const options of [{}, {}, { increment: false }, {}, { refund: true }, { refund: true }, {}]) {
+          const { remaining, isExceeded, ttl } = await limit(request, options);
+          assert.ok(ttl > 0 && ttl <= 60_000);
+          all.push([remaining, isExceeded]);
+        }
+        return all;
+      });
+      const response = await app.inject("/");
+      assert.deepEqual(response.json(), [
+        [1, false],
+        [0, false],
+        [0, true],
+        [0, true],
+        [0, false],
+        [1, false],
+        [0, false],
+      ]);
+    },
+  );
 
   await t.test("@fastify/rate-limit: settings that the store cannot honour are rejected", async () => {
     for (const setting of ["continueExceeding", "exponentialBackoff"]) {
@@ -273,41 +286,41 @@ test("what the limiters ask of their stores", async (t) => {
 
   await t.test("@nestjs/throttler: a key is blocked for blockDuration, and not longer", async () => {
     const storage = new TallykeepStorage({ client, type: "block" });
-    // Blocks the key after a window of a millisecond. What is asked then has a limit that is not used up.
+    // `block` exceeds a limit of 0 in a window of 1 ms. `hit` stays within its limit, so only a block can deny it.
     const block = (key, blockDuration) => storage.increment(key, 1, 0, blockDuration, "default");
-    const ask = (key, blockDuration, name = "default") => storage.increment(key, 60_000, 5, blockDuration, name);
+    const hit = (key, blockDuration, name = "default") => storage.increment(key, 60_000, 5, blockDuration, name);
     const { isBlocked, totalHits, timeToBlockExpire } = await block("a", 60_000);
     assert.deepEqual([isBlocked, totalHits, timeToBlockExpire], [true, 1, 60]);
-    assert.equal((await ask("a", 60_000)).isBlocked, true);
-    assert.equal((await ask("b", 60_000)).isBlocked, false);
-    assert.equal((await ask("a", 60_000, "long")).isBlocked, false);
+    assert.equal((await hit("a", 60_000)).isBlocked, true);
+    assert.equal((await hit("b", 60_000)).isBlocked, false);
+    assert.equal((await hit("a", 60_000, "long")).isBlocked, false);
 
-    const beganMs = performance.now();
+    const startMs = performance.now();
     await block("c", 500);
-    await waitFor("it is not blocked", async () => !(await ask("c", 500)).isBlocked);
-    assert.ok(performance.now() - beganMs >= 499);
+    await waitFor("the block has expired", async () => !(await hit("c", 500)).isBlocked);
+    assert.ok(performance.now() - startMs >= 499);
   });
 
-  await t.test("@nestjs/throttler: a limit of 0 says to retry after a window", async () => {
+  await t.test("@nestjs/throttler: a limit of 0 returns a retry delay of one full window", async () => {
     const storage = new TallykeepStorage({ client, type: "closed" });
     assert.equal((await storage.increment("a", 60_000, 0, 0, "default")).timeToBlockExpire, 60);
   });
 
-  await t.test("the hit of an empty key is refunded too", async () => {
+  await t.test("decrement undoes an increment even if the key is an empty string", async () => {
     const store = new TallykeepStore({ client, type: "empty" });
     await store.increment("");
     await store.decrement("");
     assert.equal(await store.get(""), undefined);
   });
 
-  await t.test("@nestjs/throttler: no blockDuration lets requests pass before the window ends", async () => {
+  await t.test("@nestjs/throttler: a short blockDuration does not unblock a key before its window ends", async () => {
     const storage = new TallykeepStorage({ client, type: "short block" });
     for (const blockDuration of [0, 1]) {
-      const ask = () => storage.increment(`${blockDuration}`, 60_000, 1, blockDuration, "default");
-      const { timeToExpire, ...first } = await ask();
+      const hit = () => storage.increment(`${blockDuration}`, 60_000, 1, blockDuration, "default");
+      const { timeToExpire, ...first } = await hit();
       assert.deepEqual(first, { totalHits: 1, isBlocked: false, timeToBlockExpire: 0 });
       assert.ok(timeToExpire > 30 && timeToExpire <= 60);
-      for (const { isBlocked, timeToBlockExpire } of [await ask(), await ask()]) {
+      for (const { isBlocked, timeToBlockExpire } of [await hit(), await hit()]) {
         assert.ok(isBlocked && timeToBlockExpire > 30 && timeToBlockExpire <= 60);
       }
     }
@@ -317,41 +330,41 @@ test("what the limiters ask of their stores", async (t) => {
 const LIMIT = { limit: 2, windowMs: 60_000 };
 
 for (const [name, start] of Object.entries(servers)) {
-  test(`${name}: in an outage the fallback decides, and a denial says to retry in a second`, async (t) => {
-    errorLines(t);
+  test(`${name}: during an outage, requests are allowed or denied according to the fallback option`, async (t) => {
+    captureErrors(t);
     const endpoints = [await deadEndpoint()];
-    for (const [fallback, wanted] of [
+    for (const [fallback, expected] of [
       ["local", [200, 200, 429]],
       ["allow", [200, 200, 200]],
       ["deny", [429, 429, 429]],
     ]) {
       const get = await start(t, { client: new Client({ endpoints, fallback }), type: "a" }, LIMIT);
-      for (const status of wanted) {
-        const { status: seen, headers } = await get();
-        // The library subtracts the current time, so a pause of this process can leave 0.
+      for (const status of expected) {
+        const { status: actual, headers } = await get();
+        // The library computes Retry-After from the current time, so a pause of this process can reduce it from 1 to 0.
         const isRetrySoon = ["0", "1"].includes(headers.get("retry-after"));
-        assert.deepEqual([seen, isRetrySoon], [status, status === 429], fallback);
+        assert.deepEqual([actual, isRetrySoon], [status, status === 429], fallback);
       }
     }
   });
 
-  test(`${name}: the application's wrong token is a 500 for its users`, async (t) => {
-    const node = await fakeNode(t, (_, response) => problem(response, 401, "unauthenticated"));
+  test(`${name}: an invalid API token results in a 500 response`, async (t) => {
+    const node = await startFakeNode(t, (_, response) => problem(response, 401, "unauthenticated"));
     const get = await start(t, { client: new Client({ endpoints: [node.endpoint] }), type: "a" }, LIMIT);
-    assert.deepEqual(await statuses(get, 1), [500]);
+    assert.deepEqual(await collectStatuses(get, 1), [500]);
   });
 }
 
-test("in an outage an allowed hit keeps its window, in which express-rate-limit refunds it", async (t) => {
-  errorLines(t);
+test("a request allowed during an outage keeps its full reset time, so express-rate-limit can refund it", async (t) => {
+  captureErrors(t);
   const store = new TallykeepStore({ client: new Client({ endpoints: [await deadEndpoint()] }), type: "a" });
   rateLimit({ store, ...LIMIT });
   assert.ok((await store.increment("a")).resetTime > Date.now() + 30_000);
 });
 
-test("a hit without a decision is given back in the process, and never in the cluster", async (t) => {
-  errorLines(t);
-  const node = await checkingNode(t, () => ({ status: 507, code: "objects_full" }));
+test("a request counted locally during an outage is refunded locally, not in the cluster", async (t) => {
+  captureErrors(t);
+  const node = await startCheckNode(t, () => ({ status: 507, code: "objects_full" }));
   for (const [fallback, totalHits] of [
     ["local", 1],
     ["allow", 1],
@@ -369,18 +382,18 @@ test("a hit without a decision is given back in the process, and never in the cl
   );
 });
 
-test("options out of bounds are TypeErrors", () => {
+test("creating a store with invalid options throws a TypeError", () => {
   const client = new Client({ endpoints: ["http://127.0.0.1:1"] });
-  const makers = [(o) => new TallykeepStore(o), (o) => tallykeepStore(o), (o) => new TallykeepStorage(o)];
-  for (const make of makers) {
-    for (const wrong of [
+  const factories = [(o) => new TallykeepStore(o), (o) => tallykeepStore(o), (o) => new TallykeepStorage(o)];
+  for (const create of factories) {
+    for (const invalid of [
       { client },
       { type: "a" },
       { client: {}, type: "a" },
       { client, type: "" },
       { client, type: "a", prefix: "b" },
     ]) {
-      assert.throws(() => make(wrong), TypeError);
+      assert.throws(() => create(invalid), TypeError);
     }
   }
 });

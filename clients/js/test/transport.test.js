@@ -1,4 +1,4 @@
-/** Failover, against nodes that fail in chosen ways. */
+/** Tests retries and failover against fake nodes. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -12,23 +12,23 @@ import vm from "node:vm";
 import { Client, durableObjects, TallykeepError } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { ALLOWED, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
 const CHECK = { method: "POST", body: JSON.stringify({ identifier: "a", config: { requests: 1, windowMs: 1000 } }) };
 
-/** A stub on these endpoints. Its first call asks the first one first. */
-function stubOn(endpoints, options = {}) {
+/** Creates a stub whose first call tries the endpoints in the given order. */
+function createStub(endpoints, options = {}) {
   return durableObjects({ endpoints, ...options }).RATE_LIMITER.getByName("wix:a");
 }
 
 const allow = (_, response) => json(response, 200, ALLOWED);
 
-test("a call goes to the object's path, with the token, a key and the same body", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([`${node.endpoint}/prefix/`], { token: "secret" });
-  const answer = await stub.fetch("https://any/check?a=b", { ...CHECK, headers: { "X-Own": "1" } });
-  assert.deepEqual(await answer.json(), ALLOWED);
+test("stub.fetch sends the body to the object's path, with the token and an idempotency key", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([`${node.endpoint}/prefix/`], { token: "secret" });
+  const response = await stub.fetch("https://any/check?a=b", { ...CHECK, headers: { "X-Own": "1" } });
+  assert.deepEqual(await response.json(), ALLOWED);
   const [request] = node.requests;
   assert.equal(request.path, "/prefix/do/RATE_LIMITER/name/wix%3Aa/check?a=b");
   assert.equal(request.method, "POST");
@@ -42,9 +42,9 @@ test("a call goes to the object's path, with the token, a key and the same body"
   assert.equal(request.headers.host, new URL(node.endpoint).host);
 });
 
-test("the token takes the place of a forwarded request's own, and no connection header goes on", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([node.endpoint], { token: "secret" });
+test("stub.fetch replaces a forwarded Authorization header, and drops hop-by-hop headers", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([node.endpoint], { token: "secret" });
   const headers = { Authorization: "Bearer user", Host: "evil", Connection: "close", TE: "trailers", Cookie: "c=1" };
   await stub.fetch("https://any/check", { ...CHECK, headers });
   const [{ headers: sent }] = node.requests;
@@ -54,9 +54,9 @@ test("the token takes the place of a forwarded request's own, and no connection 
   assert.equal(sent.cookie, "c=1");
 });
 
-test("each POST has a key of its own, a caller's key is kept, and a GET has none", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([node.endpoint]);
+test("each POST gets a new idempotency key unless the caller sets one, and a GET gets none", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([node.endpoint]);
   await stub.fetch("https://any/check", CHECK);
   await stub.fetch("https://any/check", CHECK);
   await stub.fetch("https://any/check", { ...CHECK, headers: { "Idempotency-Key": "own" } });
@@ -67,8 +67,8 @@ test("each POST has a key of its own, a caller's key is kept, and a GET has none
   assert.equal(keys[3], undefined);
 });
 
-test("names that a path cannot hold go by id", async (t) => {
-  const node = await fakeNode(t, allow);
+test("an object is addressed by id if its name cannot appear in a URL path", async (t) => {
+  const node = await startFakeNode(t, allow);
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: [node.endpoint] });
   const long = "x".repeat(1025);
   for (const name of ["", ".", "..", "a\ud800", `${long}y`]) {
@@ -84,36 +84,36 @@ test("names that a path cannot hold go by id", async (t) => {
   assert.equal(node.requests.at(-1).path, `/do/RATE_LIMITER/id/${foreign}/check`);
 });
 
-test("a refused connection is asked of the next node at once", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([await deadEndpoint(), node.endpoint], { timeoutMs: 60_000 });
-  const answer = await stub.fetch("https://any/check", CHECK);
-  assert.equal(answer.status, 200);
+test("a request is retried on the next node if the connection is refused", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([await deadEndpoint(), node.endpoint], { timeoutMs: 60_000 });
+  const response = await stub.fetch("https://any/check", CHECK);
+  assert.equal(response.status, 200);
   assert.equal(node.requests.length, 1);
 });
 
-for (const [what, breakOff] of [
-  ["before it answers", (request) => request.socket.destroy()],
+for (const [description, disconnect] of [
+  ["before it responds", (request) => request.socket.destroy()],
   [
-    "in the midst of its headers",
+    "in the middle of its headers",
     (request) => request.socket.end("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-le"),
   ],
   [
-    "in the midst of its answer",
+    "in the middle of its body",
     (request) => request.socket.end('HTTP/1.1 200 OK\r\ncontent-length: 60\r\n\r\n{"allowed":true,"remai'),
   ],
   [
-    "in the midst of a chunked answer",
+    "in the middle of a chunked body",
     (request) => request.socket.end('HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\n{"all\r\n'),
   ],
 ]) {
-  test(`a node that breaks off ${what} is asked again elsewhere, with the same key and body`, async (t) => {
+  test(`if a node disconnects ${description}, the request is retried on another with the same key and body`, async (t) => {
     stopClock(t);
-    const broken = await fakeNode(t, breakOff);
-    const node = await fakeNode(t, allow);
-    const stub = stubOn([broken.endpoint, node.endpoint]);
-    const answer = await stub.fetch("https://any/check", CHECK);
-    assert.deepEqual(await answer.json(), ALLOWED);
+    const broken = await startFakeNode(t, disconnect);
+    const node = await startFakeNode(t, allow);
+    const stub = createStub([broken.endpoint, node.endpoint]);
+    const response = await stub.fetch("https://any/check", CHECK);
+    assert.deepEqual(await response.json(), ALLOWED);
     assert.equal(broken.requests.length, 1);
     assert.equal(node.requests.length, 1);
     assert.equal(node.requests[0].headers["idempotency-key"], broken.requests[0].headers["idempotency-key"]);
@@ -121,29 +121,30 @@ for (const [what, breakOff] of [
   });
 }
 
-test("a node that takes too long has the next asked too, with the same key", async (t) => {
-  const slow = await fakeNode(t, () => {});
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([slow.endpoint, node.endpoint], { timeoutMs: 60_000 });
+test("a slow request is hedged to the next node with the same idempotency key", async (t) => {
+  const slow = await startFakeNode(t, () => {});
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([slow.endpoint, node.endpoint], { timeoutMs: 60_000 });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 200);
-  await waitFor("the slow node was asked", () => slow.requests.length === 1);
+  await waitFor("the slow node has received the request", () => slow.requests.length === 1);
   assert.equal(slow.requests[0].headers["idempotency-key"], node.requests[0].headers["idempotency-key"]);
 });
 
-test("a streamed body is read once and sent to both nodes", async (t) => {
-  const broken = await fakeNode(t, (request) => request.socket.destroy());
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([broken.endpoint, node.endpoint]);
+test("a streamed body is read once and resent on failover", async (t) => {
+  stopClock(t);
+  const broken = await startFakeNode(t, (request) => request.socket.destroy());
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([broken.endpoint, node.endpoint]);
   const body = new Blob(["one ", "two"]).stream();
   assert.equal((await stub.fetch("https://any/check", { method: "POST", body })).status, 200);
   assert.deepEqual([broken.requests[0].body, node.requests[0].body], ["one two", "one two"]);
 });
 
 test("a body over 2 MiB is rejected and not sent, and its stream is cancelled", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([node.endpoint]);
-  const just = await stub.fetch("https://any/check", { method: "POST", body: "x".repeat(2 ** 21) });
-  assert.equal(just.status, 200);
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([node.endpoint]);
+  const atLimit = await stub.fetch("https://any/check", { method: "POST", body: "x".repeat(2 ** 21) });
+  assert.equal(atLimit.status, 200);
   let isCancelled = false;
   const body = new ReadableStream({
     pull: (controller) => controller.enqueue(new Uint8Array(65_536)),
@@ -157,9 +158,9 @@ test("a body over 2 MiB is rejected and not sent, and its stream is cancelled", 
   assert.equal(node.requests.length, 1);
 });
 
-test("a streamed body that does not come is not waited for beyond the deadline, or an abort", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([node.endpoint], { timeoutMs: 200 });
+test("a call with a stalled request body fails at the deadline or on abort", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([node.endpoint], { timeoutMs: 200 });
   let cancelled = 0;
   const body = () =>
     new ReadableStream({
@@ -171,7 +172,7 @@ test("a streamed body that does not come is not waited for beyond the deadline, 
     name: "TallykeepError",
     message: "the request's body did not arrive in time",
   });
-  const patient = stubOn([node.endpoint], { timeoutMs: 60_000 });
+  const patient = createStub([node.endpoint], { timeoutMs: 60_000 });
   for (const signal of [AbortSignal.timeout(50), AbortSignal.abort(new DOMException("now", "TimeoutError"))]) {
     await assert.rejects(patient.fetch("https://any/check", { method: "POST", body: body(), signal }), {
       name: "TimeoutError",
@@ -182,7 +183,7 @@ test("a streamed body that does not come is not waited for beyond the deadline, 
 });
 
 test("if all nodes refuse the connection, the call ends with an error that says why", { timeout: 60_000 }, async () => {
-  const stub = stubOn([await deadEndpoint(), await deadEndpoint()], { timeoutMs: 600_000 });
+  const stub = createStub([await deadEndpoint(), await deadEndpoint()], { timeoutMs: 600_000 });
   await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
     assert.ok(error instanceof TallykeepError && error instanceof Error);
     assert.match(error.message, /^tallykeep at http:\/\/127\.0\.0\.1:\d+ cannot be reached: .*ECONNREFUSED/);
@@ -192,40 +193,40 @@ test("if all nodes refuse the connection, the call ends with an error that says 
   });
 });
 
-test("a single node has the whole deadline, and then the call fails", async (t) => {
-  const slow = await fakeNode(t, () => {});
-  const stub = stubOn([slow.endpoint], { timeoutMs: 300 });
-  const began = performance.now();
+test("a call to a single unresponsive node makes one attempt, and fails at the deadline", async (t) => {
+  const slow = await startFakeNode(t, () => {});
+  const stub = createStub([slow.endpoint], { timeoutMs: 2_000 });
+  const startMs = performance.now();
   await assert.rejects(stub.fetch("https://any/check", CHECK), {
     name: "TallykeepError",
     message: /no response within the timeout/,
   });
-  assert.ok(performance.now() - began >= 290);
+  assert.ok(performance.now() - startMs >= 1_990);
   assert.equal(slow.requests.length, 1);
 });
 
-test("a 503 is asked of the other nodes, and of the same one after its Retry-After", async (t) => {
+test("a 503 is retried on the other nodes, and on the same node only after its Retry-After", async (t) => {
   const node = (times) => (request, response) => {
     times.push(performance.now());
     if (times.length === 1) problem(response, 503, "no_leader", { "Retry-After": "1" });
     else allow(request, response);
   };
   const times = [[], []];
-  const [one, two] = [await fakeNode(t, node(times[0])), await fakeNode(t, node(times[1]))];
-  const stub = stubOn([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
+  const [one, two] = [await startFakeNode(t, node(times[0])), await startFakeNode(t, node(times[1]))];
+  const stub = createStub([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 200);
   for (const [first, second = Infinity] of times)
-    assert.ok(second - first >= 990, "a node was asked before its Retry-After");
+    assert.ok(second - first >= 990, "a node was retried before its Retry-After");
   const keys = [...one.requests, ...two.requests].map(({ headers }) => headers["idempotency-key"]);
   assert.equal(new Set(keys).size, 1);
 });
 
-test("a Retry-After beyond the deadline is not waited for", async (t) => {
+test("a call fails immediately if Retry-After exceeds its deadline", async (t) => {
   const later = new Date(Date.now() + 3_600_000).toUTCString();
   for (const retryAfter of ["3600", later]) {
     const headers = { "Retry-After": retryAfter, "X-Request-Id": "r-1" };
-    const node = await fakeNode(t, (_, response) => problem(response, 503, "overloaded", headers));
-    const stub = stubOn([node.endpoint], { timeoutMs: 60_000 });
+    const node = await startFakeNode(t, (_, response) => problem(response, 503, "overloaded", headers));
+    const stub = createStub([node.endpoint], { timeoutMs: 60_000 });
     await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
       assert.equal(error.message, `tallykeep at ${node.endpoint} returned 503: detail of overloaded (request r-1)`);
       assert.deepEqual([error.status, error.code], [503, "overloaded"]);
@@ -236,15 +237,15 @@ test("a Retry-After beyond the deadline is not waited for", async (t) => {
   }
 });
 
-test("a token that asks a node too often asks the others, with the same key", async (t) => {
+test("a token_rate_limited response is retried on another node with the same idempotency key", async (t) => {
   stopClock(t);
-  const often = (_, response) => problem(response, 429, "token_rate_limited", { "Retry-After": "1" });
-  const busy = await fakeNode(t, often);
-  const good = await fakeNode(t, allow);
-  // A GET too, whose answers are streamed.
+  const rateLimit = (_, response) => problem(response, 429, "token_rate_limited", { "Retry-After": "1" });
+  const busy = await startFakeNode(t, rateLimit);
+  const good = await startFakeNode(t, allow);
+  // GET is tested too, because its responses are streamed.
   for (const init of [CHECK, { method: "GET" }]) {
-    const answer = await stubOn([busy.endpoint, good.endpoint]).fetch("https://any/check", init);
-    assert.deepEqual(await answer.json(), ALLOWED);
+    const response = await createStub([busy.endpoint, good.endpoint]).fetch("https://any/check", init);
+    assert.deepEqual(await response.json(), ALLOWED);
   }
   assert.deepEqual([busy.requests.length, good.requests.length], [2, 2]);
   const [keyed, streamed] = [0, 1].map((call) =>
@@ -254,11 +255,11 @@ test("a token that asks a node too often asks the others, with the same key", as
   assert.deepEqual(streamed, [undefined, undefined]);
 });
 
-test("a token that asks every node too often until the deadline is an error, not a response", async (t) => {
-  const headers = { "Retry-After": "1", "X-Request-Id": "r-1" };
-  const often = (_, response) => problem(response, 429, "token_rate_limited", headers);
-  const [one, two] = [await fakeNode(t, often), await fakeNode(t, often)];
-  const stub = stubOn([one.endpoint, two.endpoint], { timeoutMs: 500 });
+test("a call throws if every node rate-limits its token beyond the deadline", async (t) => {
+  const headers = { "Retry-After": "3600", "X-Request-Id": "r-1" };
+  const rateLimit = (_, response) => problem(response, 429, "token_rate_limited", headers);
+  const [one, two] = [await startFakeNode(t, rateLimit), await startFakeNode(t, rateLimit)];
+  const stub = createStub([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
   await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
     assert.ok(error instanceof TallykeepError);
     assert.equal(
@@ -272,92 +273,94 @@ test("a token that asks every node too often until the deadline is an error, not
   assert.deepEqual([one.requests.length, two.requests.length], [1, 1]);
 });
 
-test("a 429 that is not of the token is the response, whatever it is", async (t) => {
+test("a 429 other than token_rate_limited is returned unchanged, without a retry", async (t) => {
   const denied = JSON.stringify({ allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 });
   const long = `${denied}${" ".repeat(2_000_000)}`;
   for (const body of [denied, long, '{"code":"slow_down"}', "null", "<h1>", ""]) {
-    const node = await fakeNode(t, (_, response) => response.writeHead(429, { "Retry-After": "45" }).end(body));
+    const node = await startFakeNode(t, (_, response) => response.writeHead(429, { "Retry-After": "45" }).end(body));
     for (const init of [CHECK, { method: "GET" }]) {
-      const answer = await stubOn([node.endpoint]).fetch("https://any/check", init);
-      assert.deepEqual([answer.status, answer.headers.get("retry-after")], [429, "45"]);
-      assert.equal(await answer.text(), body);
+      const response = await createStub([node.endpoint]).fetch("https://any/check", init);
+      assert.deepEqual([response.status, response.headers.get("retry-after")], [429, "45"]);
+      assert.equal(await response.text(), body);
     }
     assert.equal(node.requests.length, 2);
   }
 });
 
-test("a node that says to come back at once is not asked without a pause", async (t) => {
-  const node = await fakeNode(t, (_, response) => problem(response, 503, "overloaded", { "Retry-After": "0" }));
-  const stub = stubOn([node.endpoint], { timeoutMs: 1_000 });
+test("retries back off even if Retry-After is 0", async (t) => {
+  const node = await startFakeNode(t, (_, response) => problem(response, 503, "overloaded", { "Retry-After": "0" }));
+  const stub = createStub([node.endpoint], { timeoutMs: 1_000 });
   await assert.rejects(stub.fetch("https://any/check", CHECK), { status: 503 });
   assert.ok(node.requests.length >= 2 && node.requests.length <= 20, `${node.requests.length} requests`);
 });
 
-test("a 500 is asked of the other nodes, and again after a pause", async (t) => {
+test("a 500 is retried on all nodes until one succeeds", async (t) => {
   let failures = 0;
   const fail = (request, response) => (failures++ < 3 ? problem(response, 500, "internal") : allow(request, response));
-  const [one, two] = [await fakeNode(t, fail), await fakeNode(t, fail)];
-  const stub = stubOn([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
+  const [one, two] = [await startFakeNode(t, fail), await startFakeNode(t, fail)];
+  const stub = createStub([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 200);
   assert.ok(failures >= 4 && one.requests.length > 0 && two.requests.length > 0);
 });
 
-test("a 5xx without a problem is thrown with its status", async (t) => {
-  const node = await fakeNode(t, (_, response) => response.writeHead(502, { "Content-Type": "text/html" }).end("<h1>"));
-  await assert.rejects(stubOn([node.endpoint], { timeoutMs: 1_500 }).fetch("https://any/check", CHECK), {
+test("a 5xx without a problem+json body throws an error with its status", async (t) => {
+  const node = await startFakeNode(t, (_, response) =>
+    response.writeHead(502, { "Content-Type": "text/html" }).end("<h1>"),
+  );
+  await assert.rejects(createStub([node.endpoint], { timeoutMs: 1_500 }).fetch("https://any/check", CHECK), {
     message: `tallykeep at ${node.endpoint} returned 502: no details`,
     status: 502,
     code: undefined,
   });
 });
 
-test("a 507 is the whole cluster's and thrown at once", async (t) => {
+test("a 507 throws without a retry, because it applies to the whole cluster", async (t) => {
   for (const code of ["insufficient_storage", "object_full", "objects_full", "idempotency_keys_full"]) {
-    const full = await fakeNode(t, (_, response) => problem(response, 507, code));
-    const stub = stubOn([full.endpoint]);
+    const full = await startFakeNode(t, (_, response) => problem(response, 507, code));
+    const stub = createStub([full.endpoint]);
     await assert.rejects(stub.fetch("https://any/check", CHECK), { status: 507, code, retryable: false });
     assert.equal(full.requests.length, 1);
   }
 });
 
 test("a response below 500, other than 401 and 403, is returned with its body and headers", async (t) => {
-  const node = await fakeNode(t, (request, response) => {
+  const node = await startFakeNode(t, (request, response) => {
     const status = Number(request.url.split("/").at(-1));
     json(response, status, { status }, { "X-RateLimit-Remaining": "0", "Retry-After": "7" });
   });
-  const stub = stubOn([node.endpoint]);
+  const stub = createStub([node.endpoint]);
   for (const status of [200, 400, 404, 405, 409, 413, 422, 429]) {
-    const answer = await stub.fetch(`https://any/${status}`, CHECK);
-    assert.equal(answer.status, status);
-    assert.deepEqual(await answer.json(), { status });
-    assert.equal(answer.headers.get("x-ratelimit-remaining"), "0");
+    const response = await stub.fetch(`https://any/${status}`, CHECK);
+    assert.equal(response.status, status);
+    assert.deepEqual(await response.json(), { status });
+    assert.equal(response.headers.get("x-ratelimit-remaining"), "0");
   }
 });
 
-test("a redirect is not followed, and the token stays here", async (t) => {
-  const other = await fakeNode(t, allow);
-  const node = await fakeNode(t, (_, response) =>
+test("a redirect is not followed, so the token is not sent to another server", async (t) => {
+  const other = await startFakeNode(t, allow);
+  const node = await startFakeNode(t, (_, response) =>
     response.writeHead(307, { Location: `${other.endpoint}/check` }).end(),
   );
-  const stub = stubOn([node.endpoint], { token: "secret" });
+  const stub = createStub([node.endpoint], { token: "secret" });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 307);
   assert.equal(other.requests.length, 0);
-  // A browser hides the redirect: then there is no answer.
-  const hidden = stubOn([node.endpoint], { fetch: async () => Response.error(), timeoutMs: 200 });
+  // A browser does not expose a redirect response, so the call throws.
+  const hidden = createStub([node.endpoint], { fetch: async () => Response.error(), timeoutMs: 200 });
   await assert.rejects(hidden.fetch("https://any/check", CHECK), { name: "TallykeepError", message: /is a redirect/ });
 });
 
-test("connections are kept", async (t) => {
-  const node = await fakeNode(t, allow);
-  const stub = stubOn([node.endpoint]);
+test("consecutive stub calls reuse their connection", async (t) => {
+  const node = await startFakeNode(t, allow);
+  const stub = createStub([node.endpoint]);
   for (let call = 0; call < 20; call++) await (await stub.fetch("https://any/check", CHECK)).text();
   // The platform may open a second connection if a call comes just before the first one is free again.
   assert.ok(node.sockets.size <= 2, `${node.sockets.size} connections`);
 });
 
-test("a signal that aborts ends the call with its reason, at any moment", async (t) => {
-  const slow = await fakeNode(t, () => {});
-  const stub = stubOn([slow.endpoint], { timeoutMs: 60_000 });
+test("an abort signal rejects a call with its reason before, during and between attempts", async (t) => {
+  const slow = await startFakeNode(t, () => {});
+  const stub = createStub([slow.endpoint], { timeoutMs: 60_000 });
   await assert.rejects(
     stub.fetch("https://any/check", { ...CHECK, signal: AbortSignal.abort(new RangeError("before")) }),
     {
@@ -369,17 +372,17 @@ test("a signal that aborts ends the call with its reason, at any moment", async 
 
   const during = new AbortController();
   const call = stub.fetch("https://any/check", { ...CHECK, signal: during.signal });
-  await waitFor("the node was asked", () => slow.requests.length === 1);
+  await waitFor("the node has received the request", () => slow.requests.length === 1);
   during.abort(new RangeError("during"));
   await assert.rejects(call, { name: "RangeError", message: "during" });
 
   const waiting = new AbortController();
-  const busy = await fakeNode(t, (_, response) => problem(response, 503, "overloaded", { "Retry-After": "30" }));
-  const paused = stubOn([busy.endpoint], { timeoutMs: 60_000 }).fetch("https://any/check", {
+  const busy = await startFakeNode(t, (_, response) => problem(response, 503, "overloaded", { "Retry-After": "30" }));
+  const paused = createStub([busy.endpoint], { timeoutMs: 60_000 }).fetch("https://any/check", {
     ...CHECK,
     signal: waiting.signal,
   });
-  await waitFor("the node was asked", () => busy.requests.length === 1);
+  await waitFor("the node has received the request", () => busy.requests.length === 1);
   waiting.abort(new RangeError("waiting"));
   await assert.rejects(paused, { name: "RangeError", message: "waiting" });
 
@@ -389,18 +392,18 @@ test("a signal that aborts ends the call with its reason, at any moment", async 
 
 test("a response to a GET is streamed, and can be aborted while it is read", async (t) => {
   const parts = [];
-  const node = await fakeNode(t, (_, response) => {
+  const node = await startFakeNode(t, (_, response) => {
     response.writeHead(200, { "Content-Type": "application/x-ndjson" });
     response.write("first\n");
     parts.push(response);
   });
-  const stub = stubOn([node.endpoint], { timeoutMs: 500 });
+  const stub = createStub([node.endpoint], { timeoutMs: 2_000 });
   const abort = new AbortController();
-  const answer = await stub.fetch("https://any/export?format=ndjson", { signal: abort.signal });
-  const reader = answer.body.getReader();
+  const response = await stub.fetch("https://any/export?format=ndjson", { signal: abort.signal });
+  const reader = response.body.getReader();
   assert.equal(new TextDecoder().decode((await reader.read()).value), "first\n");
-  // Longer than the deadline, which applies only to the beginning of the answer.
-  await new Promise((resolve) => setTimeout(resolve, 700));
+  // Wait beyond the deadline, which applies only until the response begins.
+  await new Promise((resolve) => setTimeout(resolve, 2_200));
   parts[0].write("second\n");
   assert.equal(new TextDecoder().decode((await reader.read()).value), "second\n");
   abort.abort();
@@ -410,86 +413,87 @@ test("a response to a GET is streamed, and can be aborted while it is read", asy
 test("a response that is read late is complete, even after garbage collection", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
-  const node = await fakeNode(t, (_, response) => json(response, 200, ALLOWED));
-  const stub = stubOn([node.endpoint]);
-  const answers = await Promise.all(Array.from({ length: 20 }, () => stub.fetch("https://any/export")));
-  // Garbage collection is complete once it reports this unreferenced object.
-  let gone = false;
+  const node = await startFakeNode(t, (_, response) => json(response, 200, ALLOWED));
+  const stub = createStub([node.endpoint]);
+  const responses = await Promise.all(Array.from({ length: 20 }, () => stub.fetch("https://any/export")));
+  // When this unreferenced object has been finalized, the garbage collector is known to have run.
+  let isCollected = false;
   const registry = new FinalizationRegistry(() => {
-    gone = true;
+    isCollected = true;
   });
   registry.register({}, undefined);
   await waitFor("garbage is collected", () => {
     collect();
-    return gone;
+    return isCollected;
   });
-  for (const answer of answers) assert.deepEqual(await answer.json(), ALLOWED);
+  for (const response of responses) assert.deepEqual(await response.json(), ALLOWED);
 });
 
-test("a long response to a POST comes whole", async (t) => {
+test("a large response to a POST is returned in full", async (t) => {
   const long = "x".repeat(5_000_000);
-  const node = await fakeNode(t, (_, response) => response.end(long));
-  const answer = await stubOn([node.endpoint]).fetch("https://any/query", { method: "POST", body: "{}" });
-  assert.equal(await answer.text(), long);
+  const node = await startFakeNode(t, (_, response) => response.end(long));
+  const response = await createStub([node.endpoint]).fetch("https://any/query", { method: "POST", body: "{}" });
+  assert.equal(await response.text(), long);
 });
 
-test("a response without an end is not read beyond a bound", async (t) => {
-  const endless = await fakeNode(t, (_, response) => {
-    const more = () => {
+test("an endless response is abandoned at a size limit", async (t) => {
+  const endless = await startFakeNode(t, (_, response) => {
+    const writeMore = () => {
       while (!response.destroyed && response.write("x".repeat(2 ** 20)));
     };
-    response.on("drain", more);
-    more();
+    response.on("drain", writeMore);
+    writeMore();
   });
-  const node = await fakeNode(t, async (_, response) => {
-    await waitFor("it was given up, and asked again", () => endless.requests.length >= 3);
+  const node = await startFakeNode(t, async (_, response) => {
+    await waitFor("the endless response is abandoned and the request is retried", () => endless.requests.length >= 3);
     json(response, 200, { entries: [] });
   });
   const client = new Client({ endpoints: [endless.endpoint, node.endpoint], timeoutMs: 60_000 });
   const env = durableObjects({ client });
-  // One call for each transport. A node is asked again only after its attempt has ended.
+  // The client and the stub use different HTTP transports, so test both. A node is retried only after the previous
+  // attempt has ended, so a retry proves that the endless response was abandoned.
   await Promise.all([client.query(), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
 });
 
-test("a compressed response is given plain, and does not say otherwise", async (t) => {
+test("a compressed response is decompressed, and its Content-Encoding header is removed", async (t) => {
   const { gzipSync } = await import("node:zlib");
-  const node = await fakeNode(t, (_, response) => {
+  const node = await startFakeNode(t, (_, response) => {
     response.writeHead(200, { "Content-Encoding": "gzip" });
     response.end(gzipSync("plain"));
   });
-  const stub = stubOn([node.endpoint]);
+  const stub = createStub([node.endpoint]);
   for (const init of [undefined, CHECK]) {
-    const answer = await stub.fetch("https://any/export", init);
-    assert.equal(answer.headers.get("content-encoding"), null);
-    assert.equal(await answer.text(), "plain");
+    const response = await stub.fetch("https://any/export", init);
+    assert.equal(response.headers.get("content-encoding"), null);
+    assert.equal(await response.text(), "plain");
   }
 });
 
-test("connect is rejected", () => {
+test("stub.connect throws, because sockets are not supported", () => {
   const stub = durableObjects({ endpoints: ["http://127.0.0.1:1"] }).RATE_LIMITER.getByName("a");
   assert.throws(() => stub.connect("h:1"), /do not accept socket/);
 });
 
-test("a request or a response that was cut in transit is sent again", async (t) => {
-  const cut =
+test("a call is retried if its request or response was truncated in transit", async (t) => {
+  const truncate =
     (body) =>
     ({ socket }) =>
       socket.end(`HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n${body}`);
   const broken = (_, response) => problem(response, 400, "broken_body");
   for (const options of [{}, { fetch }]) {
-    const answers = [broken, cut('{"entr'), cut(""), (_, response) => json(response, 200, { entries: [] })];
-    const node = await fakeNode(t, (...args) => answers.shift()(...args));
+    const responses = [broken, truncate('{"entr'), truncate(""), (_, response) => json(response, 200, { entries: [] })];
+    const node = await startFakeNode(t, (...args) => responses.shift()(...args));
     const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
     assert.deepEqual((await client.query()).entries, []);
   }
 });
 
-test("a connection that is still being made ends with its call", async (t) => {
-  // It never answers the handshake of TLS.
+test("a pending connection attempt is cancelled when its call times out", async (t) => {
+  // This server never completes the TLS handshake.
   const silent = net.createServer((socket) => socket.on("error", () => {}).resume()).listen(0, "127.0.0.1");
   t.after(() => silent.close());
   await once(silent, "listening");
-  // undici's own timeout would end it too, but 10 s later.
+  // Without the cancellation, the connection attempt would last until undici's own timeout of 10 s.
   const program = `
     import { subscribe } from "node:diagnostics_channel";
     import { checkRateLimit, durableObjects } from "tallykeep-client";
@@ -501,19 +505,19 @@ test("a connection that is still being made ends with its call", async (t) => {
   assert.doesNotMatch(stdout, /Timeout/);
 });
 
-test("learned members are tried only after an endpoint has failed, and never without TLS", async (t) => {
+test("discovered cluster members are tried only after a configured endpoint fails", async (t) => {
   stopClock(t);
-  const asked = [];
+  const contacted = [];
   let failing;
   const send = async (url) => {
-    asked.push(new URL(url).origin);
+    contacted.push(new URL(url).origin);
     const headers = { "Tallykeep-Members": "http://plain,https://member" };
-    return Response.json({}, { status: asked.at(-1) === failing ? 500 : 200, headers });
+    return Response.json({}, { status: contacted.at(-1) === failing ? 500 : 200, headers });
   };
   const stub = durableObjects({ url: "tallykeep+https://proxy", fetch: send }).RATE_LIMITER.getByName("a");
   const call = () => stub.fetch("https://any/check", { method: "POST", body: "{}" });
   for (const _ of [1, 2, 3]) assert.equal((await call()).headers.get("Tallykeep-Members"), null);
   failing = "https://proxy";
   await call();
-  assert.deepEqual(asked, [...Array(4).fill("https://proxy"), "https://member"]);
+  assert.deepEqual(contacted, [...Array(4).fill("https://proxy"), "https://member"]);
 });

@@ -1,4 +1,4 @@
-/** The type declarations, with Cloudflare's types, in Node, and in a browser. */
+/** Compiles the type declarations for Workers, Node and browsers. */
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -15,7 +15,7 @@ for (const project of [
   "test/types/stores.json",
   "examples/worker",
 ]) {
-  test(`${project} compiles, and what is wrong in it does not`, () => {
+  test(`${project} compiles with only the expected type errors`, () => {
     const { status, stdout } = spawnSync(process.execPath, [tsc, "-p", project], { cwd: root, encoding: "utf8" });
     assert.equal(status, 0, stdout);
   });

@@ -7,13 +7,13 @@ import test from "node:test";
 import { Client, networkOf } from "tallykeep-client";
 
 import { retryAfterMs } from "../dist/transport/retry-after.js";
-import { errorLines } from "./support/console.js";
-import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json } from "./support/fake.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, startCheckNode, deadEndpoint, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
 
-/** The values that the file only describes. */
+/** Expands the placeholders for values that are too large for the file, or that JSON cannot represent. */
 const EXPANSIONS = {
   $text: (parts) =>
     parts
@@ -35,7 +35,7 @@ const vectors = JSON.parse(
   },
 );
 
-test("every part of the file has a test here", () => {
+test("every section of vectors.json has a test", () => {
   const parts = [
     "about",
     "names",
@@ -49,8 +49,8 @@ test("every part of the file has a test here", () => {
   assert.deepEqual(Object.keys(vectors), parts);
 });
 
-test("names", async (t) => {
-  const node = await checkingNode(t, () => ALLOWED);
+test("identifiers are normalized as vectors.json specifies", async (t) => {
+  const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [node.endpoint] });
   for (const { text, identifier } of vectors.names.cases) {
     await client.check({ identifier: text, type: "login" });
@@ -58,7 +58,7 @@ test("names", async (t) => {
   }
 });
 
-test("stored entries", async (t) => {
+test("audit entries are stored as vectors.json specifies", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const { cases } = vectors.stored_entries;
   const results = await Promise.all(cases.map(({ sent }) => client.logInBackground(sent)));
@@ -69,8 +69,8 @@ test("stored entries", async (t) => {
   }
 });
 
-test("shortened entries", async (t) => {
-  const node = await fakeNode(t, (_, response) => json(response, 200, { results: [{ status: 200, id: "a" }] }));
+test("oversized audit entries are truncated as vectors.json specifies", async (t) => {
+  const node = await startFakeNode(t, (_, response) => json(response, 200, { results: [{ status: 200, id: "a" }] }));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   for (const { name, entry, sent } of vectors.shortened_entries.cases) {
     await client.logInBackground(entry);
@@ -78,19 +78,19 @@ test("shortened entries", async (t) => {
   }
 });
 
-test("networks", () => {
+test("networkOf maps addresses to networks as vectors.json specifies", () => {
   for (const { network, addresses } of vectors.networks.cases) {
     for (const address of addresses) assert.equal(networkOf(address), network, address);
   }
 });
 
-test("Retry-After", () => {
+test("Retry-After headers are parsed as vectors.json specifies", () => {
   const { now_ms, cases } = vectors.retry_after;
   for (const { header, wait_ms } of cases) assert.equal(retryAfterMs(header, now_ms) ?? null, wait_ms, header);
 });
 
-test("costs", async (t) => {
-  errorLines(t);
+test("the cluster and the fallback count costs as vectors.json specifies", async (t) => {
+  captureErrors(t);
   const { limit, cases } = vectors.costs;
   const [live, dead] = [{ url: cluster.url }, { endpoints: [await deadEndpoint()] }];
   for (const [connection, fallback] of [
@@ -100,28 +100,28 @@ test("costs", async (t) => {
   ]) {
     const client = new Client({ ...connection, fallback, timeoutMs: 60_000 });
     for (const [index, { cost, counts }] of cases.entries()) {
-      const what = `${fallback}: ${JSON.stringify(cost)}`;
+      const description = `${fallback}: ${JSON.stringify(cost)}`;
       assert.equal(
         (await client.check({ identifier: `${index}`, type: "api", limits: limit, cost })).allowed,
         counts !== null,
-        what,
+        description,
       );
       const { remaining } = await client.check({ identifier: `${index}`, type: "api", limits: limit, cost: 0 });
-      if (fallback !== "allow") assert.equal(remaining, limit.requests - (counts ?? 0), what);
+      if (fallback !== "allow") assert.equal(remaining, limit.requests - (counts ?? 0), description);
     }
   }
 });
 
-/** The file states the wait of the count itself. A denial by the fallback claims at most a second of it. */
-function inOutage({ allowed, time_ms, reset_ms }, limits) {
+/** Adjusts a step's expected wait: vectors.json gives the full wait, but the fallback reports at most one second. */
+function adjustForOutage({ allowed, time_ms, reset_ms }, limits) {
   if (allowed || reset_ms === undefined) return {};
   if (limits.some(({ requests }) => requests === 0)) return { reset_ms: time_ms, retry_after_s: null };
   return { reset_ms: Math.min(reset_ms, time_ms + 1_000), retry_after_s: 1 };
 }
 
 for (const { name, limits, steps } of vectors.fallback.cases) {
-  test(`fallback: ${name}`, async (t) => {
-    errorLines(t);
+  test(`local rate limiting during an outage matches vectors.json: ${name}`, async (t) => {
+    captureErrors(t);
     const client = new Client({ endpoints: [await deadEndpoint()] });
     const startMs = 1_800_000_000_000;
     for (const step of steps) {
@@ -137,7 +137,7 @@ for (const { name, limits, steps } of vectors.fallback.cases) {
       const state = "remaining" in step ? { remaining, reset_ms: resetTime - startMs, retry_after_s: retryAfter } : {};
       assert.deepEqual(
         { ...step, allowed, ...state, counted },
-        { ...step, ...inOutage(step, step.limits ?? limits), counted: false },
+        { ...step, ...adjustForOutage(step, step.limits ?? limits), counted: false },
       );
     }
   });

@@ -1,4 +1,4 @@
-/** Callers that wait for their turn, and callers that cancel. */
+/** Tests checks that wait for capacity with `waitMs`, and their cancellation. */
 
 import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
@@ -7,7 +7,7 @@ import test from "node:test";
 
 import { Client } from "tallykeep-client";
 
-import { ALLOWED, checkingNode, fakeNode, json } from "./support/fake.js";
+import { ALLOWED, startCheckNode, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
@@ -16,31 +16,31 @@ const CHECK = { identifier: "a", type: "api" };
 const DENIED = { ...ALLOWED, allowed: false, remaining: 0 };
 const denyFor = (retryAfterMs) => ({ ...DENIED, retryAfter: Math.ceil(retryAfterMs / 1000), retryAfterMs });
 
-test("a denied check is repeated after its retry time, with a new key", async (t) => {
+test("with waitMs, a denied check is retried after its retry delay with a new idempotency key", async (t) => {
   const timesMs = [];
-  const node = await checkingNode(t, () => (timesMs.push(performance.now()) < 3 ? denyFor(50) : ALLOWED));
+  const node = await startCheckNode(t, () => (timesMs.push(performance.now()) < 3 ? denyFor(50) : ALLOWED));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const { signal } = new AbortController();
   assert.equal((await client.check({ ...CHECK, waitMs: 60_000, signal })).allowed, true);
-  // A timer may fire a millisecond early.
+  // Each of the two timers may fire a millisecond early, so accept 98 ms instead of 100.
   assert.ok(timesMs[2] - timesMs[0] >= 98);
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 3);
   assert.deepEqual(getEventListeners(signal, "abort"), []);
 });
 
-test("a denial is returned at once if waiting cannot help before the deadline", async (t) => {
+test("with waitMs, a denial is returned immediately if no retry could succeed in time", async (t) => {
   for (const denial of [DENIED, denyFor(3_600_001)]) {
-    const node = await checkingNode(t, () => denial);
+    const node = await startCheckNode(t, () => denial);
     const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
     assert.deepEqual(await client.check({ ...CHECK, waitMs: 3_600_000 }), { ...denial, counted: true });
     assert.equal(node.requests.length, 1);
   }
 });
 
-test("a signal ends a call before it is sent, in flight, and in its sleep", async (t) => {
+test("an abort signal cancels a call before it is sent, in flight, and while it waits to retry", async (t) => {
   const reason = new RangeError("mine");
   const held = [];
-  const silent = await fakeNode(t, (_, response) => held.push(response));
+  const silent = await startFakeNode(t, (_, response) => held.push(response));
   const unanswered = new Client({ endpoints: [silent.endpoint], timeoutMs: 60_000 });
   await assert.rejects(unanswered.reserve({ ...CHECK, signal: AbortSignal.abort(reason) }), reason);
   const inFlight = new AbortController();
@@ -54,11 +54,11 @@ test("a signal ends a call before it is sent, in flight, and in its sleep", asyn
   );
   json(held[0], 200, ALLOWED);
 
-  const node = await checkingNode(t, () => denyFor(3_000_000));
+  const node = await startCheckNode(t, () => denyFor(3_000_000));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const asleep = new AbortController();
   const waiting = client.check({ ...CHECK, waitMs: 3_600_000, signal: asleep.signal });
-  // Both checks are in one batch, so the first is asleep after this turn of the event loop.
+  // Both checks are in one batch, so after this turn of the event loop the first check is waiting to retry.
   await client.check(CHECK);
   await new Promise(setImmediate);
   asleep.abort(reason);

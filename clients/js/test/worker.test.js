@@ -1,4 +1,4 @@
-/** Workers in real workerd that reach a real cluster through the package. */
+/** Tests Workers that run in workerd and use this package to reach a real cluster. */
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -11,7 +11,7 @@ import { fileURLToPath } from "node:url";
 
 import { Client } from "tallykeep-client";
 
-import { ALLOWED, checkingNode, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, startCheckNode, startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
@@ -20,34 +20,34 @@ const EXAMPLE = fileURLToPath(new URL("../examples/worker/", import.meta.url));
 const GUIDE_WRANGLER = fileURLToPath(new URL("../../../cluster/wrangler.toml", import.meta.url));
 
 /** Returns all entries of a type. */
-async function entriesOf(url, type) {
+async function queryEntries(url, type) {
   return (await new Client({ url, timeoutMs: 60_000 }).query({ type, limit: 1_000 })).entries;
 }
 
 const read = (path) => readFile(new URL(path, import.meta.url), "utf8");
 const cluster = await installCluster(test, 3, "--wrangler", GUIDE_WRANGLER);
 
-test("the example Worker, set up as workers.md says, limits and logs while the leader dies", async (t) => {
+test("the example Worker of workers.md keeps rate limiting and logging while the leader is killed", async (t) => {
   const page = await read("../../../docs/guide/workers.md");
   assert.ok(page.includes(await read("../examples/worker/src/index.ts")));
-  // Inside the package, so that `tallykeep-client` is this one.
-  const folder = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
-  t.after(() => rm(folder, { recursive: true, force: true }));
-  await cp(EXAMPLE, folder, { recursive: true });
+  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
+  const directory = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
+  t.after(() => rm(directory, { recursive: true, force: true }));
+  await cp(EXAMPLE, directory, { recursive: true });
   const TALLYKEEP_URL = await cluster.runFromPage(page, "tokens create");
-  await copyFile(cluster.ca, join(folder, "ca.crt"));
+  await copyFile(cluster.ca, join(directory, "ca.crt"));
   const [, build] = /^ *npx (esbuild .*)$/m.exec(page);
-  execFileSync("npx", ["--no", ...build.split(" ")], { cwd: folder, stdio: "pipe" });
+  execFileSync("npx", ["--no", ...build.split(" ")], { cwd: directory, stdio: "pipe" });
   const [, config] = /^ *TALLYKEEP_URL=\S+ npx workerd serve (\S+)$/m.exec(page);
-  // This also sends the page's one request from 127.0.0.1.
-  const worker = await serveWorker(t, join(folder, config), { TALLYKEEP_URL });
+  // The readiness probe of `serveWorker` acts as the one request from 127.0.0.1 that workers.md shows.
+  const worker = await serveWorker(t, join(directory, config), { TALLYKEEP_URL });
   assert.match(await cluster.runFromPage(page, "objects limiter"), /^100\/1m +1 /m);
   const leader = await cluster.leader();
-  // Neither a forged address nor a query string makes another client.
+  // Neither a forged address header nor a query string changes the caller's identifier.
   const get = async (number, localAddress = "127.0.0.2") => {
     const options = { localAddress, headers: { "CF-Connecting-IP": `1.2.3.${number}` } };
-    const [answer] = await once(http.get(`${worker.url}/api/wix/content?${number}`, options), "response");
-    return new Response(answer, { status: answer.statusCode, headers: answer.headers });
+    const [response] = await once(http.get(`${worker.url}/api/wix/content?${number}`, options), "response");
+    return new Response(response, { status: response.statusCode, headers: response.headers });
   };
 
   for (let call = 1; call <= 100; call++) {
@@ -55,10 +55,10 @@ test("the example Worker, set up as workers.md says, limits and logs while the l
       await cluster.signal(leader, "SIGKILL");
       t.after(() => cluster.start(leader));
     }
-    const answer = await get(call);
-    assert.equal(answer.status, 200, worker.output());
-    assert.deepEqual(await answer.json(), { path: "/api/wix/content" });
-    assert.equal(Number(answer.headers.get("x-ratelimit-remaining")), 100 - call);
+    const response = await get(call);
+    assert.equal(response.status, 200, worker.output());
+    assert.deepEqual(await response.json(), { path: "/api/wix/content" });
+    assert.equal(Number(response.headers.get("x-ratelimit-remaining")), 100 - call);
   }
   const denied = await get(101);
   assert.equal(denied.status, 429);
@@ -68,11 +68,11 @@ test("the example Worker, set up as workers.md says, limits and logs while the l
   assert.ok(Date.parse(denied.headers.get("x-ratelimit-reset")) > Date.now());
   assert.equal((await get(1, "127.0.0.3")).status, 200);
 
-  await waitFor("every request is in the log", async () => (await entriesOf(cluster.url, "api")).length === 103);
+  await waitFor("every request is in the log", async () => (await queryEntries(cluster.url, "api")).length === 103);
   assert.doesNotMatch(worker.output(), /rror/);
 });
 
-test("in a Worker: bindings made outside of requests, entries shared by a request, and the fallback", async (t) => {
+test("bindings created at a Worker's top level support concurrent logging, stub calls and the fallback", async (t) => {
   const source = `
     import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
     const live = durableObjects({ url: "${cluster.url}" });
@@ -102,7 +102,7 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
   const worker = await startWorker(t, { "worker.js": source }, { ca: cluster.ca });
   const get = (path, init) => fetch(worker.url + path, init);
 
-  // Concurrent requests. None may wait for another one's timers.
+  // These requests run concurrently, and none may depend on another request's timers.
   const together = await Promise.all([get("/many"), get("/alone"), get("/wait"), get("/alone"), get("/many")]);
   assert.deepEqual(
     together.map(({ status }) => status),
@@ -110,7 +110,7 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
     worker.output(),
   );
   assert.equal((await together[1].json()).success, true);
-  await waitFor("all entries are in the log", async () => (await entriesOf(cluster.url, "worker")).length === 43);
+  await waitFor("all entries are in the log", async () => (await queryEntries(cluster.url, "worker")).length === 43);
 
   const csv = await get("/export");
   assert.equal(csv.headers.get("content-disposition"), 'attachment; filename="audit-log.csv"');
@@ -121,13 +121,13 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
   });
   assert.equal((await forwarded.json()).remaining, 1);
 
-  const [open, fallen] = await (await get("/dead")).json();
-  assert.deepEqual([open.allowed, open.counted, fallen], [true, false, { success: false }]);
+  const [checked, logged] = await (await get("/dead")).json();
+  assert.deepEqual([checked.allowed, checked.counted, logged], [true, false, { success: false }]);
   assert.match(worker.output(), /"action":"dead"/);
 });
 
-test("a Worker reports usage only with ctx", async (t) => {
-  const node = await fakeNode(t, ({ url }, response) => {
+test("a Worker bills usage allowed during an outage only if the check was given its execution context", async (t) => {
+  const node = await startFakeNode(t, ({ url }, response) => {
     if (url.startsWith("/check/batch")) return problem(response, 503, "no_leader", { "Retry-After": "600" });
     json(response, 200, { results: [{ status: 200 }] });
   });
@@ -140,18 +140,20 @@ test("a Worker reports usage only with ctx", async (t) => {
         return Response.json(await client.check({ identifier: "with", type: "t", cost: 3, ctx }));
       },
     };`;
-  // This sends one request.
+  // The readiness probe of `startWorker` already runs the handler, so the test sends no request itself.
   const worker = await startWorker(t, { "worker.js": source });
-  const { body } = await waitFor("the report", () => node.requests.find(({ path }) => path.startsWith("/charge")));
+  const { body } = await waitFor("the usage report arrives", () =>
+    node.requests.find(({ path }) => path.startsWith("/charge")),
+  );
   assert.match(body, /^{"charges":\[{"type":"t","identifier":"with","cost":3,"time":\d+}]}$/);
   assert.match(worker.output(), /"identifier":"without"/);
 });
 
-test("a Worker resends only with ctx, and writes the entry of an ended request to the console", async (t) => {
-  let isBack = false;
-  const node = await fakeNode(t, (_, response, body) => {
+test("a Worker resends a failed audit entry only if logAudit was given its execution context", async (t) => {
+  let hasRecovered = false;
+  const node = await startFakeNode(t, (_, response, body) => {
     if (body.includes("dropped")) return;
-    if (!isBack) return problem(response, 503, "no_leader");
+    if (!hasRecovered) return problem(response, 503, "no_leader");
     json(response, 200, { results: [{ status: 200, id: "id" }] });
   });
   const source = `
@@ -170,7 +172,7 @@ test("a Worker resends only with ctx, and writes the entry of an ended request t
   assert.deepEqual(await log("resent"), { success: false, pending: true });
   for (const _ of [1, 2]) assert.deepEqual(await log("once"), { success: false });
   node.requests.length = 0;
-  isBack = true;
+  hasRecovered = true;
   await waitFor("the entry is resent", () => node.requests.some(({ body }) => body.includes("resent")));
   await log("later");
   await waitFor(
@@ -180,61 +182,61 @@ test("a Worker resends only with ctx, and writes the entry of an ended request t
   assert.doesNotMatch(worker.output(), /"resent"/);
 });
 
-/** A Worker that makes `count` checks at once, of the identifier `who`. */
-function checkingWorker(t, options) {
+/** Starts a Worker, and returns a function that makes it run `count` concurrent checks of an identifier. */
+function startCheckingWorker(t, options) {
   const source = `
     import { checkRateLimit, durableObjects } from "tallykeep-client";
     const env = durableObjects(${JSON.stringify(options)});
     export default {
       async fetch(request) {
         if (request.method !== "POST") return new Response("ready");
-        const { who, count } = await request.json();
-        const check = () => checkRateLimit(env, who, "api", { requests: 3, windowMs: 600_000 });
+        const { user, count } = await request.json();
+        const check = () => checkRateLimit(env, user, "api", { requests: 3, windowMs: 600_000 });
         return Response.json(await Promise.all(Array.from({ length: count }, check)));
       },
     };`;
-  return startWorker(t, { "worker.js": source }).then(({ url }) => async (who, count = 1) => {
-    return (await fetch(url, { method: "POST", body: JSON.stringify({ who, count }) })).json();
+  return startWorker(t, { "worker.js": source }).then(({ url }) => async (user, count = 1) => {
+    return (await fetch(url, { method: "POST", body: JSON.stringify({ user, count }) })).json();
   });
 }
 
-test("a Worker batches the checks of one request, and no request waits for another's", async (t) => {
+test("a Worker batches checks within each request, but not across requests", async (t) => {
   const users = Array.from({ length: 20 }, (_, index) => `user${index}`);
-  const node = await checkingNode(t, async () => {
+  const node = await startCheckNode(t, async () => {
     await waitFor("all are in flight at once", () => node.requests.length >= users.length);
     return ALLOWED;
   });
-  const check = await checkingWorker(t, { endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = await startCheckingWorker(t, { endpoints: [node.endpoint], timeoutMs: 60_000 });
   assert.deepEqual(
-    await Promise.all(users.map((who) => check(who, 3))),
+    await Promise.all(users.map((user) => check(user, 3))),
     users.map(() => [ALLOWED, ALLOWED, ALLOWED]),
   );
   const batches = node.requests.map(({ body }) => JSON.parse(body).checks.map(({ identifier }) => identifier));
-  assert.deepEqual(batches.sort(), users.map((who) => [who, who, who]).sort());
+  assert.deepEqual(batches.sort(), users.map((user) => [user, user, user]).sort());
 });
 
-test("a Worker's requests share the count in the process, and notice the end of an outage", async (t) => {
-  let isBack = false;
-  const node = await checkingNode(t, async () => {
-    // Later than a request that does not wait for it ends.
-    await new Promise((resolve) => (isBack ? setTimeout(resolve, 50) : undefined));
+test("all requests to a Worker share the same local counts until the outage ends", async (t) => {
+  let hasRecovered = false;
+  const node = await startCheckNode(t, async () => {
+    // Delay the response, so that a Worker request that does not wait for it ends first.
+    await new Promise((resolve) => (hasRecovered ? setTimeout(resolve, 50) : undefined));
     return ALLOWED;
   });
-  const check = await checkingWorker(t, { endpoints: [node.endpoint], timeoutMs: 1_000 });
+  const check = await startCheckingWorker(t, { endpoints: [node.endpoint], timeoutMs: 1_000 });
   const results = [];
   for (let request = 0; request < 5; request++) results.push(...(await check("a", 2)));
   assert.ok(results.every(({ counted }) => counted === false));
   assert.equal(results.filter(({ allowed }) => allowed).length, 3);
-  isBack = true;
+  hasRecovered = true;
   await waitFor("the cluster decides again", async () =>
     (await check("a", 2)).every(({ counted }) => counted !== false),
   );
 });
 
-test("the guide's functions work on Cloudflare's own objects too", async (t) => {
+test("checkRateLimit and logAudit also work with native Durable Objects", async (t) => {
   const source = `
     import { checkRateLimit, logAudit } from "tallykeep-client";
-    // As little of the guide's classes as is asked for: no /log/batch, and bodies of errors.
+    // Minimal Durable Object classes, without /log/batch or JSON error bodies.
     export class RateLimiter {
       count = 0;
       async fetch(request) {

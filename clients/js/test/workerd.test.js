@@ -6,14 +6,14 @@ import test from "node:test";
 
 import { durableObjects } from "tallykeep-client";
 
-import { fakeNode, json } from "./support/fake.js";
+import { startFakeNode, json } from "./support/fake.js";
 import { calls, echo, local, observe } from "./support/probe.js";
 import { startWorker } from "./support/workerd.js";
 
 const source = (name) => readFile(new URL(`./support/${name}`, import.meta.url), "utf8");
 
-test("ids, errors and requests are workerd's own", async (t) => {
-  const node = await fakeNode(t, (request, response, body) => {
+test("the bindings produce the same ids, errors and requests as native Durable Objects", async (t) => {
+  const node = await startFakeNode(t, (request, response, body) => {
     const path = /^\/do\/RATE_LIMITER\/(?:name\/wix%3Aa|id\/[0-9a-f]{64})(\/.*)$/.exec(request.url)?.[1] ?? request.url;
     const headers = new Headers(Object.entries(request.headers));
     const { status, value } = echo({ path, method: request.method, headers, body });
@@ -22,12 +22,15 @@ test("ids, errors and requests are workerd's own", async (t) => {
   const modules = { "worker.js": await source("probe-worker.js"), "probe.js": await source("probe.js") };
   const worker = await startWorker(t, modules, { objects: true });
   const inWorkerd = async (own) => {
-    const answer = await fetch(worker.url, { method: "POST", body: JSON.stringify({ own, endpoint: node.endpoint }) });
-    assert.equal(answer.status, 200, worker.output());
-    return answer.json();
+    const response = await fetch(worker.url, {
+      method: "POST",
+      body: JSON.stringify({ own, endpoint: node.endpoint }),
+    });
+    assert.equal(response.status, 200, worker.output());
+    return response.json();
   };
 
-  const real = await inWorkerd(true);
+  const native = await inWorkerd(true);
   assert.equal(node.requests.length, 0);
   const ours = await inWorkerd(false);
   assert.ok(node.requests.length > 20);
@@ -37,15 +40,19 @@ test("ids, errors and requests are workerd's own", async (t) => {
     calls: await observe(calls, RATE_LIMITER, AUDIT_LOGGER),
   };
 
-  // The probe itself works: ids are ids, and errors are errors.
-  assert.match(real.local["ids of names"].value[0][0], /^[0-9a-f]{64}$/);
-  assert.equal(real.local["idFromString of zeros"].threw.name, "TypeError");
-  assert.equal(real.calls["a POST of a stream"].value.body.body, "streamed");
+  // Verify that the probe recorded real results, so that the comparison below is meaningful.
+  assert.match(native.local["ids of names"].value[0][0], /^[0-9a-f]{64}$/);
+  assert.equal(native.local["idFromString of zeros"].threw.name, "TypeError");
+  assert.equal(native.calls["a POST of a stream"].value.body.body, "streamed");
 
   for (const part of ["local", "calls"]) {
-    for (const [name, seen] of Object.entries(real[part])) {
-      await t.test(`${name}, in workerd`, () => assert.deepEqual(ours[part][name], seen));
-      await t.test(`${name}, in Node`, () => assert.deepEqual(inNode[part][name], seen));
+    for (const [name, expected] of Object.entries(native[part])) {
+      await t.test(`in workerd, the bindings match native behaviour: ${name}`, () =>
+        assert.deepEqual(ours[part][name], expected),
+      );
+      await t.test(`in Node, the bindings match native behaviour: ${name}`, () =>
+        assert.deepEqual(inNode[part][name], expected),
+      );
     }
   }
 });

@@ -94,7 +94,7 @@ def expire(node: str) -> None:
 
 
 def shell(commands: str) -> str:
-    # conda-forge builds the extension httpfs itself, so it lacks DuckDB's signature.
+    # Allow unsigned extensions, because conda-forge's build of httpfs lacks DuckDB's signature.
     commands = commands.replace("duckdb ", "duckdb -unsigned -bail -cmd 'LOAD httpfs' ", 1)
     return subprocess.check_output(["bash", "-ec", commands], text=True, timeout=120)
 
@@ -113,8 +113,8 @@ def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket
         archive(bucket, node, 4, [{"type": "odd", "details": odd, "\udc00": "\udc00"}])
         key = archive(bucket, node, 3, ENTRIES)
         counted = json.loads(send("POST", f"{node}/count", {"intervalMs": DAY_MS}).content)
-    # Add files that must not change the counts: a copy in another incarnation, an overlapping
-    # segment, and a named log whose name resembles a day.
+    # Add archive files that the view must not count, such as duplicates of the same entries and
+    # another log whose name resembles a date.
     _, _, incarnation, log, name = key.split("/")
     lines = gzip.decompress(bucket.Object(key).get()["Body"].read()).splitlines(keepends=True)
     for copy, text in [
@@ -134,7 +134,7 @@ def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket
     by_day = "SELECT epoch_ms(day), count(*) FROM {} GROUP BY day ORDER BY day"
     assert select(by_day.format("entries")) == counts
 
-    # From now on, a query that opens the first file fails.
+    # Corrupt the oldest file, so that any query that opens it fails.
     bucket.put_object(Key=old, Body=b"this is not gzip")
     with pytest.raises(subprocess.CalledProcessError):
         select(by_day.format("entries"))
@@ -146,7 +146,9 @@ def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket
 
 
 @pytest.mark.parametrize("is_locked", [True, False])
-def test_erasure_reports_files_whose_old_versions_remain(bucket, is_locked: bool) -> None:
+def test_erasure_command_lists_archive_files_whose_old_s3_versions_remain(
+    bucket, is_locked: bool
+) -> None:
     bucket.create(ObjectLockEnabledForBucket=is_locked)
     client = bucket.meta.client
     if is_locked:
@@ -174,7 +176,7 @@ def test_erasure_reports_files_whose_old_versions_remain(bucket, is_locked: bool
         assert head.get("ChecksumSHA256"), file.key
 
 
-def test_large_erasure_finishes_and_reports_unreadable_archive_file(bucket) -> None:
+def test_erasure_of_many_entries_finishes_despite_an_unreadable_archive_file(bucket) -> None:
     bucket.create()
     with running_cluster(3, ARCHIVE) as cluster:
         node = cluster.endpoints[1]

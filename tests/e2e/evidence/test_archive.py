@@ -63,7 +63,8 @@ def test_s3_archive_verifies_after_redaction_and_expiry(bucket, tmp_path: Path) 
         )
         assert entries[7]["details"]["text"].encode() not in read_archive()
 
-        # The leader reads the day back from the archive before it lets the entries expire.
+        # Expiry also tests reading from S3, because the leader reads archived entries back before
+        # it deletes them.
         command("settings", "set", "--retention", "1d", "--yes")
         query = {"startTime": 0, "limit": 0}
         wait_for(

@@ -21,7 +21,9 @@ nodes = [{ id = 1, http = "127.0.0.1:7001", peer = "127.0.0.1:7101" }]
 """
 
 
-def test_backups_are_rotated_and_the_newest_is_restored(bucket, tmp_path: Path) -> None:
+def test_newest_s3_backup_can_be_restored_after_older_backups_are_pruned(
+    bucket, tmp_path: Path
+) -> None:
     def list_backups() -> dict[int, str]:
         """Returns the keys of the verified backups, by the index of their last log entry."""
         keys = {file.key for file in bucket.objects.all()}

@@ -40,7 +40,7 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Runs the guide's commands against the log at a given URL. `verify` is built from verify.go."""
+    """Runs the commands of evidence.md against a log's URL. `verify` is built from verify.go."""
     tools, installed = tmp_path_factory.mktemp("tools"), Path(sys.executable).parent
     environment = os.environ | {
         "PATH": f"{tools}:{installed}:{os.environ['PATH']}",
@@ -96,7 +96,7 @@ def download(log_url: str, folder: Path) -> None:
     audit_tiles(reader, tree.size, tree.root)
 
 
-def test_evidence_guide_commands_verify_the_log_and_reject_another_cluster(
+def test_documented_verification_commands_accept_only_the_trusted_clusters_log(
     cluster: Cluster, run: Run, tmp_path: Path
 ) -> None:
     day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
@@ -122,7 +122,7 @@ def test_evidence_guide_commands_verify_the_log_and_reject_another_cluster(
     result = run(CHECK, tmp_path, f"{cluster.endpoints[0]}/ledger")
     assert result.returncode == 0, result
 
-    # The nodes' keys come from the kept trust policy, so another cluster's log is rejected.
+    # The commands trust only the public keys saved earlier, so another cluster's log is rejected.
     with running_cluster(1) as forger:
         day = f"{forger.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
         log(day, 1)
@@ -161,7 +161,8 @@ def test_log_remains_verifiable_after_entries_expire(run: Run, tmp_path: Path) -
         assert result.returncode == 0, result
 
         def oldest() -> object:
-            # As long as there are new entries, only the old ones expire, one by one.
+            # Keep adding entries, so that old entries expire individually and the log itself
+            # remains.
             log(day, 1)
             page = send("POST", f"{day}/query", {"order": "asc", "limit": 1}).content
             return json.loads(page)["entries"][0]

@@ -1,4 +1,4 @@
-"""A third-party witness cosigns the ledger, and detects a rollback of all three machines."""
+"""Tests that a third-party witness detects a rollback of all three nodes' disks."""
 
 from __future__ import annotations
 
@@ -114,10 +114,11 @@ def test_witness_detects_rollback_of_all_three_disks(
     shutil.rmtree(tmp_path / "nodes")
     shutil.copytree(tmp_path / "earlier", tmp_path / "nodes")
     cluster.start_all()
-    # The rolled-back ledger is shorter than the witnessed checkpoint.
+    # After the rollback, the cluster has fewer events than the witness has signed, so the witness
+    # reports a conflict.
     wait_for_outcome(cluster, "conflict")
     append("harmless")
-    # Grow the ledger beyond the witnessed size, with different events.
+    # Add different events until the cluster's history is longer than the one the witness signed.
     for number in range(10):
         send("POST", f"{log}{number}/log", {"type": "t", "action": "filler"})
     wait_for("the witness has evidence of the fork", lambda: json.loads(witness.run("evidence")))

@@ -50,7 +50,8 @@ func must[T any](value T, err error) T {
 
 func read(path string) []byte { return must(os.ReadFile(path)) }
 
-// verified returns the tree of a checkpoint that the trust policy's log and enough of its witnesses have signed.
+// verified returns a checkpoint's Merkle tree, after checking that the checkpoint has the
+// signatures that the trust policy requires.
 func verified(checkpoint, policy []byte) (tree tlog.Tree) {
 	var origin note.Verifier
 	var witnesses []note.Verifier
@@ -74,7 +75,8 @@ func verified(checkpoint, policy []byte) (tree tlog.Tree) {
 	return tlog.Tree{N: must(strconv.ParseInt(lines[1], 10, 64)), Hash: must(tlog.ParseHash(lines[2]))}
 }
 
-// witness is a key of c2sp.org/tlog-cosignature, which the library does not support. It also signs a timestamp.
+// witness verifies timestamped signatures (c2sp.org/tlog-cosignature), because the library does not
+// support them.
 type witness struct {
 	name string
 	id   uint64
@@ -101,7 +103,8 @@ type folder string
 func (folder) Height() int                     { return 8 }
 func (folder) SaveTiles([]tlog.Tile, [][]byte) {}
 func (files folder) tile(tile tlog.Tile) []byte {
-	// The library's own paths have the height in them, and `data` for entries.
+	// Convert the library's path to the tlog-tiles layout, which omits the tile height and uses
+	// `entries` for `data`.
 	return read(string(files) + "/" + strings.NewReplacer("tile/8/", "tile/", "data", "entries").Replace(tile.Path()))
 }
 

@@ -46,7 +46,8 @@ function measureMemory() {
   memoryBytes.push(heapUsed + external);
 }
 
-while (!(await client.check({ identifier: `${config.name} first`, type: config.type, limits })).counted) await sleep(100);
+const probe = { identifier: `${config.name} first`, type: config.type, limits };
+while (!(await client.check(probe)).counted) await sleep(100);
 console.log("ready");
 await once(process.stdin, "data");
 await (config.crowd ? crowd() : flood());

@@ -29,7 +29,8 @@ class Proxy:
         self._host = host
         self._lock = asyncio.Lock()
         self._requests = 0
-        # The event loop does not keep a task alive.
+        # Keep references to the tasks, because the event loop does not protect them from garbage
+        # collection.
         self._tasks = []
 
     async def listen(self, stack):
@@ -61,7 +62,8 @@ class Proxy:
         # Use a new connection, because the node closes idle ones.
         reader, writer = await asyncio.open_connection(*self._host.split(":"))
         with contextlib.closing(writer):
-            # A client that learned the members would bypass the fault.
+            # Strip the discovery header, or the client would learn the nodes' addresses and bypass
+            # this proxy.
             writer.write(re.sub(rb"(?i)\r\ntallykeep-discover:[^\r]*", b"", request))
             return await _read_message(reader)
 

@@ -21,7 +21,8 @@ from tallykeep_testing.cluster import running_cluster
 HERE = Path(__file__).parent
 LIMIT = 100
 POLICY = f'[[policies]]\ntype = "stored"\nlimits = ["{LIMIT}/1h"]\n'
-# A stall lasts longer than the client's timeout.
+# How long the application is suspended. This exceeds the client's timeout, so that requests in
+# flight time out.
 STALL_S = 5.2
 TIMEOUT_S = 1200
 # With more concurrent floods, two cores would be so busy that each scenario became an outage.
@@ -65,7 +66,8 @@ FLOODS = {
     "policy, all nodes dead": Scenario("all dead", policy=True),
 }
 SCENARIOS = FLOODS | {"crowd": Scenario("all dead", crowd=True)}
-# Half of each number already exceeds the fallback's capacity. Python is too slow for a million.
+# The number of distinct identifiers for each client. Half of them already fill the local fallback's
+# table. Python gets fewer because it is slower.
 CROWDS = {"js": 1_000_000, "threads": 250_000, "asyncio": 250_000}
 CLIENTS = {
     "js": lambda config: ["node", "--expose-gc", HERE / "application.mjs", config],
@@ -175,7 +177,8 @@ async def run_all(selected, folder):
         slots = asyncio.Semaphore(FLOODS_AT_ONCE)
 
         async def run_flood(application):
-            # The crowd scenarios take longest, so they do not wait for a slot.
+            # Scenarios with many identifiers take longest, so they are exempt from the concurrency
+            # limit.
             async with contextlib.nullcontext() if application.scenario.crowd else slots:
                 return await application.flood()
 
@@ -223,7 +226,9 @@ def test_attacker_gets_at_most_twice_the_limit_and_other_users_are_allowed(repor
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", ["crowd"])
-def test_fallback_bounds_memory_and_keeps_counts_with_many_identifiers(reports, name, client):
+def test_local_fallback_still_limits_an_attacker_in_bounded_memory_among_many_identifiers(
+    reports, name, client
+):
     report, scenario = reports[name, client], SCENARIOS[name]
     print(report)
     assert count_allowed(report["attacker"], CROWDS[client] // 200, scenario) == LIMIT

@@ -37,19 +37,19 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 
 def block(language: str) -> str:
-    """Returns the guide's only code block in `language`."""
+    """Returns the manual page's only code block in `language`."""
     [text] = code_blocks(PAGE, language)
     return text
 
 
 def generate(language: str, folder: Path) -> None:
-    """Runs the guide's generator command, skipping documentation and tests to save time."""
+    """Runs the manual's generator command, skipping documentation and tests to save time."""
     [words] = re.findall(rf"^openapi-generator-cli (.* -g {language} .*)", PAGE, re.MULTILINE)
     run("java", *QUICK_JVM, "-jar", GENERATOR, *shlex.split(words), *CODE_ONLY, cwd=folder)
 
 
 def build_go(folder: Path) -> list[list[str]]:
-    """Builds, and returns the commands that run, the guide's program and `more.go`."""
+    """Builds the manual's Go example and `more.go`, and returns the commands to run them."""
     (folder / "main.go").write_text(block("go"))
     run("go", "mod", "init", "example", cwd=folder)
     for program, source in ("main", folder / "main.go"), ("more", HERE / "more.go"):
@@ -58,9 +58,10 @@ def build_go(folder: Path) -> list[list[str]]:
 
 
 def build_java(folder: Path) -> list[list[str]]:
-    """Builds, and returns the commands that run, the guide's program and `More.java`."""
+    """Builds the manual's Java example and `More.java`, and returns the commands to run them."""
     (folder / "Main.java").write_text(block("java"))
-    # The generator's jar contains all dependencies of the client, except for this annotation.
+    # Define this annotation here, because it is the client's only dependency that the generator's
+    # jar lacks.
     (folder / "Generated.java").write_text(
         "package javax.annotation;"
         "public @interface Generated { String value(); String date(); String comments(); }"
@@ -107,7 +108,7 @@ def test_generated_client_compiles_and_calls_the_api_over_tls(
     started_ms = time.time() * 1000
     output = run(*main, cwd=tmp_path, **settings)
     assert normalize(output) == normalize(block("text"))
-    # The cluster's clock may differ from ours by up to a second.
+    # Compare times with a tolerance, because the cluster's clock may be a second off the test's.
     for reset_ms in re.findall(r"\b\d{13}\b", output):
         assert started_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000
     [entry] = map(json.loads, node.run("query", "--type", "login", "--json").splitlines())

@@ -11,7 +11,7 @@ from commands import TALLYKEEP, run
 from tallykeep_testing import ROOT
 
 PAUSE = "registry.example/pause:1"
-# The page installs the chart's default tag, and upgrades to another.
+# The Kubernetes guide installs the chart's default image tag, and then upgrades to a newer tag.
 OLD_TAG = re.findall(r"appVersion: (\S+)", (ROOT / "cluster/helm/Chart.yaml").read_text())[0]
 NEW_TAG = re.findall(r"image\.tag=(\S+)", (ROOT / "docs/operations/kubernetes.md").read_text())[0]
 OLD_BIN = os.environ.get("TALLYKEEP_OLD_BIN")

@@ -15,7 +15,7 @@ from commands import run, succeeds, wait_until
 from sandbox import ADDRESS, Sandbox
 
 MACHINES = (1, 2, 3)
-# A volume is not reused after its claim is deleted.
+# Create plenty of volumes, because none is reused after its PersistentVolumeClaim is deleted.
 VOLUMES = 40
 
 
@@ -101,7 +101,7 @@ def start_machine(sandbox: Sandbox, number: int, archives: list[Path]) -> None:
         "clusterDomain": "cluster.local",
         "resolvConf": "",
         "volumePluginDir": f"{folder}/flex",
-        # Do without cgroups and other privileges.
+        # Let the kubelet run without cgroups and other privileges, which the sandbox lacks.
         "featureGates": {"KubeletInUserNamespace": True},
         "cgroupsPerQOS": False,
         "enforceNodeAllocatable": [],
@@ -130,7 +130,7 @@ def start_machine(sandbox: Sandbox, number: int, archives: list[Path]) -> None:
 
 def start_services(sandbox: Sandbox) -> None:
     """Makes the addresses and names of Services work, in pods and in the tests."""
-    # With zeros, kube-proxy leaves the machine's settings as they are.
+    # The zero values stop kube-proxy from changing the host's kernel settings.
     options = """--kubeconfig=kubeconfig --proxy-mode=nftables --hostname-override=machine1
         --oom-score-adj=0 --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0"""

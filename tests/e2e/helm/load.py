@@ -17,20 +17,20 @@ from uuid import uuid4
 
 LIMIT = {"requests": 10**9, "windowMs": 30 * 24 * 60 * 60 * 1000}
 
-# Whether each client keeps its connection, and its pause between two requests, in seconds. The
-# connections with long pauses are idle when their node stops, and are enough to reach every node.
+# Each pair is (reuses its connection, seconds between requests). Many clients have long pauses, so
+# that every node has idle connections when it stops.
 CLIENTS = [(False, 0.01)] * 3 + [(True, 0.01)] * 6 + [(True, 1 + n / 2) for n in range(24)]
 
 
 @contextmanager
 def assert_no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
-    """Fails unless every check that is sent during the block is allowed, and counted once."""
+    """Sends checks during the `with` block, and asserts that each is allowed and counted once."""
     trust, stop = ssl.create_default_context(cafile=ca), threading.Event()
     failures: list[str] = []
 
     def send_checks(keeps_connection: bool, pause_s: float) -> int:
-        # Unlike a pool, this does not test whether an idle connection is closed before it uses it.
-        # So every close that the node has not announced fails a request, not only one in a race.
+        # Use a plain connection, because a pool would silently reconnect. This way, a request fails
+        # whenever a node closes the connection without notice.
         connection = HTTPSConnection(host, 7001, context=trust, timeout=60)
         body = json.dumps({"type": "load", "identifier": str(uuid4()), "config": LIMIT})
         sent, remaining = 0, LIMIT["requests"]

@@ -13,7 +13,7 @@ from commands import TALLYKEEP, TIMEOUT_S, CommandError
 from tallykeep_testing import ROOT
 from tallykeep_testing.markdown import code_blocks, code_spans
 
-# Gives the next command the variables that this one has exported, as one terminal would.
+# Saves and restores exported variables, so that separate commands behave as in one terminal.
 SCRIPT = "touch .exported; . ./.exported\n{}\nexport -p > .exported"
 
 

@@ -71,7 +71,7 @@ class Sandbox:
         enter = ["nsenter", "--mount", f"--target={holder.pid}"]
         for folder in folders:
             run(*enter, "mount", "-t", "tmpfs", "none", folder)
-        # Containers must see what is mounted for them later.
+        # Share the mounts, so that volumes mounted later propagate into the containers.
         run(*enter, "mount", "--make-rshared", "/")
         return enter
 
@@ -96,7 +96,7 @@ class Sandbox:
 
 
 def make_read_only(path: str | Path) -> None:
-    """Because of `bind`, this changes only the mount in this namespace, and not its file system."""
+    """Remounts a path read-only. The `bind` option confines the change to this namespace."""
     run("mount", "-o", "remount,bind,ro", path)
 
 

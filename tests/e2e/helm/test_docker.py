@@ -21,7 +21,8 @@ from tallykeep_testing import ROOT
 
 COMPOSE = "docker compose -f cluster/docker/compose.yaml"
 
-# Docker always asks for a cgroup, which runc would fail to create.
+# This wrapper removes the cgroup that Docker requests, because runc cannot create it in the
+# sandbox.
 RUNTIME = """#!/usr/bin/env python3
 import json, os, pathlib, sys
 if "--bundle" in sys.argv:
@@ -43,7 +44,7 @@ def engine(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     (plugins / "docker-compose").symlink_to(shutil.which("docker-compose"))
     monkeypatch.setenv("DOCKER_HOST", f"unix://{sandbox.state}/docker/socket")
     monkeypatch.setenv("DOCKER_BUILDKIT", "1")
-    # Docker's firewall rules would drop the packets of pods.
+    # Disable Docker's firewall rules, because they would drop the packets of Kubernetes pods.
     config = {
         "data-root": f"{sandbox.state}/docker/data",
         "deprecated-key-path": f"{sandbox.state}/docker/key.json",
@@ -60,7 +61,8 @@ def engine(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
 def create_base_images(folder: Path) -> None:
     builder, base = re.findall(r"(?m)^FROM (\S+)", (ROOT / "cluster/docker/Dockerfile").read_text())
     root = shutil.copy(os.environ["DEBIAN_ROOT"], folder / "root.tar")
-    # A TALLYKEEP_BIN that is not a release build may need conda-forge's RocksDB.
+    # Copy non-system libraries into the image, because a debug build may link conda-forge's
+    # RocksDB.
     for library in re.findall(r"=> (/(?!lib|usr/lib)\S+)", run("env", "-i", "ldd", TALLYKEEP)):
         run("tar", "--append", "--dereference", "-f", root, library)
     run("docker", "import", root, "minimal")
@@ -87,7 +89,7 @@ def test_docker_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
     create_base_images(tmp_path)
     replace_compiler(tmp_path)
 
-    # test_manual.py runs the other image.
+    # Skip the image that scripts/package.sh builds, because test_manual.py tests it.
     page.run("docker build", {"scripts/package.sh image": ""})
     (image,) = re.findall(r"-t (\S+)", page.find("docker build"))
     assert run("docker", "run", "--rm", image, "--version") == run(TALLYKEEP, "--version")

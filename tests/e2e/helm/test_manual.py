@@ -16,7 +16,8 @@ from page import Page
 from release import REQUIRED, Release
 from sandbox import ADDRESS, Sandbox
 
-# The page names these commands, but does not tell the reader to run them as they are.
+# The test skips these commands, because the guide mentions them without telling the reader to run
+# them.
 ONLY_MENTIONED = {
     "helm template",
     "helm uninstall",
@@ -60,7 +61,8 @@ def test_kubernetes_guide_never_waits_for_pod_deletion(tmp_path: Path) -> None:
 
 def call(page: Page, command: str) -> str:
     """Runs a command of tallykeep through the Service, with the operator's token."""
-    # kube-proxy learns a moment later that pods are ready.
+    # Wait for the Service first, because kube-proxy routes to a pod only some time after it is
+    # ready.
     connection = (f"--endpoint=https://{SERVICE}:7001", f"--ca={page.folder}/certs/ca.crt")
     run(TALLYKEEP, "status", "--wait-ready=5m", *connection)
     token = f"--token-file={page.folder}/operator.token"
@@ -108,14 +110,14 @@ def install(page: Page) -> None:
 
 
 def drill_with_scheduled_backups(page: Page) -> None:
-    """Uses the directory that was copied right after the installation."""
+    """Runs a restore drill from the directory that was copied right after the installation."""
     page.run("tallykeep restore --check", {"backup.tar": "backups"})
     page.run("kubectl create namespace drill", {"backup.tar": "backups"})
     delete_drill(page)
 
 
 def delete_drill(page: Page) -> None:
-    # Kubernetes takes more than a minute to notice that the namespace is empty.
+    # Do not wait for the deletion, because Kubernetes takes over a minute to finish it.
     page.run("kubectl delete namespace", {"drill": "drill --wait=false"})
 
 
@@ -234,7 +236,7 @@ def salvage(page: Page) -> None:
 
 
 def reinstall(page: Page) -> None:
-    """The data and the operator's token outlive the release, and so do its name and members."""
+    """Checks that the cluster's data, identity and operator token survive a Helm reinstall."""
     with pytest.raises(CommandError, match="replicas cannot change from 3 to 1"):
         page.shell(f"{UPGRADE} --set replicas=1")
     with pytest.raises(CommandError, match="updates to statefulset spec .* are forbidden"):

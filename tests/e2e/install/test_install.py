@@ -138,7 +138,8 @@ class Install(unittest.TestCase):
         hosts.append(install_host(self, 4))
         (command,) = join_commands(hosts[0].run(REPLACE))
         hosts[2].run(command)
-        # Without the new node, there is no majority now.
+        # Destroy another original node, so that the cluster has a majority only if the new node
+        # works.
         hosts.pop(0).destroy()
         application.addresses = [host.address for host in hosts]
         load.wait_for_progress()

@@ -80,7 +80,7 @@ def proxy(
         },
     }
     (folder / "config.yaml").write_text(yaml.safe_dump(settings) + find_block("litellm_settings"))
-    # On a busy machine, the default timeout could leave a decision to the fallback.
+    # Use a long timeout, so that a busy machine does not trigger the client's local fallback.
     module = find_block("budget = TokenBudget").replace("Client()", "Client(timeout_s=60)")
     (folder / "budgets.py").write_text(module)
     shutil.copy(Path(__file__).with_name("hooks.py"), folder)

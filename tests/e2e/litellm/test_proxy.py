@@ -127,16 +127,18 @@ def caller(proxy: str, node: InstalledCluster, provider: Provider) -> Iterator[C
         yield Caller(proxy, node, pool)
 
 
-def test_readme_command_lists_the_callers_limiter(caller: Caller, node: InstalledCluster) -> None:
+def test_readme_command_lists_the_rate_limiter_of_a_proxy_api_key(
+    caller: Caller, node: InstalledCluster
+) -> None:
     assert caller.post(*request("chat gpt")) == 200
-    # The table shortens long names.
+    # Match only a prefix of the identifier, because the command's table truncates long names.
     assert f"llm:{caller.identifier[:32]}" in run_command(node, "--name-prefix llm:")
 
 
 @each_route
 @with_and_without_streaming
 @pytest.mark.parametrize("extra", [{}, {"no-log": True}], ids=["logged", "no-log"])
-def test_model_call_is_charged_its_reported_token_usage(
+def test_model_call_is_charged_the_token_usage_that_the_provider_returns(
     caller: Caller, route: str, is_stream: bool, extra: Json
 ) -> None:
     path, body = request(route, is_stream=is_stream)
@@ -158,7 +160,7 @@ def test_prompt_over_budget_is_rejected_before_reaching_the_model(
 
 @each_route
 @with_and_without_streaming
-def test_model_error_is_charged_one_call_and_no_tokens(
+def test_failed_model_call_counts_as_a_request_but_costs_no_tokens(
     caller: Caller, provider: Provider, route: str, is_stream: bool
 ) -> None:
     caller.post(*request(route, "refuse", is_stream))
@@ -190,7 +192,7 @@ def test_disconnecting_from_a_stream_frees_its_concurrency_slot(
     connection.close()
     assert (reserved in RESERVED, slots) == (True, 1)
     if route in ("responses gpt", "responses own"):
-        provider.stop_streams.set()  # LiteLLM reads these to their end.
+        provider.stop_streams.set()  # LiteLLM keeps reading after a disconnect.
     # On pass-through routes, LiteLLM reports the partial usage instead of the disconnection.
     assert caller.wait_for_settlement() in (
         range(1, BUDGET) if route in PASS_THROUGH[1:] else [reserved]
@@ -244,7 +246,7 @@ def test_request_arguments_cannot_bypass_the_token_estimate(
     ],
     ids=str,
 )
-def test_call_without_reported_usage_is_charged_the_reserved_tokens(
+def test_call_is_charged_its_reserved_tokens_if_the_provider_returns_no_usage(
     caller: Caller, extra: Json
 ) -> None:
     path, body = request("chat gpt")
@@ -294,7 +296,7 @@ def test_each_timed_out_model_attempt_is_charged(
     assert caller.post(path, body | {"timeout": 1} | extra) == 408
     attempts = caller.wait_for_settlement() // OUTPUT_TOKENS_MAX
     assert 1 <= attempts <= 3
-    # On a slow machine, an attempt can time out before it has arrived.
+    # The provider may see fewer calls, because an attempt can time out before reaching it.
     assert len(provider.calls) <= attempts
 
 
@@ -368,7 +370,7 @@ def test_token_budget_rejects_websocket_sessions(caller: Caller, path: str) -> N
         socket.recv(60)
 
 
-def test_background_response_is_charged_the_reserved_tokens(caller: Caller) -> None:
+def test_openai_background_mode_call_is_charged_its_reserved_tokens(caller: Caller) -> None:
     path, body = request("responses gpt")
     assert caller.post(path, body | {"background": True}) == 200
     assert caller.wait_for_settlement() in RESERVED

@@ -14,32 +14,32 @@ BEYOND_SCHEMAS = {
     "foreign_id",
     "bad_cursor",
     "idempotency_key_reused",
-    # This depends on whether a policy is stored for the check's type.
+    # This error depends on whether a policy is stored for the check's type.
     "no_policy",
-    # These depend on the relation between a check's cost and its limits.
+    # These errors depend on how a check's cost compares with its limits.
     "cost_exceeds_limit",
     "unknown_limit",
     "too_many_limits",
     "reservation_required",
-    # These depend on the stored reservations, entries and policies.
+    # These errors depend on the stored reservations, entries and policies.
     "unknown_reservation",
     "unknown_entry",
     "reservation_settled",
     "reservation_expired",
     "revision_changed",
     "confirmation_required",
-    # These depend on the existing tokens and objects.
+    # These errors depend on which tokens and objects exist.
     "token_exists",
     "tokens_full",
     "protected_object",
-    # These depend on the existing plans and their customers.
+    # These errors depend on the existing plans and their customers.
     "unknown_plan",
     "plan_in_use",
-    # This depends on the current time.
+    # This error depends on the current time, which a schema cannot express.
     "clock_differs",
-    # This depends on the active legal holds.
+    # This error depends on which legal holds are active.
     "legal_hold_exists",
-    # These nodes have no CA and no tokens.
+    # Joining always fails, because the test cluster has no CA and no tokens.
     "cannot_join",
 }
 
@@ -134,24 +134,29 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return "ttl from" in detail and "ttl=" in case.headers.get("Idempotency-Key", "")
     sent = list(_values([case.body, case.path_parameters, case.query]))
     if "expected an integer" in detail:
-        # `1.0` is an integer to JSON Schema.
+        # JSON Schema accepts `1.0` as an integer but the server does not, so this rejection is
+        # expected.
         return any(isinstance(value, float) and value.is_integer() for value in sent)
     is_unknown_field = detail.startswith("unknown field")
     if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
-        # /check ignores unknown fields in a check or limit. Other routes share its schema, but reject them.
+        # This rejection is expected: the shared schema permits unknown fields because /check
+        # ignores them, but the other routes are stricter.
         return True
     if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
-        # Unknown fields are allowed only together with a config.
+        # These routes ignore unknown fields only if the body has a `config`, so a rejection is
+        # expected without one.
         return case.body.get("config") is None
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):
         return True
     if "control characters" in detail:
-        # No pattern excludes U+0080 to U+009F in every language.
+        # The server rejects U+0080 to U+009F, but the schema permits them, because no portable
+        # regular expression excludes them.
         keys = [key for value in sent if isinstance(value, dict) for key in value]
         texts = [*sent, *keys, unquote(case.formatted_path)]
         return any(isinstance(text, str) and re.search("[\x80-\x9f]", text) for text in texts)
     if "bytes" in detail:
-        # JSON Schema limits the number of characters, but the server limits bytes.
+        # JSON Schema counts characters but the server counts bytes, so a valid non-ASCII string may
+        # be too long.
         return any(isinstance(value, str) and not value.isascii() for value in sent)
     return False
 
@@ -179,7 +184,8 @@ def invalid_batch_or_item_is_rejected(ctx: Any, response: Any, case: Any) -> Non
         # The content type was the invalid part, but the server accepts any content type.
         return
     if any(value in ([], {}, None) for value in (case.query or {}).values()):
-        # An empty parameter violates the schema, but is never sent.
+        # An empty parameter violates the schema but is never sent, so the server has nothing to
+        # reject.
         return
     body = response.json()
     # A JSON array or NDJSON body has no per-item results: see docs/guide/sources.md.

@@ -99,7 +99,7 @@ def test_responses_conform_to_the_openapi_document(
     assert described <= tried, described - tried
 
 
-def test_check_enforces_documented_maximum_identifier_and_window(
+def test_check_enforces_the_documented_maximum_identifier_length_and_window_duration(
     cluster: Cluster, document: Any
 ) -> None:
     check = document["components"]["schemas"]["Check"]["properties"]

@@ -105,6 +105,6 @@ def proxy(request: pytest.FixtureRequest, proxies: dict[str, Proxy]) -> Proxy:
 @pytest.fixture
 def unused_login(installed: InstalledCluster) -> None:
     """Resets Envoy's limit for /login, which all clients share."""
-    # A reset fails if there is no count.
+    # Charge first, because resetting a counter that does not exist fails.
     for command in ("charge --cost=1", "reset"):
         installed.run(*command.split(), "all", "--type", "web/path=%2Flogin")

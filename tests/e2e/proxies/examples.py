@@ -56,7 +56,7 @@ class Example:
     # with the second inverts this behaviour.
     fails_open: bool
     change: tuple[str, str]
-    # The `type` of its checks.
+    # The `type` field of the rate limit checks that the proxy sends.
     type: str
     page: str = "proxies.md"
     limit: int = 5

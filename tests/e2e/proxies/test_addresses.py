@@ -12,8 +12,8 @@ import pytest
 from examples import EXAMPLES, Response, Setup, running, send_request
 from tallykeep_testing.installed import InstalledCluster
 
-# Loopback has one IPv6 address. So clients with others come through a proxy at this address, and
-# the files are changed as docs/guide/proxies.md says for that.
+# Loopback has only one IPv6 address, so the tests pose as a trusted outer proxy at this address to
+# simulate other clients. docs/guide/proxies.md describes that configuration.
 OUTER = "127.0.2.1"
 CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
 BEHIND_OUTER = {

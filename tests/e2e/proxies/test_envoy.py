@@ -36,7 +36,7 @@ def channel(setup: Setup) -> Iterator[grpc.Channel]:
 
 
 @pytest.mark.usefixtures("unused_login")
-def test_envoy_descriptors_get_separate_statuses_and_are_counted_atomically(
+def test_descriptors_of_one_envoy_request_are_counted_atomically(
     channel: grpc.Channel,
 ) -> None:
     should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
@@ -62,7 +62,7 @@ def test_envoy_descriptors_get_separate_statuses_and_are_counted_atomically(
     assert third.limit_remaining == 0
 
 
-def test_envoy_hits_addend_supports_charges_peeks_and_refunds(channel: grpc.Channel) -> None:
+def test_envoy_hits_addend_field_can_charge_read_or_refund_a_limit(channel: grpc.Channel) -> None:
     should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
 
     def remaining(cost: int | None, is_refund: bool = False, hits: int = 0) -> tuple[int, int]:
@@ -79,7 +79,8 @@ def test_envoy_hits_addend_supports_charges_peeks_and_refunds(channel: grpc.Chan
     assert remaining(None, hits=9) == (OK, 90)
     assert remaining(60) == (OK, 30)
     assert remaining(0) == (OK, 30)
-    # An explicit cost is counted even over the limit, because its response may already be served.
+    # An explicit cost is counted even over the limit, because Envoy may send it after serving the
+    # request.
     assert remaining(31) == (OVER, 0)
     assert remaining(0) == (OVER, 0)
     assert remaining(51, is_refund=True) == (OK, 50)

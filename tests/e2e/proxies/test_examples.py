@@ -80,7 +80,7 @@ def test_proxy_does_not_buffer_event_streams(proxy: Proxy, setup: Setup, cluster
 
 
 @pytest.mark.parametrize("proxy", ["traefik"], indirect=True)
-def test_traefik_adapter_counts_the_last_forwarded_address(proxy: Proxy) -> None:
+def test_traefik_adapter_identifies_the_client_by_the_last_forwarded_address(proxy: Proxy) -> None:
     forwarded = {"X-Forwarded-For": '"},{, 10.9.8.7'}
     for left in "43210":
         response = send_request(proxy.adapter, "/any/path?query", headers=forwarded)

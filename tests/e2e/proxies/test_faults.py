@@ -100,7 +100,8 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
     cause = nginx if uses_nginx else caddy if example is EXAMPLES["caddy"] else envoy
     assert f"`{cause}`" in (GUIDE / example.page).read_text()
     with running(example, setup, *(WITHOUT_TLS if mistake == "plain" else [])) as wrong:
-        # As the page says, nginx treats an untrusted certificate as an outage.
+        # nginx treats an untrusted certificate as an outage, so it fails open and responds with
+        # 200.
         status = 200 if uses_nginx and mistake == "ca" else 500
         assert {send_request(wrong.address).status for _ in range(6)} == {status}
         wait_for(f"the log contains {cause}", lambda: cause in wrong.log.read_text())
@@ -110,7 +111,7 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
 def relays(
     installed: InstalledCluster, setup: Setup, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, str, Path]]:
-    """The good and the bad relay, each with a DNS name, and their access log."""
+    """Runs a working and a failing relay to a node, with DNS names and a shared access log."""
     folder = tmp_path_factory.mktemp("relays")
     create_certificate(folder, "-CA", installed.ca, "-CAkey", installed.folder / "1/etc/ca.key")
     good, bad = free_ports(2)
@@ -163,7 +164,7 @@ def test_limits_are_exact_while_one_node_fails(
             installed.run("status", "--wait-ready", "60s")
 
 
-def test_proxy_applies_its_failure_mode_until_nodes_restart(
+def test_proxy_fails_open_or_closed_as_configured_while_all_nodes_are_down(
     proxies: dict[str, Proxy], installed: InstalledCluster, setup: Setup, client: Client
 ) -> None:
     def is_forwarded(proxy: Proxy) -> bool:

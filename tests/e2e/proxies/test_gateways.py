@@ -41,7 +41,8 @@ class Domain:
         command = [BINARY, *words, "--endpoint", self.cluster.endpoints[0]]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == code, result.stderr
-        # After a linearizable read, the other node has the change.
+        # Make a linearizable read on the node that serves the checks, so that it has applied the
+        # change.
         assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
         return (result.stdout + result.stderr).replace(f"{self.name}/", "D/")
 
@@ -84,7 +85,7 @@ def with_cost(cost: int, *entries: tuple[str, str]) -> Any:
 @pytest.mark.parametrize(
     "limit", ["1000/1h", "1000/1h,sliding-window", "1000/300days,token-bucket"]
 )
-def test_costs_reported_after_the_response_are_charged_to_every_budget(
+def test_costs_that_envoy_sends_after_the_response_are_charged_to_every_limit(
     domain: Domain, limit: str, tokens: int, served: int
 ) -> None:
     domain.policy("put", "D/user", limit)
@@ -111,20 +112,23 @@ def test_grpc_call_with_an_idempotency_key_counts_once(domain: Domain) -> None:
     assert send_twice("charge", user, hits=10) == (OVER, 0)
     assert send_twice("denied", user) == (OVER, 0)
     assert send_twice("refund", refund) == (OK, 5)
-    # A denial that counted nothing is not stored, so it is decided again.
+    # A denial is not stored under its idempotency key if it counted nothing, so the retry is
+    # evaluated again.
     assert send_twice("denied", user) == (OK, 4)
     for key, hits, one in [("allowed", 2, user), ("refund", 2, refund)]:
         with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
             domain.check(one, hits=hits, key=key)
 
 
-def test_peek_for_a_new_identifier_is_denied_when_the_object_quota_is_full(tmp_path: Path) -> None:
+def test_zero_cost_check_of_a_new_identifier_is_denied_when_the_limiter_quota_is_full(
+    tmp_path: Path,
+) -> None:
     quota = '[[quotas]]\nbinding = "RATE_LIMITER"\nobjects_max = 1\n'
     with running_cluster(3, quota) as full, grpc.insecure_channel(full.hosts[1]) as channel:
         domain = Domain("d", full, channel, tmp_path / "limits.yaml")
         domain.policy("put", "D/user", "1000/1h")
         first, second = ("user", "a"), ("user", "b")
-        # The quota has room for one more limiter, so both peeks are allowed.
+        # The quota has room for one more limiter, so both zero-cost checks are allowed.
         assert [domain.check(with_cost(0, one)).overall_code for one in (first, second)] == [OK, OK]
         for one in (first, second):
             domain.check(with_cost(10, one))
@@ -136,7 +140,9 @@ def test_peek_for_a_new_identifier_is_denied_when_the_object_quota_is_full(tmp_p
             assert b"\ntallykeep_envoy_uncounted_total 1\n" in metrics.read()
 
 
-def test_unusual_descriptors_cannot_disable_other_limits(domain: Domain) -> None:
+def test_unusual_envoy_descriptor_cannot_bypass_the_other_limits_of_its_request(
+    domain: Domain,
+) -> None:
     domain.load(
         f"{{key: ip, {TWO_PER_HOUR}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}"
     )
@@ -160,7 +166,7 @@ def test_unusual_descriptors_cannot_disable_other_limits(domain: Domain) -> None
     assert domain.count_allowed() == 6
 
 
-def test_denial_reports_the_wait_until_all_descriptors_are_allowed(domain: Domain) -> None:
+def test_retry_delay_of_a_denial_covers_every_limit_in_the_envoy_request(domain: Domain) -> None:
     def read_retry_after_s(*descriptors: Any) -> int:
         """Derives Retry-After as Envoy does, from the limit with the fewest remaining requests."""
         response = domain.check(*descriptors)
@@ -186,7 +192,9 @@ def test_denial_reports_the_wait_until_all_descriptors_are_allowed(domain: Domai
     assert domain.check(second).overall_code == OK
 
 
-def test_kuadrant_merged_descriptor_enforces_all_its_limits(domain: Domain) -> None:
+def test_kuadrant_descriptor_that_names_several_limits_is_checked_against_each(
+    domain: Domain,
+) -> None:
     domain.policy("put", "D/limit.all__1a=1", "3/1h")
     domain.policy("put", "D/limit.user__2b=1/user", "2/1h")
 
@@ -201,7 +209,7 @@ def test_kuadrant_merged_descriptor_enforces_all_its_limits(domain: Domain) -> N
     assert domain.count_allowed(both("b")) == 1
 
 
-def test_imported_wildcards_and_unlimited_values_match_in_file_order(domain: Domain) -> None:
+def test_imported_envoy_wildcard_rules_are_matched_in_file_order(domain: Domain) -> None:
     pay = f"{{key: path, value: '/api/*/pay', {TWO_PER_HOUR}}}"
     free = "{key: path, value: '/api/*'}"
     rest = f"""{{key: path, value: '/files/*', share_threshold: true, {TWO_PER_HOUR}}},
@@ -220,7 +228,7 @@ def test_imported_wildcards_and_unlimited_values_match_in_file_order(domain: Dom
     assert "unlimited" in domain.terms("show", "D/path=%2Fapi%2F*", "/api/1")
 
 
-def test_policy_import_replaces_the_domain_atomically(domain: Domain) -> None:
+def test_policy_import_atomically_replaces_all_policies_of_an_envoy_domain(domain: Domain) -> None:
     def count_allowed() -> list[int]:
         entries = [("ip", "free"), ("ip", "blocked"), ("user", "a"), ("team", "a")]
         return [domain.count_allowed(descriptor(entry)) for entry in entries]
@@ -251,7 +259,7 @@ def test_policy_import_replaces_the_domain_atomically(domain: Domain) -> None:
     assert domain.count_allowed(descriptor(("model", "a"))) == 2
 
 
-def test_shadow_limit_never_denies_and_other_limits_still_apply(domain: Domain) -> None:
+def test_envoy_shadow_mode_disables_enforcement_of_only_its_own_limit(domain: Domain) -> None:
     domain.load(f"{{key: ip, shadow_mode: true, {TWO_PER_HOUR}}}, {{key: user, {TWO_PER_HOUR}}}")
     trial = descriptor(("ip", "a"))
     assert domain.count_allowed(trial) == 6
@@ -278,7 +286,7 @@ def test_limits_stay_enforced_during_policy_imports(domain: Domain) -> None:
         imports.result()
 
 
-def test_customer_terms_apply_to_descriptors_and_unmatchable_terms_are_rejected(
+def test_per_customer_limit_overrides_apply_to_envoy_descriptors(
     domain: Domain,
 ) -> None:
     domain.load(f"""{{key: path, {TWO_PER_HOUR}, descriptors: [{{key: user, {TWO_PER_HOUR}}}]}},
@@ -297,7 +305,7 @@ def test_customer_terms_apply_to_descriptors_and_unmatchable_terms_are_rejected(
     assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
 
-# For the last route of the example: a budget of tokens for each value of a header.
+# Replaces the example's last route, to give each value of a request header its own token budget.
 BUDGET = """- match: { prefix: "/" }
                           typed_per_filter_config:
                             envoy.filters.http.ratelimit:
@@ -321,7 +329,8 @@ def test_envoy_enforces_token_budgets_for_unusual_header_values(
             headers = {"user": user, "tokens": "600"}
             assert send_request(proxy.address, headers=headers).status == 200
             assert send_request(proxy.address, headers=headers).status == 200
-            # The cost is sent after the response. These requests add none.
+            # Envoy sends the cost only after the response, so poll with zero-cost requests until it
+            # is counted.
             free = {"user": user, "tokens": "0"}
             wait_for(
                 "the budget is spent",

@@ -66,7 +66,7 @@ def test_rsyslog_delivers_every_entry_to_the_siem_once(
         return re.sub(r"/var/(log/tallykeep|lib/tallykeep-feed)", str(tmp_path), file.read_text())
 
     with socket.socket() as siem:
-        # The socket is bound, but refuses connections until it listens.
+        # Bind without listening, so that the SIEM appears to be down at first.
         siem.bind(("127.0.0.1", 0))
         siem.settimeout(60)
         target = f'"127.0.0.1" port="{siem.getsockname()[1]}"'

@@ -1,76 +1,78 @@
-/** The audit log: found, followed, exported, and harmless whatever stands in it. */
+/** Tests the audit log view of the web interface. */
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { before, test } from "node:test";
 
-import { waitFor } from "../../clients/js/test/support/wait.js";
-import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
+import { waitFor } from "../../../clients/js/test/support/wait.js";
+import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import { startClusterWithData, createFileContext, putPolicy, send } from "./support/nodes.js";
 
-const context = ending();
+const context = createFileContext();
 let cluster;
 let endpoint;
 let browser;
 
 before(async () => {
-  cluster = await clusterWithData(context);
+  cluster = await startClusterWithData(context);
   endpoint = cluster.endpoint(1);
   browser = await startBrowser(context);
 });
 
 const rows = (page) => page.locator("tbody tr");
 
-async function found(page, number) {
+async function waitForRows(page, number) {
   await waitFor(`${number} entries are shown`, async () => (await rows(page).count()) === number);
 }
 
-/** The day of an entry, which is the name of its object. The first 48 bits of an id are its time. */
+/**
+ * Returns the date of an entry, which also names the object that stores it. The first 48 bits of an id are a timestamp.
+ */
 const dayOf = (id) => new Date(parseInt(id.replace("-", "").slice(0, 12), 16)).toISOString().slice(0, 10);
 
 async function logMany(type, number) {
-  const entries = Array.from({ length: number }, (_, place) => ({ type, action: `n${place}`, details: {} }));
+  const entries = Array.from({ length: number }, (_, index) => ({ type, action: `n${index}`, details: {} }));
   assert.equal((await send(endpoint, "/log/batch", { entries })).status, 200);
 }
 
-test("entries are found by type, user, ip and time, and the address says what was asked", async () => {
+test("the audit view filters by type, user, IP address and time, and keeps the filters in the URL", async () => {
   const page = await openPage(browser, endpoint, "#/audit");
-  await found(page, 12);
-  await picture(page, "audit");
+  await waitForRows(page, 12);
+  await saveScreenshot(page, "audit");
   const field = (label) => page.getByLabel(label, { exact: true });
   const search = () => page.getByRole("button", { name: "Search" }).click();
   await field("Type").fill("payment");
   await search();
-  await found(page, 4);
+  await waitForRows(page, 4);
   assert.match(page.url(), /#\/audit\?type=payment$/);
   await field("User").fill("user-0");
   await search();
-  await found(page, 1);
+  await waitForRows(page, 1);
   await page.goBack();
-  await found(page, 4);
+  await waitForRows(page, 4);
   assert.equal(await field("User").inputValue(), "");
   await field("Type").fill("");
   await field("IP address").fill("203.0.113.7");
   await search();
-  await found(page, 1);
+  await waitForRows(page, 1);
   assert.match(await rows(page).textContent(), /wix_request.*api_call.*user-3.*203\.0\.113\.7.*"sent":7/s);
   await field("IP address").fill("203.0.113.99");
   await search();
   await page.locator(".empty", { hasText: "No matching entries" }).waitFor();
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-01T00:00:30&to=2020-01-02T00:00:30`);
   await waitFor(
-    "the form is that of the address",
+    "the form reflects the URL",
     async () => (await field("From").count()) === 1 && (await field("From").inputValue()) !== "",
   );
   await page.locator(".empty").waitFor();
   assert.equal(await field("From").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
   await page.locator(".problem", { hasText: /is after endTime \d+999/ }).waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("alternatives, text, details and the order select the entries, and the export matches", async () => {
+test("the audit view and its export apply the same filters and sort order", async () => {
   const entries = [
     { type: "order", action: "placed", userId: "Doe, Ann", details: { order: { id: 17 } } },
     { type: "order", action: "paid", userId: "bob", details: { order: { id: "17" }, note: "by card" } },
@@ -98,11 +100,11 @@ test("alternatives, text, details and the order select the entries, and the expo
     assert.equal((await readFile(await download.path(), "utf8")).match(/placed|paid|cancelled/g).join(), actions);
     await input.fill("");
   }
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("entries of the admin audit log and of the usage log are found and verified", async () => {
+test("the audit view can find and verify entries of the admin audit log and the usage log", async () => {
   await putPolicy(endpoint, "billed", {
     limits: [{ name: "calls", requests: 1, period: "year", metered: true, alertPercents: [100] }],
   });
@@ -119,13 +121,13 @@ test("entries of the admin audit log and of the usage log are found and verified
     await page.getByRole("heading", { name: "Verified" }).waitFor();
     await page.getByRole("button", { name: "Close" }).click();
   }
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a search goes on behind an empty page", async () => {
+test("an audit search continues past an empty page", async () => {
   const page = await openPage(browser, endpoint);
-  // As a node answers that has read many entries for the first page, and found none.
+  // Simulate a node that reaches its scan limit on the first page without finding a match.
   const pages = {
     first: { entries: [], cursor: "second" },
     second: { entries: [{ id: "a", timestamp: Date.now(), type: "rare" }] },
@@ -134,35 +136,37 @@ test("a search goes on behind an empty page", async () => {
     route.fulfill({ json: pages[route.request().postDataJSON().cursor ?? "first"] }),
   );
   await page.getByRole("link", { name: "Audit log" }).click();
-  await found(page, 1);
+  await waitForRows(page, 1);
   assert.match(await rows(page).textContent(), /rare/);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("an entry is shown whole, with its numbers as they were written", async () => {
+test("the entry dialog shows numbers in their original notation, and links to a related search", async () => {
   const exact = '{"type":"exact","action":"numbers","details":{"amount":10.50,"large":12345678901234567890}}';
   const numbers = /"amount": 10\.50,\s+"large": 12345678901234567890/;
   assert.equal((await fetch(`${endpoint}/log`, { method: "POST", body: exact })).status, 200);
   const page = await openPage(browser, endpoint, "#/audit?type=exact");
-  await found(page, 1);
+  await waitForRows(page, 1);
   await rows(page).getByRole("button").click();
   const dialog = page.getByRole("dialog");
   assert.match(await dialog.locator("pre").textContent(), numbers);
-  assert.deepEqual(await barriers(page), []);
-  await picture(page, "audit-entry");
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  await saveScreenshot(page, "audit-entry");
   await dialog.getByRole("link", { name: "find all entries with this action" }).click();
-  await waitFor("the search is another", async () => page.url().endsWith("#/audit?action=%22numbers%22&range=all"));
-  await found(page, 1);
+  await waitFor("the URL contains the new search", async () =>
+    page.url().endsWith("#/audit?action=%22numbers%22&range=all"),
+  );
+  await waitForRows(page, 1);
   assert.equal(await page.getByRole("dialog").count(), 0);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("an entry is proven in the browser, and an altered one is not", async () => {
+test("the browser verifies an entry's proof, and rejects an altered entry", async () => {
   await send(endpoint, "/log", { type: "proven", action: "paid", details: { amount: 100 } });
   const page = await openPage(browser, endpoint, "#/audit?type=proven");
-  await found(page, 1);
+  await waitForRows(page, 1);
   const verify = async () => {
     await rows(page).getByRole("button").click();
     await page.getByRole("button", { name: "Verify" }).click();
@@ -171,10 +175,10 @@ test("an entry is proven in the browser, and an altered one is not", async () =>
   const dialog = await verify();
   await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   assert.match(await dialog.textContent(), /Signed by.*\/node\d, .*\/node\d, /);
-  await picture(page, "audit-proof");
+  await saveScreenshot(page, "audit-proof");
   await dialog.getByRole("button", { name: "Close" }).click();
 
-  // As if the node had shown another text.
+  // Simulate a node that returns an altered entry.
   await page.route("**/query", async (route) => {
     const response = await route.fetch();
     await route.fulfill({ response, body: (await response.text()).replace('"amount":100', '"amount":900') });
@@ -185,16 +189,16 @@ test("an entry is proven in the browser, and an altered one is not", async () =>
   await page.context().close();
 });
 
-test("a redacted entry is proven too", async () => {
+test("the browser verifies a redacted entry, and rejects a forged one", async () => {
   const { id } = (await send(endpoint, "/log", { type: "secret", action: "told", details: {} })).body;
-  const answer = await fetch(`${endpoint}/admin/redactions/AUDIT_LOGGER/name/${dayOf(id)}`, {
+  const response = await fetch(`${endpoint}/admin/redactions/AUDIT_LOGGER/name/${dayOf(id)}`, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify({ id, reason: "a request" }),
   });
-  assert.equal(answer.status, 200);
+  assert.equal(response.status, 200);
   const page = await openPage(browser, endpoint, "#/audit?type=redacted");
-  await found(page, 1);
+  await waitForRows(page, 1);
   const dialog = page.getByRole("dialog");
   const verify = async () => {
     await rows(page).getByRole("button").click();
@@ -204,7 +208,7 @@ test("a redacted entry is proven too", async () => {
   await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   await dialog.getByRole("button", { name: "Close" }).click();
 
-  // Nothing in its text is hashed, so a node could write anything there.
+  // The text of a redacted entry is not hashed, so a node could forge it in both the query and the proof.
   const forged = (text) => text.replace('"details":{', '"details":{"amount":900,');
   const decoded = (text) => Buffer.from(text, "base64").toString("latin1");
   const forgedProof = (text) =>
@@ -228,56 +232,59 @@ test("a redacted entry is proven too", async () => {
   await page.context().close();
 });
 
-test("what is logged while one follows appears by itself, and nothing twice", async () => {
+test("follow mode shows each new audit entry exactly once", async () => {
   const page = await openPage(browser, endpoint, "#/audit?type=followed");
   await page.locator(".empty").waitFor();
   await page.getByRole("button", { name: "Follow" }).click();
-  for (const place of [1, 2, 3]) {
-    await send(cluster.endpoint(place), "/log", { type: "followed", action: `step-${place}`, details: {} });
-    await found(page, place);
-    assert.match(await rows(page).first().textContent(), new RegExp(`step-${place}`));
+  for (const index of [1, 2, 3]) {
+    await send(cluster.endpoint(index), "/log", { type: "followed", action: `step-${index}`, details: {} });
+    await waitForRows(page, index);
+    assert.match(await rows(page).first().textContent(), new RegExp(`step-${index}`));
   }
   await send(endpoint, "/log", { type: "other", action: "unseen", details: {} });
   assert.match(await page.locator("#live").textContent(), /1 new entry/);
   await page.getByRole("button", { name: "Following" }).click();
-  await found(page, 3);
-  assert.deepEqual(page.faults, []);
+  await waitForRows(page, 3);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("older entries come page by page", async () => {
+test("the Load more button appends older audit entries one page at a time", async () => {
   await logMany("many", 120);
   const page = await openPage(browser, endpoint, "#/audit?type=many");
-  await found(page, 50);
+  await waitForRows(page, 50);
   for (const number of [100, 120]) {
     await page.getByRole("button", { name: "Load more" }).click();
-    await found(page, number);
+    await waitForRows(page, number);
   }
-  await waitFor("there is no more", async () => !(await page.getByRole("button", { name: "Load more" }).isVisible()));
-  assert.deepEqual(page.faults, []);
+  await waitFor(
+    "the Load more button is hidden",
+    async () => !(await page.getByRole("button", { name: "Load more" }).isVisible()),
+  );
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("older entries come without a gap after more was logged than one can follow", async () => {
+test("older audit entries load without a gap after live updates exceed the page's row limit", async () => {
   await logMany("flood", 60);
   const page = await openPage(browser, endpoint, "#/audit?type=flood");
-  await found(page, 50);
+  await waitForRows(page, 50);
   await page.getByRole("button", { name: "Follow" }).click();
-  // More than the page keeps.
+  // Log more than the 500 entries that the page keeps, so that it must discard the oldest rows.
   await logMany("flood", 600);
-  await found(page, 500);
+  await waitForRows(page, 500);
   await page.getByRole("button", { name: "Following" }).click();
-  await found(page, 50);
+  await waitForRows(page, 50);
   await page.getByRole("button", { name: "Load more" }).click();
-  await found(page, 100);
+  await waitForRows(page, 100);
   assert.match(await rows(page).last().textContent(), /n500/);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("the export is the node's own, for what was searched", async () => {
+test("the downloaded CSV equals the node's export for the current search", async () => {
   const page = await openPage(browser, endpoint, "#/audit?type=payment&range=all");
-  await found(page, 4);
+  await waitForRows(page, 4);
   const [download] = await Promise.all([
     page.waitForEvent("download"),
     page.getByRole("button", { name: "Export CSV" }).click(),
@@ -287,11 +294,11 @@ test("the export is the node's own, for what was searched", async () => {
   assert.equal(saved, await (await fetch(`${endpoint}/export?format=csv&type=payment`)).text());
   assert.equal(saved.trim().split("\n").length, 5);
   await page.getByText(/^Exported /).waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("hostile entries are texts and nothing else", async () => {
+test("audit entries that contain markup or scripts are rendered as plain text", async () => {
   const hostile = [
     "<img src=x onerror=alert(1)>",
     "<script>alert(2)</script>",
@@ -313,11 +320,11 @@ test("hostile entries are texts and nothing else", async () => {
   assert.equal((await send(endpoint, "/log", big)).status, 200);
 
   const page = await openPage(browser, endpoint, "#/audit?type=hostile");
-  await found(page, hostile.length + 1);
-  assert.ok((await overflow(page)) <= 0);
-  await picture(page, "audit-hostile");
-  for (let place = 0; place <= hostile.length; place += 1) {
-    await rows(page).nth(place).getByRole("button").click();
+  await waitForRows(page, hostile.length + 1);
+  assert.ok((await measureOverflow(page)) <= 0);
+  await saveScreenshot(page, "audit-hostile");
+  for (let index = 0; index <= hostile.length; index += 1) {
+    await rows(page).nth(index).getByRole("button").click();
     const dialog = page.getByRole("dialog");
     await dialog.locator("pre").waitFor();
     assert.equal(await dialog.locator("img, script, svg, b").count(), 0);
@@ -326,8 +333,8 @@ test("hostile entries are texts and nothing else", async () => {
       links.every((href) => href.startsWith("#/audit?")),
       String(links),
     );
-    if (place === 0) {
-      // The newest is the big one: all of it is there, and what would turn the text around is written out.
+    if (index === 0) {
+      // The newest entry is the large one. It is shown in full, with bidirectional control characters escaped.
       const text = await dialog.locator("pre").textContent();
       assert.equal(text.split("<b>&\\u202e").length, 35_001);
     }
@@ -337,11 +344,11 @@ test("hostile entries are texts and nothing else", async () => {
   assert.ok(shown.includes("<img src=x onerror=alert(1)>"));
   assert.ok(shown.includes("\\u202egnp.txe") && !shown.includes("\u202e"));
   assert.equal(await page.locator("tbody :is(img, script, svg)").count(), 0);
-  // A hostile address is no better.
+  // Markup in the URL is not executed either.
   await page.goto(`${endpoint}/ui#/audit?type=${encodeURIComponent("<img src=x onerror=alert(7)>")}`);
   await page.locator(".empty").waitFor();
   await page.goto(`${endpoint}/ui#/policies/%E0%A4%A/${encodeURIComponent("<script>alert(8)</script>")}`);
   await page.locator(".view :is(.problem, .empty)").first().waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });

@@ -1,18 +1,18 @@
-/** What a support engineer asks: why a customer is refused, what it has used, and who has changed its plan. */
+/** Tests the views for customer support: why a customer is denied, what they have used, and who changed their plan. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
-import { startCluster } from "../../clients/js/test/support/cluster.js";
-import { waitFor } from "../../clients/js/test/support/wait.js";
-import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { changeTerms, ending, putPolicy, send } from "./support/nodes.js";
+import { startCluster } from "../../../clients/js/test/support/cluster.js";
+import { waitFor } from "../../../clients/js/test/support/wait.js";
+import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import { changeTerms, createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const CALLS = { name: "calls", requests: 100, windowMs: 86_400_000, metered: true, alertPercents: [80] };
 const CALLS_TEXT = "calls: 100 per day (metered, alerts at 80%)";
 const JOBS = [3, 9, 6];
 
-const context = ending();
+const context = createFileContext();
 let endpoint;
 let browser;
 
@@ -20,7 +20,7 @@ const get = async (path) => (await fetch(endpoint + path)).json();
 const use = async (type, identifier, cost) =>
   assert.equal((await send(endpoint, "/check", { type, identifier, cost })).status, 200);
 
-const press = (place, name) => place.getByRole("button", { name, exact: true }).click();
+const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
 
 const put = (path, body) => putPolicy(endpoint, path, body);
 
@@ -35,66 +35,69 @@ before(async () => {
   for (const [identifier, cost] of Object.entries({ acme: 100, globex: 850, hooli: 10, initech: 92 })) {
     await use("api", identifier, cost);
   }
-  for (const [place, cost] of JOBS.entries()) {
+  for (const [index, cost] of JOBS.entries()) {
     await use("jobs", "acme", cost);
-    await waitFor("the period is closed", async () => (await get("/usage?status=closed")).periods.length > place);
+    await waitFor("the period is closed", async () => (await get("/usage?status=closed")).periods.length > index);
   }
 });
 
-/** Waits until the rows in `place` begin with these cells, not counting the first `skipped`. */
-function hasRows(place, rows, skipped = 0) {
+/** Waits until the table rows in `parent` begin with the cells in `rows`, ignoring each row's first `skipped` cells. */
+function waitForRows(parent, rows, skipped = 0) {
   return waitFor(`the rows are ${rows.join("; ")}`, async () => {
     const read = (all) => all.map((row) => [...row.cells].map((cell) => cell.textContent));
-    const found = await place.locator("tbody tr").evaluateAll(read);
+    const found = await parent.locator("tbody tr").evaluateAll(read);
     return found.map((cells) => cells.slice(skipped, skipped + rows[0].length)).join(";") === rows.join(";");
   });
 }
 
-/** Waits until the admin audit log has `count` entries with this text. A node records a result after its answer. */
-function recorded(text, count) {
+/**
+ * Waits until the admin audit log has `count` entries with this text, because a node logs a result only after it
+ * responds.
+ */
+function waitForAdminEntries(text, count) {
   return waitFor("the change is recorded", async () => {
     const { body } = await send(endpoint, "/do/AUDIT_LOGGER/name/tallykeep.system/query", {});
     return body.entries.filter((entry) => JSON.stringify(entry).includes(text)).length === count;
   });
 }
 
-/** Looks at the page light, dark and on a phone, and closes it. */
-async function inspect(page, name) {
-  await waitFor("all has come", async () => (await page.locator(".loading").count()) === 0);
-  for (const [look, colorScheme, width] of [
+/** Checks accessibility and overflow in the light, dark and phone layouts, and then closes the page. */
+async function checkLayoutsAndClose(page, name) {
+  await waitFor("the view has loaded", async () => (await page.locator(".loading").count()) === 0);
+  for (const [layout, colorScheme, width] of [
     ["light", "light", 1280],
     ["dark", "dark", 1280],
     ["phone", "light", 360],
   ]) {
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.setViewportSize({ width, height: 800 });
-    assert.deepEqual([await barriers(page), await overflow(page)], [[], 0], look);
-    await picture(page, `${name}-${look}`);
+    assert.deepEqual([await findAccessibilityIssues(page), await measureOverflow(page)], [[], 0], layout);
+    await saveScreenshot(page, `${name}-${layout}`);
   }
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 }
 
-test("one search shows an identifier's limits, why it is denied, and its past periods", async () => {
+test("searching for a customer shows their limits, denial reason and past billing periods", async () => {
   const page = await openPage(browser, endpoint);
   await page.getByRole("searchbox").fill("acme");
   await page.keyboard.press("Enter");
-  const [api, jobs] = [0, 1].map((place) => page.locator(".card").nth(place));
+  const [api, jobs] = [0, 1].map((index) => page.locator(".card").nth(index));
   assert.match(
     await api.locator(".health").textContent(),
     /^Denied. The limit “calls: 100 per day” is used up. It resets in 2/,
   );
-  await hasRows(api.getByRole("table", { name: "Limits" }), [["100 of 100 100%"]], 1);
+  await waitForRows(api.getByRole("table", { name: "Limits" }), [["100 of 100 100%"]], 1);
   assert.match(await jobs.locator(".health").textContent(), /^Within all limits/);
   await jobs.getByText("18 in the last 31 days").waitFor();
   await jobs.getByText("Billing periods").click();
   const periods = JOBS.toReversed().map((total) => ["closed", total, 0, total, 0, 0, 10]);
-  await hasRows(jobs.locator("details"), periods, 2);
-  await hasRows(page.getByRole("table", { name: "without usage" }), [["login", "RATE_LIMITER", "5 per minute"]]);
-  await inspect(page, "customer");
+  await waitForRows(jobs.locator("details"), periods, 2);
+  await waitForRows(page.getByRole("table", { name: "without usage" }), [["login", "RATE_LIMITER", "5 per minute"]]);
+  await checkLayoutsAndClose(page, "customer");
 });
 
-test("one search finds counts without a policy, without a type, and in a limiter with any name", async () => {
+test("the customer search also finds usage that belongs to no stored policy", async () => {
   const check = { identifier: "a/b", config: { requests: 1, windowMs: 3_600_000 } };
   await send(endpoint, "/check", { ...check, type: "own" });
   await send(endpoint, "/check", check);
@@ -107,11 +110,11 @@ test("one search finds counts without a policy, without a type, and in a limiter
   await press(page, "Reset");
   await page.getByText("The count was reset.").waitFor();
   assert.equal((await send(endpoint, "/check", check)).status, 200);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a customer outside the sample of limiters is found by a common type, or by entering the type", async () => {
+test("the customer search finds a customer even if there are too many limiters to search them all", async () => {
   const config = { requests: 9, windowMs: 3_600_000 };
   for (const type of ["common", "rare"]) await send(endpoint, "/check", { type, identifier: "tyrell", config });
   const page = await openPage(browser, endpoint);
@@ -122,11 +125,11 @@ test("a customer outside the sample of limiters is found by a common type, or by
   await page.getByLabel("Type").fill("rare");
   await press(page, "Look up");
   await page.getByRole("heading", { name: "rare" }).waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("usage is listed with the highest share first, and bars change colour near the allowance", async () => {
+test("the usage view lists customers by the percentage of their allowance used, highest first", async () => {
   const page = await openPage(browser, endpoint, "#/usage");
   const rows = [
     ["acme", "api", "calls", "100 of 100 100%"],
@@ -134,7 +137,7 @@ test("usage is listed with the highest share first, and bars change colour near 
     ["globex", "api", "calls", "850 of 1,000 85%"],
     ["hooli", "api", "calls", "10 of 100 10%"],
   ];
-  await hasRows(page, rows);
+  await waitForRows(page, rows);
   const colours = await page
     .locator("meter")
     .evaluateAll((all) => all.map((bar) => getComputedStyle(bar).getPropertyValue("--fill")));
@@ -147,11 +150,11 @@ test("usage is listed with the highest share first, and bars change colour near 
   await page.goBack();
   await page.getByLabel("Used").selectOption("90");
   await page.getByRole("button", { name: "Filter" }).click();
-  await hasRows(page, rows.slice(0, 2));
-  await inspect(page, "near-quota");
+  await waitForRows(page, rows.slice(0, 2));
+  await checkLayoutsAndClose(page, "near-quota");
 });
 
-test("the editor keeps what a limit is billed by, and a policy shows its history, plans and terms", async () => {
+test("editing a policy preserves the billing settings of its limits", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
   const changed = `${CALLS_TEXT}seats: 5 per minute (metered)`;
   await page.locator("tr", { hasText: CALLS_TEXT }).getByRole("button", { name: "Change…" }).click();
@@ -160,11 +163,11 @@ test("the editor keeps what a limit is billed by, and a policy shows its history
   await page.getByLabel("Amount").last().fill("5");
   await page.getByLabel("Metered").last().check();
   await page.getByRole("button", { name: "Change", exact: true }).click();
-  await recorded("seats", 1);
+  await waitForAdminEntries("seats", 1);
   await put("api/plans/free", { limits: { calls: { soft: true, alertPercents: [] }, seats: { requests: 0 } } });
   await put("api/plans/old", { limits: {} });
   await fetch(`${endpoint}/admin/policies/api/plans/old`, { method: "DELETE" });
-  await recorded('"plan":"old"', 2);
+  await waitForAdminEntries('"plan":"old"', 2);
   await page.getByRole("link", { name: "api" }).click();
   const free = "calls: soft, no percentage alertsseats: 0";
   const history = [
@@ -175,19 +178,19 @@ test("the editor keeps what a limit is billed by, and a policy shows its history
     ["127.0.0.1", "None", "Plan procalls: 1,000"],
     ["127.0.0.1", "None", CALLS_TEXT],
   ];
-  await hasRows(page.getByRole("table", { name: "History" }), history, 1);
+  await waitForRows(page.getByRole("table", { name: "History" }), history, 1);
   await page.getByRole("link", { name: "globex" }).click();
-  await hasRows(page.getByRole("table", { name: "History of terms" }), [["api", "None", "Plan: pro"]], 2);
+  await waitForRows(page.getByRole("table", { name: "History of terms" }), [["api", "None", "Plan: pro"]], 2);
   await page.goBack();
-  await hasRows(page.getByRole("table", { name: "Plans" }), [
+  await waitForRows(page.getByRole("table", { name: "Plans" }), [
     ["free", free, 0],
     ["pro", "calls: 1,000", 1],
   ]);
-  await hasRows(page.getByRole("table", { name: "Customers with terms" }), [["globex", "Plan: pro"]]);
-  await inspect(page, "policy");
+  await waitForRows(page.getByRole("table", { name: "Customers with terms" }), [["globex", "Plan: pro"]]);
+  await checkLayoutsAndClose(page, "policy");
 });
 
-test("a customer whose reservations are denied is not shown in green", async () => {
+test("the customer view shows a warning if the customer's reservations were recently denied", async () => {
   await put("model", { limits: [{ name: "tokens", requests: 100, windowMs: 86_400_000 }] });
   const reserve = async () =>
     (await send(endpoint, "/reserve", { type: "model", identifier: "stark", cost: 60, ttlMs: 600_000 })).status;
@@ -201,14 +204,14 @@ test("a customer whose reservations are denied is not shown in green", async () 
   await page.context().close();
 });
 
-test("a denial is attributed to open reservations, or to a used allowance without credits", async () => {
+test("the customer view explains whether open reservations or an exhausted allowance cause a denial", async () => {
   const anchorTime = Math.floor(Date.now() / 1000 - 60) * 1000;
   await put("video", { limits: [{ name: "clips", requests: 10, period: "year", anchorTime, metered: true }] });
   const customer = { type: "video", identifier: "oscorp" };
   const { reservation } = (await send(endpoint, "/reserve", { ...customer, cost: 10, ttlMs: 600_000 })).body;
   const page = await openPage(browser, endpoint, "#/customer?identifier=oscorp");
   await page.getByText("Denied. Open reservations hold the rest of the allowance").waitFor();
-  // Releasing the reservation would now free nothing.
+  // Use up the whole allowance, so that the open reservation is no longer the reason for the denial.
   await send(endpoint, "/charge", { ...customer, cost: 10 });
   await page.reload();
   await page.getByText("is used up, and no credits remain").waitFor();
@@ -222,12 +225,12 @@ test("a denial is attributed to open reservations, or to a used allowance withou
   await page.getByRole("dialog").getByLabel("Amount").fill("50");
   await press(page.getByRole("dialog"), "Set");
   await page.getByText("10 of 50").waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("credits are granted, revoked, returned and reconciled, and a reset spares metered limits", async () => {
-  // The period starts now, so that it cannot end during the test.
+test("the customer view tracks prepaid credits as they are granted, revoked and refunded", async () => {
+  // The billing period has only just started, so it cannot end during the test.
   const limit = { requests: 10, period: "year", anchorTime: Math.floor(Date.now() / 1000 - 60) * 1000, metered: true };
   const hourly = { name: "hourly", requests: 9, windowMs: 3_600_000 };
   await put("llm", { limits: [...["images", "tokens"].map((name) => ({ ...limit, name })), hourly] });
@@ -240,15 +243,15 @@ test("credits are granted, revoked, returned and reconciled, and a reset spares 
     await dialog.getByLabel("Amount").fill(amount);
     await dialog.getByLabel("Id").fill(id);
     await dialog.getByLabel("Expires").fill(expires);
-    await picture(page, "grant");
+    await saveScreenshot(page, "grant");
     await press(dialog, "Grant");
   }
   await grant("pi_1", "50");
-  await hasRows(table("Credits, in"), [["pi_1", "tokens", 50, 50]]);
+  await waitForRows(table("Credits, in"), [["pi_1", "tokens", 50, 50]]);
   await use("llm", "wayne", { images: 2, tokens: 30 });
   await grant("pi_1", "50");
   await page.getByText("This grant already exists.").waitFor();
-  await hasRows(
+  await waitForRows(
     table("Limits"),
     [
       [0, 8],
@@ -269,14 +272,15 @@ test("credits are granted, revoked, returned and reconciled, and a reset spares 
   await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
   await page.getByText("8 refunded.").waitFor();
-  // The overage of 5 is refunded first. Credits that expire are used before returned ones.
-  await hasRows(table("Credits, in"), [
+  // The refund first cancels the overage of 5, and returns the rest as credits. The table lists expiring credits before
+  // returned credits, because they are spent first.
+  await waitForRows(table("Credits, in"), [
     ["pi_2", "tokens", 7, 7],
     ["Returned by refunds", "tokens", "–", 3],
   ]);
   assert.equal(await page.getByRole("button", { name: "Revoke…" }).count(), 1);
 
-  // Only a restore sets this flag, which the server's tests cover.
+  // Fake the flag in the response, because a node sets it only after a restore from backup.
   await page.route("**/usage?*", async (route) => {
     const { periods } = await (await route.fetch()).json();
     await route.fulfill({ json: { periods: periods.map((period) => ({ ...period, incomplete: true })) } });
@@ -284,7 +288,7 @@ test("credits are granted, revoked, returned and reconciled, and a reset spares 
   await press(page, "Reset…");
   assert.deepEqual(await dialog.locator("option").allTextContents(), ["all unmetered limits", "hourly"]);
   await press(dialog, "Reset");
-  await hasRows(
+  await waitForRows(
     table("Limits"),
     [
       [0, 8],
@@ -294,18 +298,18 @@ test("credits are granted, revoked, returned and reconciled, and a reset spares 
     2,
   );
   await page.getByText("Billing periods for tokens (incomplete after a restore)").click();
-  await hasRows(table("Usage by period"), [["open, incomplete", 35, 8, 27, 0, 0, 10]], 2);
-  await hasRows(table("Credits by period"), [[0, 57, 3, 20, 0, 30, 10]], 2);
+  await waitForRows(table("Usage by period"), [["open, incomplete", 35, 8, 27, 0, 0, 10]], 2);
+  await waitForRows(table("Credits by period"), [[0, 57, 3, 20, 0, 30, 10]], 2);
   await table("Usage by period").getByText("Days in UTC").click();
   const { days } = (await get("/usage?type=llm")).periods.find(({ limit }) => limit === "tokens");
   assert.deepEqual(
     await table("Usage by period").locator("dt, dd").allTextContents(),
     Object.entries(days).flat().map(String),
   );
-  await inspect(page, "credits");
+  await checkLayoutsAndClose(page, "credits");
 });
 
-test("each term is set and removed by itself, and the end of a billed period needs a confirmation", async () => {
+test("each customer setting, such as a plan or an override, can be set and removed independently", async () => {
   const calls = { name: "calls", requests: 5, period: "year", metered: true, alertPercents: [80] };
   await put("shop", { limits: [calls, { requests: 9, windowMs: 60_000, algorithm: "token-bucket" }] });
   await put("shop/plans/basic", { limits: {} });
@@ -322,38 +326,39 @@ test("each term is set and removed by itself, and the end of a billed period nee
       const input = dialog.locator("fieldset").getByLabel(label);
       await (["Plan", "Next plan", "Mode"].includes(label) ? input.selectOption({ label: value }) : input.fill(value));
     }
-    assert.deepEqual(await barriers(page), []);
-    await picture(page, `term-${terms.length}`);
+    assert.deepEqual(await findAccessibilityIssues(page), []);
+    await saveScreenshot(page, `term-${terms.length}`);
     await press(dialog, "Set");
   }
-  async function added(...row) {
+  async function expectNewTerm(...row) {
     terms.push(row);
-    await hasRows(table("Terms"), terms);
+    await waitForRows(table("Terms"), terms);
   }
   const [local, utc] = ["2100-01-01T01:00", "2100-01-01 00:00:00 UTC"];
   await submit("Plan", { Plan: "gold" });
-  await added("Plan", "gold");
+  await expectNewTerm("Plan", "gold");
   await submit("Pending plan", { "Next plan": "basic", From: local });
-  await added("Pending plan", `basic, from ${utc}`);
+  await expectNewTerm("Pending plan", `basic, from ${utc}`);
   await submit("Override of 1m", { Burst: "20", Until: local });
-  await added("Override of 1m", `bursts of up to 20, until ${utc}`);
+  await expectNewTerm("Override of 1m", `bursts of up to 20, until ${utc}`);
   await submit("Override of calls", { Mode: "Soft: never denies", "(%)": "none", "(remaining)": "0, 2" });
-  await added("Override of calls", "alerts at 0 and 2 remaining, soft, no percentage alerts, until removed");
+  await expectNewTerm("Override of calls", "alerts at 0 and 2 remaining, soft, no percentage alerts, until removed");
   await submit("Block");
-  await added("Block", "until removed");
+  await expectNewTerm("Block", "until removed");
   await page.getByText("Denied. This customer is blocked.", { exact: true }).waitFor();
   await submit("Billing period", { Start: "2027-01-15T11:30", "Time zone": "Asia/Tokyo" });
   await dialog.getByText("would end").waitFor();
-  await picture(page, "confirmation");
+  await saveScreenshot(page, "confirmation");
   await press(dialog, "Confirm");
   const period = "anchored at 2027-01-15 10:30:00 UTC, Asia/Tokyo time";
-  await added("Billing period", period);
-  await hasRows(table("Limits"), [
+  await expectNewTerm("Billing period", period);
+  await waitForRows(table("Limits"), [
     [`calls: 8 per calendar year${period}, metered, alerts at 0 and 2 remaining, soft`],
     ["9 per minutetoken bucket, bursts of up to 20"],
   ]);
 
-  // A form starts from the stored term, so saving it changes nothing. The plan's amount does not enter an override.
+  // Each form is prefilled with the customer's stored setting, so saving it unedited must change nothing. In
+  // particular, the plan's amount must not be copied into an override.
   const stored = await get("/terms?type=shop&identifier=wonka");
   for (const [term] of terms) {
     const card = await page.locator(".card").elementHandle();
@@ -367,23 +372,23 @@ test("each term is set and removed by itself, and the end of a billed period nee
     .getByText(/^none, from \d+-01-15 10:30:00 UTC$/)
     .waitFor();
   terms[1][1] = await table("Terms").getByText("none, from").textContent();
-  await picture(page, "terms");
+  await saveScreenshot(page, "terms");
 
   while (terms.length > 0) {
     await press(table("Terms").locator("tbody tr").first(), "Remove…");
     await press(dialog, "Remove");
     terms.shift();
-    if (terms.length > 0) await hasRows(table("Terms"), terms);
+    if (terms.length > 0) await waitForRows(table("Terms"), terms);
   }
   await table("Terms").waitFor({ state: "detached" });
-  // Each row of the history contains only the term that changed.
+  // Each row of the history shows only the customer setting that changed.
   const latest = table("History of terms").locator("tbody tr").nth(1).locator("td");
   assert.deepEqual((await latest.allTextContents()).slice(2), ["shop", "Block: until removed", "None"]);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a soft limit is not shown as a denial, and names whom it would have denied", async () => {
+test("a customer who exceeds a soft limit is not shown as denied", async () => {
   await put("trial", { limits: [{ requests: 1, windowMs: 3_600_000, soft: true }] });
   for (let sent = 0; sent < 3; sent += 1) await use("trial", "cyberdyne", 1);
   const page = await openPage(browser, endpoint);
@@ -393,17 +398,17 @@ test("a soft limit is not shown as a denial, and names whom it would have denied
   await row.getByRole("link").click();
   const banner = page.locator(".card .health[data-state=warn]");
   assert.match(await banner.textContent(), /^Allowed because a limit is soft.*“1 per hour”.*would have denied: 2\.$/);
-  await hasRows(page.getByRole("table", { name: "Limits" }), [["1 per hoursoft", "1 of 1 100%"]]);
+  await waitForRows(page.getByRole("table", { name: "Limits" }), [["1 per hoursoft", "1 of 1 100%"]]);
 
   await put("payg", { limits: [{ name: "tokens", requests: 10, period: "year", metered: true, soft: true }] });
   await use("payg", "soylent", 25);
   await page.goto(`${endpoint}/ui#/customer?identifier=soylent`);
   await banner.filter({ hasText: /^Allowed because a limit is soft.*no credits remain/ }).waitFor();
   assert.equal(await page.locator(".share").getAttribute("data-state"), "warn");
-  await inspect(page, "soft");
+  await checkLayoutsAndClose(page, "soft");
 });
 
-test("a policy's history has imports of Envoy's domains, and outlasts the policy", async () => {
+test("a policy's history includes Envoy imports, and remains after the policy is deleted", async () => {
   const headers = { "Content-Type": "application/json" };
   const policies = [{ type: "web/remote_address", limits: [{ requests: 9, windowMs: 60_000 }] }];
   for (const dryRun of [true, false]) {
@@ -411,10 +416,10 @@ test("a policy's history has imports of Envoy's domains, and outlasts the policy
     assert.equal((await fetch(`${endpoint}/admin/policies`, { method: "POST", headers, body })).status, 200);
   }
   await fetch(`${endpoint}/admin/policies/web%2Fremote_address`, { method: "DELETE" });
-  await recorded("web/remote_address", 3);
+  await waitForAdminEntries("web/remote_address", 3);
   const page = await openPage(browser, endpoint, "#/policies/RATE_LIMITER/web%2Fremote_address");
   await page.getByText("This type has no policy.").waitFor();
-  await hasRows(
+  await waitForRows(
     page,
     [
       ["9 per minute", "None"],
@@ -422,12 +427,12 @@ test("a policy's history has imports of Envoy's domains, and outlasts the policy
     ],
     2,
   );
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("the histogram counts all entries that match, also of one tenant", async () => {
-  const entry = (_, place) => ({ type: "login", action: "ok", tenant: place % 4 ? "acme" : "globex", details: {} });
+test("the audit histogram counts all matching entries, and applies the tenant filter", async () => {
+  const entry = (_, index) => ({ type: "login", action: "ok", tenant: index % 4 ? "acme" : "globex", details: {} });
   assert.equal((await send(endpoint, "/log/batch", { entries: Array.from({ length: 80 }, entry) })).status, 200);
   const page = await openPage(browser, endpoint, "#/audit?range=all");
   await page.getByText("80 in total.").waitFor();
@@ -436,6 +441,6 @@ test("the histogram counts all entries that match, also of one tenant", async ()
   await page.getByRole("button", { name: "Search" }).click();
   await page.getByText("20 in total. Each bar is 1 min.").waitFor();
   await page.getByRole("img", { name: "Entries over time" }).waitFor();
-  await hasRows(page, Array(20).fill(["login"]), 1);
-  await inspect(page, "histogram");
+  await waitForRows(page, Array(20).fill(["login"]), 1);
+  await checkLayoutsAndClose(page, "histogram");
 });

@@ -1,19 +1,19 @@
-/** Policies: made, changed by two people, and overridden for one identifier. */
+/** Tests creating policies, editing them concurrently, and overriding them for one identifier. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
-import { waitFor } from "../../clients/js/test/support/wait.js";
-import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { changeTerms, clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
+import { waitFor } from "../../../clients/js/test/support/wait.js";
+import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import { changeTerms, startClusterWithData, createFileContext, putPolicy, send } from "./support/nodes.js";
 
-const context = ending();
+const context = createFileContext();
 let cluster;
 let endpoint;
 let browser;
 
 before(async () => {
-  cluster = await clusterWithData(context);
+  cluster = await startClusterWithData(context);
   endpoint = cluster.endpoint(1);
   browser = await startBrowser(context);
 });
@@ -35,18 +35,18 @@ async function search(page, identifier) {
   await page.keyboard.press("Enter");
 }
 
-const press = (place, name) => place.getByRole("button", { name, exact: true }).click();
+const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
 
-/** What the table says of the policy of `api`, without its time. */
-async function shown(page, ...cells) {
+/** Waits until the table row of the `api` policy begins with these cells. */
+async function waitForPolicyRow(page, ...cells) {
   const row = page.locator("tbody tr", { hasText: "api" });
   await waitFor(`the row has ${cells}`, async () => {
     const texts = await row.locator("td").allTextContents();
-    return cells.every((cell, place) => texts[place] === cell);
+    return cells.every((cell, index) => texts[index] === cell);
   });
 }
 
-test("every kind of limit is shown in words, and the editor saves it unchanged", async () => {
+test("every kind of limit is displayed as readable text and round-trips through the policy editor", async () => {
   const limits = {
     "100 per minute (token bucket, bursts of up to 20)": {
       requests: 100,
@@ -88,7 +88,7 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
   await press(dialog(page), "Change");
   await page.getByText("The policy was saved.").waitFor();
   assert.deepEqual(await read(), stored);
-  // For a customer, the node reports the same limits as text.
+  // The customer view receives these limits from the node as text, so check that it displays them too.
   await search(page, "ann");
   await page.locator(".card").waitFor();
   const cells = await page.locator("[data-title=Limit]").allTextContents();
@@ -97,11 +97,11 @@ test("every kind of limit is shown in words, and the editor saves it unchanged",
     Object.keys(limits).map((text) => text.replace(/ \(|\)/g, "")),
   );
   await fetch(`${endpoint}/admin/policies/kinds?confirm=true`, { method: "DELETE" });
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a policy is created, changed and deleted, and nobody overwrites what they have not seen", async () => {
+test("a policy is created, changed and deleted, and a conflicting edit is rejected", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
   const limitsText = "2 per hourday: 1,000 per calendar day (Europe/Berlin time)";
   const softText = limitsText.replace("hour", "hour (soft)");
@@ -109,40 +109,41 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await press(page, "New policy…");
   await dialog(page).getByLabel("Type").fill("api");
   await press(dialog(page), "Create");
-  // The browser says what is wrong with it, and nothing is sent.
+  // The browser's form validation rejects the input, so no request is sent.
   await page.locator("dialog :invalid").first().waitFor();
   await enterLimit(page, { Amount: "2", Unit: "hours" });
   await press(page, "Add a limit");
   await enterLimit(page, { Name: "day", Amount: "1000", Unit: "calendar day", "Time zone": "Nowhere" });
   await press(dialog(page), "Create");
-  // The node says what is wrong with it, and what was typed is still there.
+  // The node rejects the time zone, and the form keeps its input.
   await page.locator(".problem", { hasText: /zone/i }).waitFor();
   await press(page, "Try again");
   await enterLimit(page, { "Time zone": "Europe/Berlin" });
   await press(page, "Add a limit");
   await press(page.locator(".limit").last(), "Remove");
-  assert.deepEqual(await barriers(page), []);
-  await picture(page, "policy-new");
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  await saveScreenshot(page, "policy-new");
   await press(dialog(page), "Create");
-  await shown(page, "api", "RATE_LIMITER", limitsText, "–", "0");
+  await waitForPolicyRow(page, "api", "RATE_LIMITER", limitsText, "–", "0");
   const statuses = [];
   for (let sent = 0; sent < 3; sent += 1) statuses.push((await check("user-1")).status);
   assert.deepEqual(statuses, [200, 200, 429]);
 
-  // Two people look at the same revision. The second one to change it is told so, and sees what the first one did.
+  // Two users edit the same revision. The second gets a conflict, and then sees the first user's change.
   const other = await openPage(browser, endpoint, "#/policies");
-  await shown(other, "api");
+  await waitForPolicyRow(other, "api");
   await press(page, "Change…");
   await dialog(page).getByLabel("Soft").first().check();
   await press(dialog(page), "Change");
-  await shown(page, "api", "RATE_LIMITER", softText);
+  await waitForPolicyRow(page, "api", "RATE_LIMITER", softText);
   assert.equal((await check("user-1")).body.wouldDeny, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
   await other.getByText(/Another user has changed/).waitFor();
-  await shown(other, "api", "RATE_LIMITER", softText);
-  await picture(other, "policy-changed");
-  // The node asks again, although the page has not seen these terms.
+  await waitForPolicyRow(other, "api", "RATE_LIMITER", softText);
+  await saveScreenshot(other, "policy-changed");
+  // Deleting a policy that has per-customer settings requires confirmation, even if they were added after the page
+  // loaded.
   const body = JSON.stringify({ type: "api", identifier: "mallory", block: {} });
   const headers = { "Content-Type": "application/json" };
   assert.equal((await fetch(`${endpoint}/terms`, { method: "POST", headers, body })).status, 200);
@@ -152,12 +153,12 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await press(dialog(other), "Confirm");
   await other.getByText("There are no policies").waitFor();
   assert.equal((await check("user-1")).body.code, "no_policy");
-  assert.deepEqual([page.faults, other.faults], [[], []]);
+  assert.deepEqual([page.violations, other.violations], [[], []]);
   await page.context().close();
   await other.context().close();
 });
 
-test("an identifier without usage gets an override and a block, which affect no other identifier", async () => {
+test("overriding a limit for one customer, or blocking that customer, affects no other customer", async () => {
   await putPolicy(endpoint, "api", { limits: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint);
   await search(page, "user/2");
@@ -179,15 +180,15 @@ test("an identifier without usage gets an override and a block, which affect no 
   await setTerm("Block", "Until", "2100-01-01T00:00");
   await card.filter({ hasText: /Denied. This customer is blocked. The block ends in \d+ days/ }).waitFor();
   assert.equal((await check("user/2")).status, 429);
-  assert.deepEqual(await barriers(page), []);
-  await picture(page, "identifier-blocked");
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  await saveScreenshot(page, "identifier-blocked");
   await page.goto(`${endpoint}/ui#/policies`);
-  await shown(page, "api", "RATE_LIMITER", "1 per hour", "–", "1");
-  assert.deepEqual(await barriers(page), []);
-  await picture(page, "policies");
+  await waitForPolicyRow(page, "api", "RATE_LIMITER", "1 per hour", "–", "1");
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  await saveScreenshot(page, "policies");
   await page.setViewportSize({ width: 360, height: 740 });
-  assert.equal(await overflow(page), 0);
-  await picture(page, "policies-phone");
+  assert.equal(await measureOverflow(page), 0);
+  await saveScreenshot(page, "policies-phone");
   await page.goBack();
   for (const [term, result] of [
     ["Block", /2 of 5/],
@@ -198,12 +199,12 @@ test("an identifier without usage gets an override and a block, which affect no 
     await card.filter({ hasText: result, hasNotText: "is blocked" }).waitFor();
   }
   await page.goto(`${endpoint}/ui#/policies`);
-  await shown(page, "api", "RATE_LIMITER", "1 per hour", "–", "0");
-  assert.deepEqual(page.faults, []);
+  await waitForPolicyRow(page, "api", "RATE_LIMITER", "1 per hour", "–", "0");
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("setting a term keeps those that somebody else has set since the page was loaded", async () => {
+test("saving a customer's limit override does not undo another operator's concurrent change", async () => {
   await putPolicy(endpoint, "api", { limits: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint, "#/customer?identifier=user-55&type=api");
   await press(page, "Set a term…");
@@ -211,6 +212,6 @@ test("setting a term keeps those that somebody else has set since the page was l
   await dialog(page).getByLabel("Amount").fill("3");
   await press(dialog(page), "Set");
   await page.locator(".card", { hasText: /This customer is blocked.*3 per hour/s }).waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });

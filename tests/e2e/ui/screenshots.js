@@ -7,10 +7,10 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 
-import { startCluster } from "../../clients/js/test/support/cluster.js";
-import { waitFor } from "../../clients/js/test/support/wait.js";
-import { openPage, picture, startBrowser } from "./support/browser.js";
-import { ending, putPolicy, send } from "./support/nodes.js";
+import { startCluster } from "../../../clients/js/test/support/cluster.js";
+import { waitFor } from "../../../clients/js/test/support/wait.js";
+import { openPage, saveScreenshot, startBrowser } from "./support/browser.js";
+import { createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const DAY_MS = 86_400_000;
 /** The tokens that each customer uses on a typical working day. */
@@ -18,11 +18,11 @@ const CUSTOMERS = { acme: 205_000, globex: 290_000, initech: 140_000, hooli: 60_
 const CUSTOMER_VIEW = "customer?identifier=acme";
 const POLICY_VIEW = "policies/RATE_LIMITER/chat-api";
 
-const context = ending();
+const context = createFileContext();
 
 async function addCustomers(endpoint) {
   const post = async (path, body) => assert.equal((await send(endpoint, path, body)).status, 200, path);
-  // The period began 24 days ago, so that the picture is similar on every day of the month.
+  // Start the billing period 24 days ago, so that the screenshot looks similar on every day of the month.
   const anchorDay = new Date(Date.now() - 24 * DAY_MS).getUTCDate();
   const limits = [
     { name: "tokens", requests: 100_000, period: "month", anchorDay, metered: true, alertPercents: [80] },
@@ -48,7 +48,7 @@ async function addCustomers(endpoint) {
   await post("/grants", { type: "chat-api", identifier: "acme", ...grant });
 }
 
-test("take the screenshots", async () => {
+test("screenshots of every view are saved for the README and for manual review", async () => {
   const endpoint = (await startCluster(context, 3)).endpoint(1);
   await addCustomers(endpoint);
   const browser = await startBrowser(context);
@@ -57,12 +57,12 @@ test("take the screenshots", async () => {
   await page.getByRole("img", { name: "Usage by day" }).waitFor();
   const card = await page.locator(".card").boundingBox();
   const clip = { x: 0, y: 0, width: 1200, height: card.y + card.height + 16 };
-  await page.screenshot({ clip, path: fileURLToPath(new URL("../../docs/images/ui.png", import.meta.url)) });
+  await page.screenshot({ clip, path: fileURLToPath(new URL("../../../docs/images/ui.png", import.meta.url)) });
 
   for (const view of [CUSTOMER_VIEW, "usage", "policies", POLICY_VIEW, "audit", "cluster", "tail", "overview"]) {
     await page.goto(`${endpoint}/ui#/${view}`);
     await waitFor("the view is loaded", async () => (await page.locator(".loading").count()) === 0);
-    for (const [look, colorScheme, width] of [
+    for (const [layout, colorScheme, width] of [
       ["phone", "light", 360],
       ["dark", "dark", 1200],
       ["light", "light", 1200],
@@ -70,8 +70,8 @@ test("take the screenshots", async () => {
       for (const identifier of Object.keys(CUSTOMERS)) await send(endpoint, "/check", { type: "chat-api", identifier });
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize({ width, height: 800 });
-      await picture(page, `example-${view.split("?")[0].replaceAll("/", "-")}-${look}`);
+      await saveScreenshot(page, `example-${view.split("?")[0].replaceAll("/", "-")}-${layout}`);
     }
   }
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
 });

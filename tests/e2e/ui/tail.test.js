@@ -1,19 +1,19 @@
-/** The tail: requests as they are answered, filtered, paused, and bounded. */
+/** Tests the tail view, which shows requests live: filtering, pausing, reconnecting, and its row limit. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
-import { waitFor } from "../../clients/js/test/support/wait.js";
-import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
-import { clusterWithData, ending, putPolicy, send } from "./support/nodes.js";
+import { waitFor } from "../../../clients/js/test/support/wait.js";
+import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import { startClusterWithData, createFileContext, putPolicy, send } from "./support/nodes.js";
 
-const context = ending();
+const context = createFileContext();
 let cluster;
 let endpoint;
 let browser;
 
 before(async () => {
-  cluster = await clusterWithData(context);
+  cluster = await startClusterWithData(context);
   endpoint = cluster.endpoint(1);
   browser = await startBrowser(context);
 });
@@ -23,43 +23,44 @@ const rows = (page) => page.locator("tbody tr");
 const check = (type, identifier, requests = 1_000) =>
   send(endpoint, "/check", { identifier, type, config: { requests, windowMs: 3_600_000 } });
 
-/** The tail at `hash`, once the node tells of requests. */
+/** Opens the tail view at `hash`, and waits until its stream is connected. */
 async function openTail(hash, options) {
   const page = await openPage(browser, endpoint, hash, options);
-  await live(page);
+  await waitUntilLive(page);
   return page;
 }
 
-async function live(page) {
+async function waitUntilLive(page) {
   await page.locator(".toolbar", { hasText: "Live" }).waitFor();
 }
 
-async function shown(page, number) {
+async function waitForRows(page, number) {
   await waitFor(`${number} requests are shown`, async () => (await rows(page).count()) === number);
 }
 
-test("requests appear as they are served, and lead to their customers", async () => {
+test("the live tail view shows requests as they are served, with links to their customers", async () => {
   const page = await openTail("#/tail");
   assert.match(await page.locator(".empty").textContent(), /Requests appear here/);
   await check("wix", "user-7", 5);
-  await check("gamma", "told-of");
+  await check("gamma", "visitor");
   await send(endpoint, "/log", { type: "tailed", action: "seen", details: {} });
-  // Without the page's own questions, which are for no binding.
-  await shown(page, 3);
-  const text = async (place) => (await rows(page).nth(place).textContent()).replace(/\s+/g, " ");
+  // The page's own API requests add no rows, because by default the view shows only requests to a Durable Object
+  // binding.
+  await waitForRows(page, 3);
+  const text = async (index) => (await rows(page).nth(index).textContent()).replace(/\s+/g, " ");
   assert.match(await text(0), /200.*POST \/log.*AUDIT_LOGGER/);
-  assert.match(await text(1), /^\d\d:\d\d:\d\d\.\d{3}.*200.*(µs|ms|s)POST \/checkRATE_LIMITERgamma:told-oftold-of$/);
+  assert.match(await text(1), /^\d\d:\d\d:\d\d\.\d{3}.*200.*(µs|ms|s)POST \/checkRATE_LIMITERgamma:visitorvisitor$/);
   assert.match(await text(2), /429.*wix:user-7user-7/);
   assert.equal(await rows(page).nth(2).locator(".state").getAttribute("data-state"), "warn");
-  assert.deepEqual(await barriers(page), []);
-  await picture(page, "tail");
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  await saveScreenshot(page, "tail");
   await rows(page).nth(2).getByRole("link", { name: "user-7" }).click();
   await page.getByText("“5 per hour” is used up").waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("requests that a soft limit would have denied are marked, and can be selected", async () => {
+test("the live tail view can filter for requests that a soft limit would have denied", async () => {
   await putPolicy(endpoint, "trial", { limits: [{ requests: 1, windowMs: 3_600_000, soft: true }] });
   const page = await openTail("#/tail?wouldDeny=true");
   assert.equal(await page.getByLabel("Outcome").inputValue(), "true");
@@ -68,40 +69,40 @@ test("requests that a soft limit would have denied are marked, and can be select
     .filter({ hasText: /200 would deny.*trial:ann/ })
     .waitFor();
   assert.equal(await rows(page).count(), 1);
-  await picture(page, "tail-would-deny");
-  assert.deepEqual(page.faults, []);
+  await saveScreenshot(page, "tail-would-deny");
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a tail is of the binding, name and status that is asked for, and the address says so", async () => {
+test("the live tail view filters by binding, name and status, and keeps the filters in the URL", async () => {
   const page = await openTail("#/tail");
   const filter = async (values) => {
     for (const [label, value] of Object.entries(values)) await page.getByRole("textbox", { name: label }).fill(value);
     await page.getByRole("button", { name: "Filter" }).click();
-    await live(page);
+    await waitUntilLive(page);
   };
-  const all = async () => {
+  const sendRequests = async () => {
     await check("wix", "user-7", 5);
     await check("wix", "another");
     await check("gamma", "user-7");
     await send(endpoint, "/log", { type: "tailed", action: "filtered", details: {} });
   };
-  const chooser = page.getByRole("combobox", { name: "Binding" });
-  await waitFor("the bindings are known", async () => (await chooser.locator("option").count()) === 4);
-  assert.equal(await chooser.inputValue(), "");
-  await chooser.selectOption("RATE_LIMITER");
+  const bindingSelect = page.getByRole("combobox", { name: "Binding" });
+  await waitFor("the bindings are known", async () => (await bindingSelect.locator("option").count()) === 4);
+  assert.equal(await bindingSelect.inputValue(), "");
+  await bindingSelect.selectOption("RATE_LIMITER");
   await filter({});
   assert.match(page.url(), /#\/tail\?binding=RATE_LIMITER$/);
-  await all();
-  await shown(page, 3);
+  await sendRequests();
+  await waitForRows(page, 3);
   await filter({ "Object name": "wix:*" });
-  await shown(page, 0);
-  await all();
-  await shown(page, 2);
+  await waitForRows(page, 0);
+  await sendRequests();
+  await waitForRows(page, 2);
   await filter({ Status: "429, 5xx" });
-  await shown(page, 0);
-  await all();
-  await shown(page, 1);
+  await waitForRows(page, 0);
+  await sendRequests();
+  await waitForRows(page, 1);
   assert.match(await rows(page).textContent(), /429.*wix:user-7/);
   assert.deepEqual(Object.fromEntries(new URLSearchParams(page.url().split("?")[1])), {
     binding: "RATE_LIMITER",
@@ -110,48 +111,48 @@ test("a tail is of the binding, name and status that is asked for, and the addre
   });
   await page.goBack();
   await waitFor(
-    "the filter before",
+    "the previous filter is restored",
     async () => (await page.getByRole("textbox", { name: "Status" }).inputValue()) === "",
   );
-  assert.equal(await chooser.inputValue(), "RATE_LIMITER");
-  // What the node does not understand it says.
+  assert.equal(await bindingSelect.inputValue(), "RATE_LIMITER");
+  // The page shows the node's error for an invalid filter.
   await page.getByRole("textbox", { name: "Status" }).fill("many");
   await page.getByRole("button", { name: "Filter" }).click();
   const hasText = "Status must be a list of codes or classes, such as 429 or 4xx";
   await page.locator(".problem", { hasText }).waitFor();
-  assert.deepEqual(await barriers(page), []);
-  // With everything the page sees itself.
+  assert.deepEqual(await findAccessibilityIssues(page), []);
+  // With `binding=*`, the tail includes the page's own requests.
   await page.goto(`${endpoint}/ui#/tail?binding=*`);
   await rows(page).filter({ hasText: "GET /metrics" }).first().waitFor();
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a pause keeps what is read where it is, and no more rows are kept than a page bears", async () => {
+test("the live tail view freezes its rows while paused, and keeps at most 200 rows", async () => {
   const page = await openTail("#/tail?binding=RATE_LIMITER&name=gamma:bound-*", { colorScheme: "dark" });
   await check("gamma", "bound-first");
-  await shown(page, 1);
+  await waitForRows(page, 1);
   await page.getByRole("button", { name: "Pause" }).click();
   await check("gamma", "bound-second");
   await check("gamma", "bound-third");
   await page.locator(".toolbar", { hasText: "Paused · 3 requests · 2 arrived meanwhile" }).waitFor();
   assert.equal(await rows(page).count(), 1);
-  await picture(page, "tail-paused-dark");
+  await saveScreenshot(page, "tail-paused-dark");
   await page.getByRole("button", { name: "Paused" }).click();
-  await shown(page, 3);
+  await waitForRows(page, 3);
   assert.match(await rows(page).first().textContent(), /bound-third/);
   for (let sent = 0; sent < 230; sent += 1) await check("gamma", `bound-${sent}`);
   await page.locator(".toolbar", { hasText: "233 requests · the newest 200 are shown" }).waitFor();
   assert.equal(await rows(page).count(), 200);
   assert.match(await rows(page).first().textContent(), /bound-229/);
   await page.getByRole("button", { name: "Clear" }).click();
-  await shown(page, 0);
-  assert.deepEqual(page.faults, []);
+  await waitForRows(page, 0);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("what was left out is said, and a stream that breaks off is taken up again", async () => {
-  // Written as the node does it, for to make it drop requests takes a browser that reads nothing for minutes.
+test("the live tail view warns about dropped events, and reconnects when its stream ends", async () => {
+  // The stream is faked, because a real node drops events only after the browser has stopped reading for minutes.
   const event = {
     time: Date.now(),
     node: 1,
@@ -171,32 +172,32 @@ test("what was left out is said, and a stream that breaks off is taken up again"
     times: 1,
   });
   await page.goto(`${endpoint}/ui#/tail`);
-  await shown(page, 1);
+  await waitForRows(page, 1);
   assert.match(await rows(page).textContent(), /900 µs.*wix:é/);
-  // The stream has ended, and the next one is the node's own.
-  await live(page);
+  // The fake stream has ended, so the page reconnects to the real node.
+  await waitUntilLive(page);
   await page.locator(".health", { hasText: "1,234 requests are not shown" }).waitFor();
-  await picture(page, "tail-dropped");
+  await saveScreenshot(page, "tail-dropped");
   await check("gamma", "after-all");
-  await shown(page, 2);
-  assert.deepEqual(page.faults, []);
+  await waitForRows(page, 2);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("a node that cannot respond yet is asked again", async () => {
+test("the live tail view reconnects after a 503 response", async () => {
   const page = await openPage(browser, endpoint);
-  // As a node answers that has just started, and does not know yet which tokens are valid.
-  const refusal = { status: 503, json: { title: "Service Unavailable", detail: "just started" } };
-  await page.route(/\/admin\/tail/, (route) => route.fulfill(refusal), { times: 2 });
+  // Simulate a node that has just started, and cannot validate tokens yet.
+  const unavailable = { status: 503, json: { title: "Service Unavailable", detail: "just started" } };
+  await page.route(/\/admin\/tail/, (route) => route.fulfill(unavailable), { times: 2 });
   await page.goto(`${endpoint}/ui#/tail`);
   await page.locator(".problem", { hasText: "Just started" }).waitFor();
-  await live(page);
+  await waitUntilLive(page);
   assert.equal(await page.locator(".problem").count(), 0);
-  assert.deepEqual(page.faults, []);
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });
 
-test("events are put together however their bytes arrive", async () => {
+test("server-sent events are parsed correctly regardless of chunk boundaries", async () => {
   const page = await openPage(browser, endpoint);
   const found = await page.evaluate(async () => {
     const { readEvents } = await import("./ui/events.js");
@@ -205,8 +206,8 @@ test("events are put together however their bytes arrive", async () => {
     const bytes = new TextEncoder().encode(text);
     const seen = [];
     for (const size of [1, 2, 7, bytes.length]) {
-      const pieces = Array.from({ length: Math.ceil(bytes.length / size) }, (_, place) =>
-        bytes.slice(place * size, (place + 1) * size),
+      const pieces = Array.from({ length: Math.ceil(bytes.length / size) }, (_, index) =>
+        bytes.slice(index * size, (index + 1) * size),
       );
       const body = new ReadableStream({
         pull: (controller) => (pieces.length ? controller.enqueue(pieces.shift()) : controller.close()),
@@ -225,7 +226,7 @@ test("events are put together however their bytes arrive", async () => {
   await page.context().close();
 });
 
-test("the tail comes back with its node, and fits a phone", async () => {
+test("the live tail view reconnects after the node restarts", async () => {
   const from = cluster.endpoint(3);
   const page = await openPage(browser, from, "#/tail", {
     viewport: { width: 360, height: 740 },
@@ -233,18 +234,18 @@ test("the tail comes back with its node, and fits a phone", async () => {
     hasTouch: true,
     isMobile: true,
   });
-  await live(page);
+  await waitUntilLive(page);
   await cluster.signal(3, "SIGTERM");
   await page.locator(".toolbar", { hasText: "trying again" }).waitFor();
   cluster.start(3);
   await cluster.waitReady(3);
-  await live(page);
+  await waitUntilLive(page);
   for (const identifier of ["back", "a-rather-long-identifier-of-somebody-who-checks"]) {
     await send(from, "/check", { identifier, type: "gamma", config: { requests: 9, windowMs: 3_600_000 } });
   }
-  await shown(page, 2);
-  assert.ok((await overflow(page)) <= 0);
-  await picture(page, "tail-phone");
-  assert.deepEqual(page.faults, []);
+  await waitForRows(page, 2);
+  assert.ok((await measureOverflow(page)) <= 0);
+  await saveScreenshot(page, "tail-phone");
+  assert.deepEqual(page.violations, []);
   await page.context().close();
 });

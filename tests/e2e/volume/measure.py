@@ -82,7 +82,8 @@ class Measurement:
             logged = 0
             with self.cluster.connect(shipper % 3 + 1) as client:
                 for path, batch in itertools.takewhile(should_continue, batches):
-                    # Idempotency keys would add stored responses to the measured size.
+                    # Send no idempotency keys, because their stored responses would inflate the
+                    # measured size.
                     log_batch(client, path, self.entries.format(batch))
                     logged += len(batch)
             return logged
@@ -91,7 +92,8 @@ class Measurement:
             try:
                 logged = sum(pool.map(run, range(SHIPPERS)))
             finally:
-                # After a failure or a signal, the shippers must not send the rest.
+                # Discard the remaining work, so that the sender threads stop after a failure or a
+                # signal.
                 ranges.clear()
         self.logged += logged
         return logged
@@ -111,7 +113,7 @@ class Measurement:
 
     def measure_point_queries(self):
         log = self.logs[0]
-        # Another node finds the entry, so that the measured node has not cached it.
+        # Look up the entry on another node, so that the measured node's cache stays cold.
         page = self.cluster.call(1, f"{log}/query", {"order": "asc", "limit": 100})
         with self.cluster.connect(self.pick_follower()) as client:
             queries = (
@@ -150,7 +152,8 @@ class Measurement:
             path, body = queries[reader % len(queries)]
             with self.cluster.connect(node) as client:
                 for log in itertools.cycle(self.logs[reader::16] or self.logs):
-                    # On a slow machine, a query may wait for its turn until the node rejects it.
+                    # Ignore overload errors, because on a slow machine a query may time out in the
+                    # node's queue.
                     with contextlib.suppress(Unavailable):
                         for _ in client.read_pages(log + path, body):
                             if time.monotonic() > deadline:
@@ -195,7 +198,7 @@ class Measurement:
 
     @contextlib.contextmanager
     def time_checks(self, name, deadline):
-        """Times checks in another process, so that they do not wait for this one's interpreter."""
+        """Times checks in a separate process, so that this process's GIL does not delay them."""
         with ProcessPoolExecutor(1) as pool:
             median_ms = pool.submit(time_checks_ms, self.cluster.http, deadline)
             yield
@@ -212,7 +215,7 @@ class Measurement:
         )
 
     def measure_scheduled_backups(self):
-        """Moves the clock to the next interval whenever a backup is wanted."""
+        """Measures scheduled backups, triggering each by advancing the clock by one interval."""
         cluster, directory = self.cluster, self.cluster.directory / "backups"
         cluster.settle()
         cluster.terminate()
@@ -285,7 +288,7 @@ def measure_build(build, entries, options, record):
 def measure_postgres(entries, options, record):
     with tempfile.TemporaryDirectory(prefix="tallykeep-volume-") as directory:
         process_options = {"cwd": directory, "text": True}
-        # PostgreSQL does not run as root.
+        # Switch to another user, because PostgreSQL refuses to run as root.
         if os.getuid() == 0:
             process_options["user"] = "nobody"
             shutil.chown(directory, "nobody")

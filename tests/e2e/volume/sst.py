@@ -18,7 +18,7 @@ PARTITIONED_INDEX = 2
 
 def read_blocks(table):
     """Yields all index and data blocks of a file's bytes. Fails if it cannot read one."""
-    # A node that stops at the start of a compaction can leave a file without any block.
+    # Skip empty files, which a node can leave behind if it stops at the start of a compaction.
     if len(table) < FOOTER.size:
         return
     size, version, magic = FOOTER.unpack(table[-FOOTER.size :])
@@ -54,7 +54,7 @@ def _read_handle(stream):
 
 
 def _find_end_of_rows(block):
-    # The highest bits of the number of restart points are flags.
+    # Mask out the highest bits, which RocksDB uses as flags, to get the number of restart points.
     restarts = int.from_bytes(block[-4:], "little") & 0x0FFFFFFF
     return len(block) - 4 * (restarts + 1)
 

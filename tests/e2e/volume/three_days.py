@@ -35,9 +35,11 @@ from workload import (
 
 DAY_S = 86_400
 CHUNK_BYTES = 1 << 20
-# This node is also the corrupted one, so its later backups must not reuse the wrong files.
+# The node that takes backups is also the one that gets corrupted, to test that later backups do not
+# reuse the wrong files.
 BACKUP_NODE = 3
-# A summary repeats an entry's user, but only the entry itself contains its details.
+# Erasure is checked with two strings, because the user id is also copied into summaries, while the
+# details are stored only in the entry.
 ERASED_USER, ERASED_DETAIL = "forget-me@example.com", "7 Forgotten Lane"
 ERASED_TEXTS = {ERASED_USER.encode(), ERASED_DETAIL.encode()}
 ERASED_ENTRIES = 100
@@ -98,7 +100,7 @@ class Scenario:
                 for shipper in shippers:
                     shipper.result()
             finally:
-                # After a failure, the shippers must not send the rest of the day.
+                # Discard the remaining batches, so that the sender threads stop after a failure.
                 batches.clear()
         self.cluster.wait_until_caught_up(*self.cluster.http)
         report(f"{numbers.stop:,} entries are acknowledged, despite {inject_fault.__name__}")
@@ -202,16 +204,18 @@ class Scenario:
         return counts
 
     def is_archived(self):
-        # The name of a segment begins with the range of its entries.
+        # Count the archived entries from the file names, which begin with each file's range of
+        # entries.
         return self.total == sum(
             max((int(re.split("[-.]", it.name)[1]) for it in log.glob("*.ndjson.gz")), default=0)
             for log in self.archive.glob("*/*/????-??-??.*")
         )
 
     def check_texts_are_found(self):
-        """Shows that the search, which must find nothing later, can read the compressed files."""
+        """Checks that the search finds the texts before erasure, so a later miss is meaningful."""
         for node in self.cluster.http:
-            # A backup flushes the memtables.
+            # Request a backup, because that makes RocksDB flush its memtables to the files that are
+            # searched.
             with self.cluster.connect(node) as client:
                 client.open("/admin/backup").close()
         self.stop()

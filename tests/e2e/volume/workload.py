@@ -45,7 +45,8 @@ class Entries:
     """Generates entries from random lines of an access log, with Zipf-distributed users."""
 
     def __init__(self):
-        # A larger log has more distinct lines, so its entries compress less well.
+        # ACCESS_LOG can name a larger log, whose more varied lines give entries that compress less
+        # well.
         log = Path(os.environ.get("ACCESS_LOG", ROOT / "examples/access.log"))
         text = log.read_text(errors="replace")
         pattern = r'(?m)^\S+ \S+ \S+ \[.*?\] "(\S+) (\S+).*?" (\d+) (\S+) ".*?" "(.*?)"'

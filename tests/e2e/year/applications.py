@@ -1,4 +1,4 @@
-"""Runs the guide's Worker and the shop, and simulates visitors that record each request's outcome."""
+"""Runs the example Worker and the shop, with simulated visitors that record each outcome."""
 
 import contextlib
 import itertools
@@ -33,7 +33,7 @@ def read_token(url):
 
 @dataclass
 class Visit:
-    """One request. Its path is unique, and is in its audit entry."""
+    """One visitor's request, whose unique path identifies its audit entry."""
 
     path: str
     time: datetime
@@ -68,7 +68,7 @@ class Worker:
         self.port = port
 
     def set_token(self, token):
-        """Starts a second process, and leaves the first one to deliver its last entries."""
+        """Starts a Worker with the new token. The old Worker still delivers its last entries."""
         self.url = self.url.replace(read_token(self.url), token)
         self._start(self.port + 1)
 

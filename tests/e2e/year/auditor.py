@@ -30,7 +30,7 @@ class Witness:
         self.is_running = False
 
     def switch_to_log(self, key):
-        """Cosigns the ledger with this key from now on, and no earlier one."""
+        """Makes the witness cosign only the log with this public key from now on."""
         config = self.host.folder / "witness.json"
         config.write_text(json.dumps({**json.loads(config.read_text()), "logs": []}))
         origin = key.partition("+")[0]
@@ -40,7 +40,7 @@ class Witness:
 
 
 class Auditor:
-    """Fetches the trust policy once. Afterwards it gets only bundles of the ledger, and reads the archive."""
+    """An outside auditor, who fetches the cluster's keys once and then verifies only exports."""
 
     def __init__(self, host, url, ca):
         self.host, self.url, self.bundles = host, url, []
@@ -52,7 +52,7 @@ class Auditor:
         assert "witness.example" in (host.folder / "policy").read_text()
 
     def keep_ledger(self):
-        """Keeps a bundle of the ledger that the witness has cosigned, and returns its events."""
+        """Saves a witnessed export of the cluster's event ledger, and returns its events."""
         file = self.host.folder / f"ledger-{len(self.bundles)}.bundle"
 
         def fetch():
@@ -66,7 +66,7 @@ class Auditor:
         return events
 
     def verify(self, month):
-        """Returns whether the month is proven, and the report."""
+        """Returns whether the month's audit logs pass verification, and the verifier's output."""
         result = self.host.attempt(
             f"tallykeep verify --trust-policy policy --since {month.first_day} "
             f"--until {month.last_day} "

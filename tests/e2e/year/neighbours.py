@@ -1,4 +1,4 @@
-"""Machines beside production that must not harm it: a drill, a staging cluster, and a machine that was removed."""
+"""Simulates machines that must not harm production, such as a staging cluster."""
 
 import json
 import re
@@ -10,7 +10,8 @@ from world import ARCHIVE, BACKUPS, list_backups, read_incarnation
 
 # The default of `backups.keep`.
 BACKUPS_KEPT = 8
-# Only the drill erases this user, so the final reconciliation also fails if production loses these entries.
+# Only the restore drill erases this user, so the final check detects an erasure that leaks into
+# production.
 DRILL_USER = "dave"
 
 
@@ -29,7 +30,7 @@ def export_entries(machine, options=""):
 
 
 def is_sealed(machine, day):
-    """Returns whether the ledger of the machine's cluster records the end of the day's log."""
+    """Returns whether the machine's cluster has recorded the day's audit log as complete."""
     machine.run("tallykeep export --bundle --force ledger.bundle")
     lines = map(json.loads, (machine.folder / "ledger.bundle").read_text().splitlines())
     events = [line["entry"] for line in lines if "entry" in line]
@@ -38,7 +39,7 @@ def is_sealed(machine, day):
 
 
 def run_drill(year):
-    """Follows the manual's drill. Then erases a user in the drill, and lets it run until the next morning."""
+    """Runs a restore drill, erases a user in the restored copy, and runs it overnight."""
     world, operator = year.world, year.operator
     world.report("a drill begins")
     segments = read_files(ARCHIVE, "*/*/????-??-??.*/*.gz")
@@ -62,11 +63,12 @@ def run_drill(year):
     year.skip_to(world.clock.now() + timedelta(days=1))
     operator.set_clock(machine)
     operator.confirm_clock(machine)
-    # The first entry of a day seals the earlier logs.
+    # Log an entry, because the first entry of a new day makes the cluster close the earlier days'
+    # logs.
     machine.run("tallykeep log --type drill --action logged")
     wait_until("the drill's day is over", lambda: is_sealed(machine, day))
     wait_until("production has archived the day", lambda: any(ARCHIVE.glob(f"*/*/{day}.*/*.gz")))
-    # The drill has had at least as long as production to write to the shared folder.
+    # By now, the drill cluster has had enough time to make any unwanted write to the shared folder.
     operator.wait_for_clean_status()
     machine.destroy()
 
@@ -99,7 +101,7 @@ class Staging:
         wait_until("staging has deleted its backup", lambda: not newest.exists())
 
     def assert_production_backups_survive(self):
-        """Production must be down, so that only staging can delete files."""
+        """Asserts that staging deletes no production backup. Production must be stopped."""
         files = read_files(BACKUPS, f"**/*{self.year.incarnation}*")
         self.machine.run("tallykeep clock set")
         self._wait_for_rotation()
@@ -110,7 +112,7 @@ class Staging:
             self.machine.run(f"tallykeep restore --check {backup}")
 
     def stop(self):
-        """Returns staging's newest backup."""
+        """Stops the staging cluster, and returns its newest backup."""
         self.machine.destroy()
         return self._list_backups()[-1]
 

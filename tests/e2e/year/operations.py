@@ -11,7 +11,8 @@ from tallykeep_testing.hosts import wait_until
 from world import ARCHIVE, BACKUPS, HOME, NAMES, read_backup_time
 
 CONFIG = "/etc/tallykeep/node.toml"
-# With the default interval of six hours, the nodes need minutes to notice a new backup.
+# Use a short interval, because with the default of six hours the nodes need minutes to notice a new
+# backup.
 BACKUP_INTERVAL = timedelta(minutes=2)
 
 
@@ -58,7 +59,7 @@ class Operator:
         )
 
     def wait_for_finding(self, kind):
-        """Waits until `status` reports this kind, and returns the first such finding."""
+        """Waits until `tallykeep status` lists a problem of this kind, and returns the first."""
         finding, *_ = self._wait_for_status(
             f"the status reports {kind}",
             lambda status: [one for one in status["findings"] if one["kind"] == kind],

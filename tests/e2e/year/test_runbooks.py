@@ -37,7 +37,8 @@ def test_runbooks_rebuild_a_node_and_recover_from_majority_loss(year):
             operator.join([name], output)
         operator.endorse_keys()
         operator.introduce_ledger_to_witness()
-    # `simulate_month` has verified the month with the auditor's first trust policy.
+    # `simulate_month` has already verified the logs, so only check that the auditor sees the
+    # restore.
     assert "the cluster was restored at" in year.auditor.verify(JANUARY)[1]
 
 
@@ -64,7 +65,7 @@ def test_runbook_commands_for_inspection_and_backups_succeed(year):
         "inspect.md#why-is-a-client-denied", "terms show", {"TYPE IDENTIFIER": "shop acme"}
     )
 
-    # The operator's machine is node 1, and node 2 leads and serves the requests.
+    # Send the checks through node 2, to test that the operator on node 1 sees other nodes' traffic.
     for _ in range(2):
         year.world.machines[NAMES[1]].attempt("tallykeep check mallory --type login --limit 1/1h")
     assert "login:mallory" in operator.run("tallykeep objects top")

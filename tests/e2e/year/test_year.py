@@ -40,7 +40,7 @@ def test_audit_log_and_billing_stay_correct_through_a_year_of_faults():
             operator.clear_quarantine()
 
         with year.simulate_month(JUNE):
-            # This node has run since January.
+            # This node has run since January, so it must have renewed its certificate by now.
             assert world.read_certificate(THIRD) != first_certificate
             world.lose(FIRST)
             operator.replace_dead_machine()
@@ -56,7 +56,7 @@ def test_audit_log_and_billing_stay_correct_through_a_year_of_faults():
         with year.simulate_month(AUGUST):
             world.lose(SECOND)
             operator.replace_dead_machine()
-            # The hold has kept March, while April has expired.
+            # The legal hold has preserved March's entries, while April's entries have expired.
             assert year.count_entries(MARCH) > 0 and year.count_entries(APRIL) == 0
             year.end_hold()
             year.erase("bob")

@@ -14,7 +14,7 @@ from tallykeep_testing.fakeclock import FakeClock
 from tallykeep_testing.hosts import Host, create_switch, sh, wait_until
 
 HERE = Path(__file__).parent
-# This process has its own mounts, and each host inherits them.
+# All hosts share this directory. A fixed path is safe, because the test has private mounts.
 SHARED = Path("/srv")
 ARCHIVE, BACKUPS = SHARED / "archive", SHARED / "backups"
 NAMES = [f"tally{number}.example.com" for number in (1, 2, 3)]
@@ -84,7 +84,7 @@ class World(contextlib.ExitStack):
         self.hosts.append(host)
         self.callback(host.remove)
         host.run(f"ln -sf {SHARED}/tallykeep {HERE}/systemctl /usr/bin")
-        # No name server can be reached, and each query would wait for one.
+        # Disable DNS, because no name server is reachable and each lookup would wait for a timeout.
         host.run("sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf")
         return host
 
@@ -140,7 +140,7 @@ class World(contextlib.ExitStack):
         machine.run(f"mount -o remount,size={DISK_SIZE} {HOME}")
 
     def corrupt_disk(self, name):
-        """Overwrites a part of each table of the state during a reboot. A running node would take up to an hour to notice."""
+        """Corrupts each SST file during a reboot, since a running node is slow to notice."""
         self.report(f"the disk of {name} is corrupt")
         machine = self.machines[name]
         machine.run("systemctl stop tallykeep")

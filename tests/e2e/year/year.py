@@ -1,4 +1,4 @@
-"""The calendar, and the routine of each month."""
+"""Simulates the passing of a year, and the routine operations of each month."""
 
 import contextlib
 from collections import namedtuple
@@ -17,7 +17,8 @@ ALLOWANCE = 100
 CREDITS = {"acme": 20_000, "tiny": 60}
 SCOPES = {"worker": ["check", "log"], "shop": ["check", "log", "billing"]}
 
-# `log` is the day's log as `verify` names it, and `recorded_size` its size in the auditor's last copy of the ledger.
+# Describes the data lost in a restore. `log` names the affected audit log, and `recorded_size` is
+# the last size of that log that the auditor saw.
 Loss = namedtuple("Loss", "backup_time time log recorded_size")
 
 
@@ -66,7 +67,7 @@ class Year:
         self.visitors = Visitors(world, self.worker, self.shop)
 
     def skip_to(self, time):
-        """Moves all clocks. Until the cluster follows, a request or a cosignature would get the wrong date."""
+        """Advances all clocks, including the cluster's, so that later requests get the new date."""
         with self.visitors.pause():
             is_witnessed = self.witness.is_running
             if is_witnessed:
@@ -79,7 +80,7 @@ class Year:
 
     @contextlib.contextmanager
     def simulate_month(self, month):
-        """Customers buy credits on the 1st. The block runs on the 15th. After the month, the auditor checks it."""
+        """Sells credits on the 1st, runs the `with` body on the 15th, and then audits the month."""
         for customer, amount in CREDITS.items():
             self.shop.sell(customer, f"payment-{month.first_day}", amount)
         self.visitors.wait_for_visits()
@@ -101,7 +102,7 @@ class Year:
 
     def _wait_for_expiry(self):
         def list_overdue():
-            # Entries expire a day at a time.
+            # Allow one extra day, because entries expire a whole day at a time.
             limit = self.world.clock.now() - RETENTION - timedelta(days=1)
             old = [time for time in self.list_entry_times() if time < limit]
             return [time for time in old if not (self.held and self.held.includes(time))]
@@ -146,11 +147,12 @@ class Year:
         self.erased.add(user)
 
     def lose_all_machines(self, outage):
-        """Destroys all machines. Some entries are in the auditor's copy of the ledger, but in no backup."""
+        """Destroys all machines after the auditor has evidence of entries that no backup has."""
         self.operator.wait_for_clean_status()
         self.visitors.wait_for_visits()
         today = self.world.clock.now().date()
-        # Exporting a log makes the ledger record it at once.
+        # Export the log, because that makes the cluster record its size in the evidence that the
+        # auditor saves.
         self.operator.run(f"tallykeep export --bundle --binding AUDIT_LOGGER --object {today}")
         events = [event["details"] for event in self.auditor.keep_ledger()]
         self.visitors.wait_for_visits()

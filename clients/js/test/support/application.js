@@ -5,7 +5,7 @@ import { Client, checkRateLimit, durableObjects, logAudit } from "tallykeep-clie
 import { runScenario } from "./scenarios.js";
 
 const config = { requests: 5, windowMs: 600_000 };
-/** The scenarios, and the client that they share, as the requests of an application do. */
+/** The scenarios and their client. All requests share one client, as they do in a real application. */
 let prepared;
 
 const ROUTES = {

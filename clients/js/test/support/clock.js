@@ -1,4 +1,7 @@
-/** Stops the client's clock, so that no attempt is slow on a busy machine. Returns a function that moves it. */
+/**
+ * Freezes the client's clock, so that a busy machine causes no timeouts or hedging. Returns a function that advances
+ * it.
+ */
 export function stopClock(context) {
   let nowMs = Math.ceil(performance.now());
   context.mock.method(performance, "now", () => nowMs);

@@ -1,4 +1,4 @@
-/** Real tallykeep nodes, each a process with its own folder. */
+/** Runs a cluster of real nodes without TLS or tokens. Each node is a process with its own data directory. */
 
 import { accessSync, constants, openSync, readFileSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -6,35 +6,41 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { freePorts } from "./ports.js";
+import { reservePorts } from "./ports.js";
 import { start, stop } from "./processes.js";
 import { waitFor } from "./wait.js";
 
 const root = fileURLToPath(new URL("../../../../", import.meta.url));
 
-/** The built binary. */
+/** The path of the `tallykeep` binary under test. */
 export const binary = process.env.TALLYKEEP_BIN ?? join(root, "target/debug/tallykeep");
 
-/** Starts `count` nodes and waits until all are ready; `context.after` ends them. `settings` are further tables of each node. */
+/** This setting saves disk space: by default, a node preallocates about 145 MiB of write-ahead logs at each start. */
+const SMALL_LOG = "snapshot_log_bytes = 1048576\n";
+
+/**
+ * Starts `count` nodes and waits until all are ready. They are stopped in `context.after`. `settings` contains TOML
+ * tables to append to each node's configuration.
+ */
 export async function startCluster(
   context,
   count = 1,
   { wrangler = join(root, "cluster/wrangler.toml"), settings = "" } = {},
 ) {
   accessSync(binary, constants.X_OK);
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-js-"));
-  const ports = await freePorts(count * 2);
+  const directory = await mkdtemp(join(tmpdir(), "tallykeep-js-"));
+  const ports = await reservePorts(count * 2);
   const nodes = Array.from({ length: count }, (_, index) => ({
     id: index + 1,
     http: `127.0.0.1:${ports[index * 2]}`,
     peer: `127.0.0.1:${ports[index * 2 + 1]}`,
   }));
   const tables = nodes.map(({ id, http, peer }) => `[[nodes]]\nid = ${id}\nhttp = "${http}"\npeer = "${peer}"\n`);
-  const cluster = new Cluster(folder, nodes);
+  const cluster = new Cluster(directory, nodes);
   context.after(() => cluster.end());
   for (const { id } of nodes) {
     const head = `cluster = "js"\nid = ${id}\ndata = "data${id}"\nwrangler = ${JSON.stringify(wrangler)}\n`;
-    await writeFile(cluster.file(id, "toml"), head + tables.join("") + settings);
+    await writeFile(cluster.file(id, "toml"), head + SMALL_LOG + tables.join("") + settings);
     cluster.start(id);
   }
   await Promise.all(nodes.map(({ id }) => cluster.waitReady(id)));
@@ -42,12 +48,12 @@ export async function startCluster(
 }
 
 class Cluster {
-  #folder;
+  #directory;
   #nodes;
   #processes = new Map();
 
-  constructor(folder, nodes) {
-    this.#folder = folder;
+  constructor(directory, nodes) {
+    this.#directory = directory;
     this.#nodes = nodes;
   }
 
@@ -61,7 +67,7 @@ class Cluster {
   }
 
   file(id, extension) {
-    return join(this.#folder, `node${id}.${extension}`);
+    return join(this.#directory, `node${id}.${extension}`);
   }
 
   start(id) {
@@ -74,22 +80,22 @@ class Cluster {
     try {
       await waitFor(`node ${id} is ready`, async () => {
         const { exitCode } = this.#processes.get(id);
-        if (exitCode !== null) throw new Error(`node ${id} ended with ${exitCode}`);
-        const answer = await fetch(`${this.endpoint(id)}/readyz`);
-        await answer.text();
-        return answer.status === 200;
+        if (exitCode !== null) throw new Error(`node ${id} exited with code ${exitCode}`);
+        const response = await fetch(`${this.endpoint(id)}/readyz`);
+        await response.text();
+        return response.status === 200;
       });
     } catch (error) {
       throw new Error(readFileSync(this.file(id, "log"), "utf8").slice(-4000), { cause: error });
     }
   }
 
-  /** The id of the leader, as a running node reports it. */
+  /** Waits until a running node is the leader, and returns its id. */
   async leader() {
     return waitFor("a leader is known", async () => {
       for (const id of this.#processes.keys()) {
-        const answer = await fetch(`${this.endpoint(id)}/admin/cluster`).catch(() => undefined);
-        const report = await answer?.json();
+        const response = await fetch(`${this.endpoint(id)}/admin/cluster`).catch(() => undefined);
+        const report = await response?.json();
         const leader = report?.nodes?.find((node) => node.role === "leader");
         if (leader && this.#processes.has(leader.id)) return leader.id;
       }
@@ -97,7 +103,7 @@ class Cluster {
     });
   }
 
-  /** Sends a signal to one node: SIGKILL, SIGTERM, SIGSTOP or SIGCONT. After the first two, waits for its end. */
+  /** Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit. */
   async signal(id, signal) {
     const child = this.#processes.get(id);
     if (signal !== "SIGKILL" && signal !== "SIGTERM") return void child.kill(signal);
@@ -107,6 +113,6 @@ class Cluster {
 
   async end() {
     for (const id of [...this.#processes.keys()]) await this.signal(id, "SIGKILL");
-    await rm(this.#folder, { recursive: true, force: true });
+    await rm(this.#directory, { recursive: true, force: true });
   }
 }

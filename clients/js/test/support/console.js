@@ -1,5 +1,5 @@
-/** Mutes console.error. Returns a function that returns its lines. */
-export function errorLines(context) {
+/** Mutes `console.error`. Returns a function that lists the lines logged so far. */
+export function captureErrors(context) {
   const { mock } = context.mock.method(console, "error", () => {});
   return () => mock.calls.map((call) => call.arguments.join(" "));
 }

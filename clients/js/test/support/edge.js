@@ -13,7 +13,8 @@ const { outputFiles } = await build({
   write: false,
 });
 
-// Next.js defines the APIs of Node.js as functions that throw, so their presence proves nothing.
+// Define Node.js APIs as functions that throw, as Next.js does, to test that the client does not mistake this runtime
+// for Node.js.
 function unsupported() {
   throw new Error("A Node.js API is used which is not supported in the Edge Runtime");
 }
@@ -24,5 +25,5 @@ const stubs = {
 };
 const runtime = new EdgeVM({ extend: (context) => Object.assign(context, stubs) });
 const result = await runtime.evaluate(`${outputFiles[0].text}; const { tryAll } = application; ${process.argv[2]}`);
-// Like the server of a framework, this runtime would run for as long as an entry is resent.
+// Exit explicitly, because the client keeps this runtime alive while it resends an audit entry.
 process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit());

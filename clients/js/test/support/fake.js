@@ -1,15 +1,15 @@
-/** Small HTTP servers that fail in chosen ways. */
+/** Fake nodes: small HTTP servers whose responses and failures the test controls. */
 
 import { once } from "node:events";
 import http from "node:http";
 
-import { freePorts } from "./ports.js";
+import { reservePorts } from "./ports.js";
 
 /**
- * A node that answers with `answer(request, response, body)`, and records its requests:
- * `{ method, path, headers, body }`.
+ * Starts a fake node that passes each request to `handler(request, response, body)`, and records it as `{ method, path,
+ * headers, body }`.
  */
-export async function fakeNode(context, answer) {
+export async function startFakeNode(context, handler) {
   const requests = [];
   const sockets = new Set();
   const server = http.createServer(async (request, response) => {
@@ -17,18 +17,20 @@ export async function fakeNode(context, answer) {
     try {
       for await (const chunk of request) chunks.push(chunk);
     } catch {
-      return; // The client went away.
+      return; // The client disconnected.
     }
     const body = Buffer.concat(chunks).toString();
     const { method, url: path, headers } = request;
     requests.push({ method, path, headers, body });
-    await answer(request, response, body);
+    await handler(request, response, body);
   });
   server.on("connection", (socket) => {
     sockets.add(socket);
     socket.on("close", () => sockets.delete(socket));
   });
-  server.listen(0, "127.0.0.1");
+  // A client may keep retrying after its test has ended, so another test must not reuse the port.
+  const [port] = await reservePorts(1);
+  server.listen(port, "127.0.0.1");
   await once(server, "listening");
   const close = async () => {
     for (const socket of sockets) socket.destroy();
@@ -37,13 +39,13 @@ export async function fakeNode(context, answer) {
     await once(server, "close");
   };
   context.after(close);
-  const endpoint = `http://127.0.0.1:${server.address().port}`;
+  const endpoint = `http://127.0.0.1:${port}`;
   return { endpoint, requests, close, sockets };
 }
 
-/** An endpoint where nobody listens. */
+/** Returns an endpoint that refuses connections. */
 export async function deadEndpoint() {
-  const [port] = await freePorts(1);
+  const [port] = await reservePorts(1);
   return `http://127.0.0.1:${port}`;
 }
 
@@ -52,26 +54,26 @@ export function json(response, status, value, headers = {}) {
   response.end(JSON.stringify(value));
 }
 
-/** An error in tallykeep's format (RFC 9457). */
+/** Sends an error response in tallykeep's format (RFC 9457). */
 export function problem(response, status, code, headers = {}) {
   const title = { 400: "Bad Request", 500: "Internal Server Error", 503: "Service Unavailable" }[status] ?? "Error";
   const body = { type: "about:blank", title, status, detail: `detail of ${code}`, code, error: title };
   json(response, status, body, { "Content-Type": "application/problem+json", ...headers });
 }
 
-/** A node that answers each check of a batch with `decide(check)`: a result, or a problem with its `status`. */
-export function checkingNode(context, decide, more = () => ({})) {
-  return fakeNode(context, async (_, response, body) => {
+/** Starts a fake node that serves batches of checks. `decide(check)` returns a result, or an error with a `status`. */
+export function startCheckNode(context, decide, extraFields = () => ({})) {
+  return startFakeNode(context, async (_, response, body) => {
     const { checks } = JSON.parse(body);
     const results = await Promise.all(checks.map(decide));
     json(response, 200, {
-      results: results.map((one) => ({ status: one.allowed ? 200 : 429, ...one })),
-      ...more(checks),
+      results: results.map((result) => ({ status: result.allowed ? 200 : 429, ...result })),
+      ...extraFields(checks),
     });
   });
 }
 
-/** An answer to `POST /check`. */
+/** The response body of an allowed `POST /check`. */
 export const ALLOWED = { allowed: true, remaining: 95, resetTime: 1634567890000 };
 /** The result that a client returns for {@link ALLOWED}. */
 export const COUNTED = { ...ALLOWED, counted: true };

@@ -1,6 +1,6 @@
-/** A Worker as the Durable Objects guide builds it, which migration.test.js moves. It also has a `ratelimit` binding. */
+/** The Worker that migration.test.js migrates. It uses its own Durable Objects and a `ratelimit` binding. */
 
-import { ownCheck, ownLog } from "./guide.js";
+import { checkWithStub, logWithStub } from "./guide.js";
 
 export { AuditLogger, RateLimiter } from "./objects.js";
 
@@ -8,11 +8,11 @@ export { AuditLogger, RateLimiter } from "./objects.js";
 const LIMIT = { requests: 10, windowMs: 3_600_000 };
 
 async function checkRateLimit(env, identifier, type, config) {
-  return ownCheck(env, type, identifier, config);
+  return checkWithStub(env, type, identifier, config);
 }
 
 async function logAudit(env, entry) {
-  await ownLog(env, entry);
+  await logWithStub(env, entry);
 }
 
 export default {

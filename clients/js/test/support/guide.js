@@ -1,7 +1,7 @@
-/** The guide's own calls of `stub.fetch`, for Node.js and for Workers. */
+/** Calls `stub.fetch` directly, as code written for Durable Objects does. Runs in Node.js and in Workers. */
 
-/** "Naming Strategies" and "API Endpoints": a client without this package's helpers. */
-export async function ownCheck(env, type, identifier, config) {
+/** Checks a rate limit without this package's helpers. */
+export async function checkWithStub(env, type, identifier, config) {
   try {
     const id = env.RATE_LIMITER.idFromName(`${type}:${identifier}`);
     const stub = env.RATE_LIMITER.get(id);
@@ -10,7 +10,7 @@ export async function ownCheck(env, type, identifier, config) {
       headers: { "Content-Type": "application/json" },
       body: JSON.stringify({ identifier, config }),
     });
-    // Whatever the status is.
+    // The status code is not checked, because a denial (429) also has a JSON result.
     return await response.json();
   } catch (error) {
     console.error("Rate limit check error:", error);
@@ -19,7 +19,7 @@ export async function ownCheck(env, type, identifier, config) {
   }
 }
 
-export async function ownLog(env, entry) {
+export async function logWithStub(env, entry) {
   const dateKey = new Date().toISOString().split("T")[0]; // YYYY-MM-DD
   const id = env.AUDIT_LOGGER.idFromName(dateKey);
   const stub = env.AUDIT_LOGGER.get(id);

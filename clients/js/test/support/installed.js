@@ -22,9 +22,9 @@ export async function installCluster(context, count = 1, ...options) {
 }
 
 class InstalledCluster {
-  #folder = mkdtempSync(join(tmpdir(), "tallykeep-js-"));
+  #directory = mkdtempSync(join(tmpdir(), "tallykeep-js-"));
   /** The path of the CA's certificate. */
-  ca = join(this.#folder, "ca.crt");
+  ca = join(this.#directory, "ca.crt");
   /** A connection string whose token may check, log and read. */
   url;
 
@@ -46,7 +46,7 @@ class InstalledCluster {
 
   /** Sends a request to node 1 as the operator. */
   fetch(path, init) {
-    const read = (file) => readFileSync(join(this.#folder, file), "utf8").trim();
+    const read = (file) => readFileSync(join(this.#directory, file), "utf8").trim();
     const headers = { ...init.headers, authorization: `Bearer ${read("operator.token")}` };
     return createFetch(read("ca.crt"))(read("1/endpoint") + path, { ...init, headers });
   }
@@ -66,8 +66,8 @@ class InstalledCluster {
     return this.call("start", ...ids);
   }
 
-  /** Runs a command of the fixture, which must succeed. */
+  /** Runs a command of tests/support/installed.sh, and throws if it fails. */
   async call(...args) {
-    return (await promisify(execFile)(FIXTURE, [this.#folder, ...args])).stdout.trim();
+    return (await promisify(execFile)(FIXTURE, [this.#directory, ...args])).stdout.trim();
   }
 }

@@ -1,4 +1,4 @@
-/** Runs the probe in workerd: on its own objects, and on this package's. */
+/** Runs the cases of probe.js in workerd, against either native Durable Objects or this package's bindings. */
 
 import { durableObjects } from "tallykeep-client";
 

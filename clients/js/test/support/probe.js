@@ -1,9 +1,9 @@
 /**
- * What a program can observe of a namespace, with the same calls for workerd's own and this package's. Runs in workerd
- * and in Node.
+ * Records the observable behaviour of a Durable Object namespace, so that this package's implementation can be compared
+ * with workerd's. Runs in workerd and in Node.
  */
 
-/** Calls of everything that does no I/O. `ns` and `other` are two namespaces. */
+/** The cases that perform no I/O. `ns` and `other` are two different namespaces. */
 export const local = {
   "ids of names": ({ ns }) =>
     [
@@ -22,12 +22,12 @@ export const local = {
     ].map((name) => [ns.idFromName(name).toString(), ns.idFromName(name).name]),
   "the id of the empty name": ({ ns }) => [ns.idFromName("").toString(), ns.idFromName("").name],
   "another namespace's ids": ({ other }) => ["wix:a", "2024-01-15"].map((name) => other.idFromName(name).toString()),
-  "names with half surrogates": ({ ns }) =>
+  "names with lone surrogates": ({ ns }) =>
     ["a\ud800b", "\udc00", "\udbff\udbff", "\udc00\ud800", "\ud83d\ude00\ud83d"].map((name) => [
       ns.idFromName(name).toString(),
       ns.idFromName(name).name,
     ]),
-  "half surrogates are not U+FFFD": ({ ns }) =>
+  "lone surrogates are not U+FFFD": ({ ns }) =>
     ns.idFromName("a\ud800b").equals(ns.idFromName(ns.idFromName("a\ud800b").name)),
   "many names": ({ ns }) =>
     Array.from({ length: 300 }, (_, i) =>
@@ -39,7 +39,7 @@ export const local = {
   "an object as a name": ({ ns }) => ns.idFromName({ toString: () => "q" }).name,
   "a symbol as a name": ({ ns }) => ns.idFromName(Symbol("x")),
   "idFromName without a name": ({ ns }) => ns.idFromName(),
-  "idFromString without digits": ({ ns }) => ns.idFromString(),
+  "idFromString without an argument": ({ ns }) => ns.idFromString(),
   "idFromString of itself": ({ ns, id }) => {
     const again = ns.idFromString(id.toString());
     return [again.toString(), again.name === undefined, "name" in again, again.equals(id), id.equals(again)];
@@ -51,7 +51,7 @@ export const local = {
   "idFromString of zeros": ({ ns }) => ns.idFromString("0".repeat(64)),
   "idFromString of 63 digits": ({ ns, id }) => ns.idFromString(id.toString().slice(1)),
   "idFromString of 65 digits": ({ ns, id }) => ns.idFromString(`${id}0`),
-  "idFromString of no digits": ({ ns }) => ns.idFromString("g".repeat(64)),
+  "idFromString of non-hexadecimal characters": ({ ns }) => ns.idFromString("g".repeat(64)),
   "idFromString of spaces": ({ ns, id }) => ns.idFromString(` ${id.toString().slice(1)}`),
   "idFromString of a line end": ({ ns, id }) => ns.idFromString(`${id.toString().slice(1)}\n`),
   "idFromString of a number": ({ ns }) => ns.idFromString(7),
@@ -73,18 +73,18 @@ export const local = {
   "a unique id with a jurisdiction": ({ ns }) => ns.newUniqueId({ jurisdiction: "eu" }),
   "a unique id of a string": ({ ns }) => ns.newUniqueId("x"),
   "jurisdiction eu": ({ ns }) => ns.jurisdiction("eu"),
-  "jurisdiction of nothing": ({ ns, id }) =>
+  "jurisdiction without an argument": ({ ns, id }) =>
     [ns.jurisdiction(), ns.jurisdiction(undefined), ns.jurisdiction(null)].map((one) =>
       one.idFromName("wix:a").equals(id),
     ),
-  "equals of other things": ({ id, other }) => id.equals(other.idFromName("wix:a")),
-  "equals of nothing": ({ id }) => id.equals(),
+  "equals of another namespace's id": ({ id, other }) => id.equals(other.idFromName("wix:a")),
+  "equals without an argument": ({ id }) => id.equals(),
   "equals of a string": ({ id }) => id.equals(id.toString()),
   "equals of null": ({ id }) => id.equals(null),
-  "get of nothing": ({ ns }) => ns.get(),
+  "get without an argument": ({ ns }) => ns.get(),
   "get of a string": ({ ns, id }) => ns.get(id.toString()),
-  "get of what looks like an id": ({ ns, id }) => ns.get({ toString: () => id.toString(), equals: () => true }),
-  "get with odd options": ({ ns, id }) =>
+  "get of an imitation of an id": ({ ns, id }) => ns.get({ toString: () => id.toString(), equals: () => true }),
+  "get with unusual options": ({ ns, id }) =>
     [undefined, null, {}, { locationHint: "weur" }, { locationHint: 7 }].map((options) => ns.get(id, options).name),
   "get with a string as options": ({ ns, id }) => ns.get(id, "x"),
   "get of another namespace's id": ({ ns, other }) => ns.get(other.idFromName("x")).name,
@@ -113,7 +113,7 @@ export const local = {
   "getByName of a number": ({ ns }) => ns.getByName(7).name,
   JSON: ({ ns, id }) =>
     [id, ns.idFromString(id.toString()), ns, ns.get(id), ns.newUniqueId()].map((o) => JSON.stringify(o)),
-  texts: ({ ns, id }) => [`${id}` === id.toString(), `${ns}`, `${ns.get(id)}`],
+  "string conversion": ({ ns, id }) => [`${id}` === id.toString(), `${ns}`, `${ns.get(id)}`],
   tags: ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.prototype.toString.call(object)),
   "names of classes": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => object.constructor.name),
   "own members": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.keys(object).sort()),
@@ -123,7 +123,7 @@ export const local = {
   },
 };
 
-/** Calls of `fetch`. The object answers with `{ path, method, body, headers }` as it saw them. */
+/** The cases that call `stub.fetch`. The object echoes the request as `{ path, method, body, headers }`. */
 export const calls = {
   "a URL": ({ stub }) => stub.fetch("https://any-host/check"),
   "a URL with a query and a fragment": ({ stub }) => stub.fetch("https://any-host:8443/a%20b/c?d=e%20f&g=h#i"),
@@ -150,7 +150,7 @@ export const calls = {
     const written = writer.write(new TextEncoder().encode("streamed")).then(() => writer.close());
     return stub.fetch("https://h/check", { method: "POST", body: readable, duplex: "half" }).finally(() => written);
   },
-  "a POST of nothing": ({ stub }) => stub.fetch("https://h/check", { method: "POST" }),
+  "a POST without a body": ({ stub }) => stub.fetch("https://h/check", { method: "POST" }),
   "a Request": ({ stub }) =>
     stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } })),
   "a Request and init": ({ stub }) =>
@@ -186,9 +186,9 @@ export const calls = {
   "a number": ({ stub }) => stub.fetch(7),
   "no argument": ({ stub }) => stub.fetch(),
   "another scheme": ({ stub }) => stub.fetch("ftp://h/check"),
-  "a method that is none": ({ stub }) => stub.fetch("https://h/check", { method: "FOO BAR" }),
+  "an invalid method": ({ stub }) => stub.fetch("https://h/check", { method: "FOO BAR" }),
   "a GET with a body": ({ stub }) => stub.fetch("https://h/check", { method: "GET", body: "text" }),
-  "a failure gives a promise": async ({ stub }) => {
+  "a failure returns a rejected promise": async ({ stub }) => {
     const promise = stub.fetch("/check");
     const isPromise = promise instanceof Promise;
     await promise.catch(() => {});
@@ -199,31 +199,31 @@ export const calls = {
   "status 404": ({ stub }) => stub.fetch("https://h/status/404"),
   "an aborted signal's reason": ({ stub }) =>
     stub.fetch("https://h/check", { signal: AbortSignal.abort(new RangeError("why")) }),
-  "an id of no name": ({ nameless }) => nameless.fetch("https://h/check"),
-  "a stub that failed goes on": async ({ stub }) => {
+  "an id without a name": ({ nameless }) => nameless.fetch("https://h/check"),
+  "a stub that is reused after a failure": async ({ stub }) => {
     await stub.fetch("/check").catch(() => {});
     return stub.fetch("https://h/check");
   },
 };
 
-/** The results of all cases: `{ name: { value } | { threw: { name, message } } }`. */
+/** Runs all cases, and returns `{ name: { value } | { threw: { name, message } } }`. */
 export async function observe(cases, ns, other) {
   const id = ns.idFromName("wix:a");
   const nameless = ns.get(ns.idFromString(ns.idFromName("wix:b").toString()));
-  const given = { ns, other, id, stub: ns.get(id), nameless };
-  const seen = {};
+  const fixtures = { ns, other, id, stub: ns.get(id), nameless };
+  const results = {};
   for (const [name, run] of Object.entries(cases)) {
     try {
-      const result = await run(given);
-      seen[name] = { value: result instanceof Response ? await summary(result) : (result ?? null) };
+      const result = await run(fixtures);
+      results[name] = { value: result instanceof Response ? await summarize(result) : (result ?? null) };
     } catch (error) {
-      seen[name] = { threw: { name: error.name, message: error.message } };
+      results[name] = { threw: { name: error.name, message: error.message } };
     }
   }
-  return JSON.parse(JSON.stringify(seen));
+  return JSON.parse(JSON.stringify(results));
 }
 
-async function summary(response) {
+async function summarize(response) {
   const { status, statusText, ok, url, redirected, type } = response;
   return {
     status,
@@ -237,7 +237,7 @@ async function summary(response) {
   };
 }
 
-/** The answer of an object, in workerd and in the fake node. It has only what a caller can choose. */
+/** Builds the response that echoes a request. It includes only the parts that the caller controls. */
 export function echo({ path, method, headers, body }) {
   const chosen = ["content-type", "x-a", "x-b"].map((name) => [name, headers.get(name)]);
   const status = Number(/^\/status\/(\d+)$/.exec(path)?.[1] ?? 200);

@@ -1,13 +1,13 @@
-/** Processes that must not outlive the test. */
+/** Starts child processes, and ensures that they do not outlive the test. */
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 
 const running = new Set();
-// For a test file that ends without its `after` hooks, as on an uncaught error.
+// Kill the children on exit, because an uncaught error ends a test file without running its `after` hooks.
 process.on("exit", () => running.forEach((child) => child.kill("SIGKILL")));
 
-/** Like `spawn` of node:child_process. */
+/** Spawns a child process that is killed when this process exits. */
 export function start(command, args, options) {
   const child = spawn(command, args, options);
   running.add(child);
@@ -15,7 +15,7 @@ export function start(command, args, options) {
   return child;
 }
 
-/** Ends a process with this signal, and waits until it has ended. */
+/** Sends a signal to a process, and waits for it to exit. */
 export async function stop(child, signal = "SIGKILL") {
   const ended = child.exitCode !== null || child.signalCode !== null;
   const exit = ended ? undefined : once(child, "exit");

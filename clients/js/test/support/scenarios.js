@@ -1,8 +1,8 @@
 /** Runs a scenario of tests/data/scenarios.json. It imports nothing, because it also runs in workerd, Deno and Bun. */
 
-/** The calls that take `ctx`. */
+/** The client methods that accept a Worker's execution context, `ctx`. */
 const DECISIONS = ["check", "checkAll", "reserve", "reserveAll"];
-/** The error by which the step `fail` leaves a reservation's scope. */
+/** The error that the `fail` step throws inside `reservation.run`. */
 const FAILURE = new Error("the work failed");
 
 /**
@@ -21,7 +21,7 @@ async function runSteps(steps, run) {
 }
 
 async function runStep(step, run) {
-  const mismatch = (what, cause) => new Error(`${JSON.stringify(step)}: ${what}`, { cause });
+  const mismatch = (description, cause) => new Error(`${JSON.stringify(step)}: ${description}`, { cause });
   let result;
   try {
     result = await perform(step, run);
@@ -57,7 +57,7 @@ async function loseLeader({ callers, rounds }, steps, run) {
   let killed;
   const call = async () => {
     for (let round = 0; round < rounds; round++) {
-      // The rounds are faster than the kill, so the last one waits for it.
+      // All rounds could finish before the leader is killed, so the last round waits for the kill.
       if (round === rounds - 1) await killed;
       await runSteps(steps, { ...run, reservations: {} });
       killed ??= run.killLeader();

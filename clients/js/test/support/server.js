@@ -6,7 +6,7 @@ import process from "node:process";
 import { handle } from "./application.js";
 
 const hostname = "127.0.0.1";
-/** Only a Worker has a `ctx`, so the handler must not get the second argument of these servers. */
+/** Drops the second argument that the HTTP server passes, because `handle` would mistake it for a Worker's `ctx`. */
 const respond = (request) => handle(request);
 const printPort = ({ port }) => console.log(`${port}`);
 

@@ -1,7 +1,10 @@
-/** Waits for a condition, never for a time. */
+/** Polling, which the tests use instead of fixed sleeps. */
 
-/** Calls `condition` until it returns a true value, and returns that. Fails with `what` after the timeout. */
-export async function waitFor(what, condition, timeoutMs = 60_000) {
+/**
+ * Polls `condition` until it returns a truthy value, and returns that value. `description` appears in the timeout
+ * error.
+ */
+export async function waitFor(description, condition, timeoutMs = 60_000) {
   const deadlineMs = Date.now() + timeoutMs;
   let last;
   for (;;) {
@@ -12,7 +15,8 @@ export async function waitFor(what, condition, timeoutMs = 60_000) {
     } catch (error) {
       last = error;
     }
-    if (Date.now() > deadlineMs) throw new Error(`not within ${timeoutMs} ms: ${what}`, { cause: last });
+    if (Date.now() > deadlineMs)
+      throw new Error(`timed out after ${timeoutMs} ms waiting until ${description}`, { cause: last });
     await new Promise((resolve) => setTimeout(resolve, 20));
   }
 }

@@ -7,37 +7,38 @@ import { fileURLToPath } from "node:url";
 
 import workerd from "workerd";
 
-import { freePorts } from "./ports.js";
+import { reservePorts } from "./ports.js";
 import { start, stop } from "./processes.js";
 import { waitFor } from "./wait.js";
 
 const dist = fileURLToPath(new URL("../../dist/", import.meta.url));
 
 /**
- * Starts a Worker of these modules, `{ name: source }`. The first is the main one, and all can import
- * `tallykeep-client`. `objects` says whether it has the guide's two classes itself, and `onDisk` whether these keep
+ * Starts a Worker from `modules`, given as `{ name: source }`, and returns its URL and output. It is stopped in
+ * `context.after`. The first module is the entry point, and all modules can import `tallykeep-client`.
+ *
+ * `objects` binds the Worker's `RateLimiter` and `AuditLogger` classes as native Durable Objects, and `onDisk` stores
  * their state in files. `ca` is the path of a certificate to trust.
- * Returns its URL and output. `context.after` ends it.
  */
 export async function startWorker(context, modules, { objects = false, onDisk = false, ca } = {}) {
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-workerd-"));
+  const directory = await mkdtemp(join(tmpdir(), "tallykeep-workerd-"));
   let worker;
   context.after(async () => {
     await worker?.end();
-    await rm(folder, { recursive: true, force: true });
+    await rm(directory, { recursive: true, force: true });
   });
   const all = Object.entries(modules);
   for (const file of await readdir(dist, { recursive: true })) {
     if (!file.endsWith(".js") || file === "transport/node.js") continue;
     // workerd finds `./env.js` beside the module that imports it, so `index.js` becomes `tallykeep-client`.
     const source = await readFile(join(dist, file), "utf8");
-    // A bundler would look `#transport` up in package.json.
+    // No bundler runs here to look up `#transport` in package.json, so resolve the import by hand.
     const resolved = source.replace('"#transport"', '"./fetch.js"');
     all.push([file === "index.js" ? "tallykeep-client" : file, resolved]);
   }
   const embedded = await Promise.all(
     all.map(async ([name, source], index) => {
-      await writeFile(join(folder, `${index}.js`), source);
+      await writeFile(join(directory, `${index}.js`), source);
       return `(name = ${JSON.stringify(name)}, esModule = embed "${index}.js")`;
     }),
   );
@@ -52,8 +53,8 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     ([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", ${lifetime})`,
   );
   const storage = onDisk ? `localDisk = "storage"` : "inMemory = void";
-  if (onDisk) await mkdir(join(folder, "storage"));
-  if (ca) await copyFile(ca, join(folder, "ca.crt"));
+  if (onDisk) await mkdir(join(directory, "storage"));
+  if (ca) await copyFile(ca, join(directory, "ca.crt"));
   const tls = `tlsOptions = (trustedCertificates = [${ca ? 'embed "ca.crt"' : ""}])`;
   const config = `
 using Workerd = import "/workerd/workerd.capnp";
@@ -61,7 +62,7 @@ const config :Workerd.Config = (
   services = [
     (name = "main", worker = .mainWorker),
     (name = "internet", network = (allow = ["public", "private", "local"], ${tls})),
-    ${onDisk ? `(name = "storage", disk = (path = ${JSON.stringify(join(folder, "storage"))}, writable = true)),` : ""}
+    ${onDisk ? `(name = "storage", disk = (path = ${JSON.stringify(join(directory, "storage"))}, writable = true)),` : ""}
   ],
   sockets = [(name = "http", address = "*:8080", http = (), service = "main")],
 );
@@ -71,15 +72,15 @@ const mainWorker :Workerd.Worker = (
   ${objects ? `bindings = [${bindings.join(", ")}], durableObjectNamespaces = [${namespaces.join(", ")}], durableObjectStorage = (${storage}),` : ""}
 );
 `;
-  const file = join(folder, "worker.capnp");
+  const file = join(directory, "worker.capnp");
   await writeFile(file, config);
   worker = await serveWorker(context, file);
   return worker;
 }
 
-/** Starts workerd with this configuration, on a free port. Returns its URL and output. `context.after` ends it. */
+/** Starts workerd with a configuration file, and returns its URL and output. It is stopped in `context.after`. */
 export async function serveWorker(context, file, environment = {}) {
-  const [port] = await freePorts(1);
+  const [port] = await reservePorts(1);
   const child = start(workerd.default ?? workerd, ["serve", file, "--socket-addr", `http=127.0.0.1:${port}`], {
     env: { ...process.env, ...environment },
     stdio: ["ignore", "pipe", "pipe"],
@@ -93,11 +94,11 @@ export async function serveWorker(context, file, environment = {}) {
   try {
     await waitFor("workerd listens", async () => {
       if (child.exitCode !== null) return true;
-      const answer = await fetch(url, { method: "OPTIONS" });
-      await answer.text();
+      const response = await fetch(url, { method: "OPTIONS" });
+      await response.text();
       return true;
     });
-    if (child.exitCode !== null) throw new Error(`workerd ended with ${child.exitCode}`);
+    if (child.exitCode !== null) throw new Error(`workerd exited with code ${child.exitCode}`);
   } catch (error) {
     throw new Error(output, { cause: error });
   }

@@ -1,4 +1,4 @@
-/** The package in a browser. Compiled, and not run. */
+/** Uses the package in a browser. This file is only type-checked. */
 
 import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
 

@@ -1,4 +1,4 @@
-/** The package in Node, without the types of a browser or of Workers. Compiled, and not run. */
+/** Uses the package in Node, without the types of a browser or of Workers. This file is only type-checked. */
 
 import express from "express";
 import {

@@ -1,4 +1,4 @@
-/** The same in a CommonJS module. Compiled, and not run. */
+/** Uses the stores in a CommonJS module. This file is only type-checked. */
 
 import fastifyRateLimit = require("@fastify/rate-limit");
 import { ThrottlerModule } from "@nestjs/throttler";

@@ -1,4 +1,4 @@
-/** The stores, with the types of the limiters that use them. Compiled, and not run. */
+/** Uses the stores with the types of the limiters that use them. This file is only type-checked. */
 
 import fastifyRateLimit from "@fastify/rate-limit";
 import { ThrottlerModule, type ThrottlerStorage } from "@nestjs/throttler";

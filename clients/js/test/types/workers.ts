@@ -1,4 +1,4 @@
-/** The package together with Cloudflare's own types. Compiled, and not run. */
+/** Uses the package together with Cloudflare's own types. This file is only type-checked. */
 
 import { Hono } from "hono";
 import {
@@ -33,21 +33,21 @@ async function existing(env: Env, ctx: ExecutionContext, request: Request): Prom
   return same && success && name ? stub.fetch(request) : stub.fetch("https://rate-limiter/check", request);
 }
 
-// It accepts this package's bindings.
+// Code written for Durable Objects accepts this package's bindings.
 const client = new Client({ endpoints: ["http://127.0.0.1:7001"], token: "secret" });
 const objects = durableObjects({ client });
 const MY_LIMITER = rateLimitBinding(client, { namespaceId: "1", simple: { limit: 1, period: 10 } });
 const env: Env = { ...objects, MY_LIMITER };
-export const answer = (ctx: ExecutionContext, request: Request) => existing(env, ctx, request);
+export const response = (ctx: ExecutionContext, request: Request) => existing(env, ctx, request);
 
-// Single namespaces and limiters are assignable too.
+// Individual namespaces and limiters are also assignable to Cloudflare's types.
 export const namespace: DurableObjectNamespace = objects.RATE_LIMITER;
 export const limiter: RateLimit = MY_LIMITER;
 const ours: OurNamespace = objects.AUDIT_LOGGER;
 const oursToo: OurRateLimit = MY_LIMITER;
 export const both = [ours, oursToo];
 
-// The guide's functions accept Cloudflare's own bindings, and a Worker's context.
+// `checkRateLimit` and `logAudit` accept Cloudflare's own bindings, and a Worker's context.
 export async function helpers(real: Env, ctx: ExecutionContext): Promise<number> {
   const result = await checkRateLimit(real, "1.2.3.4", "login", { requests: 100, windowMs: 60_000 });
   await logAudit(real, { type: "t", action: "a", userId: undefined, details: { a: [1] }, more: 1 }, ctx);
@@ -55,7 +55,7 @@ export async function helpers(real: Env, ctx: ExecutionContext): Promise<number>
   return result.retryAfter ?? result.remaining;
 }
 
-// Only the chosen bindings exist.
+// The result's type contains only the bindings that the options list.
 const { LIMITS } = durableObjects({
   endpoints: ["http://127.0.0.1:7001"],
   bindings: { LIMITS: { className: "RateLimiter", scriptName: "gate" } },
@@ -80,7 +80,7 @@ checkRateLimit(env, "a", "login", { requests: 1 });
 // @ts-expect-error
 logAudit(env, { type: "t" });
 
-// Stubs have methods, and a program can add its own.
+// A program can add its own typed methods to a stub by extending `LimiterStub`.
 class Limiter extends LimiterStub {
   async attempt(key: string): Promise<{ ok: boolean }> {
     return { ok: (await this.count({ requests: 5, windowMs: 60_000 }, { key })).allowed };
@@ -99,7 +99,7 @@ own.LOG.getByName("a").count({ requests: 30, windowMs: 60_000 });
 // @ts-expect-error
 objects.RATE_LIMITER.getByName("a").attempt("login");
 
-// Hono's own types.
+// The middleware is compatible with Hono's types.
 const app = new Hono<{ Bindings: Env; Variables: { user: string } }>();
 app.use(rateLimit({ client, type: "user", identifier: (c) => c.get("user") }));
 app.use("/path/*", rateLimit({ client: () => client, type: "path", identifier: (c) => c.req.path }));

@@ -1,6 +1,6 @@
 /**
- * A browser that a page may do nothing bad in: an error on the console, an exception, a breach of the
- * content security policy, or a request to another host fails the test.
+ * Opens pages in Chromium, and records their violations: console errors, exceptions, breaches of the content security
+ * policy, and requests to other hosts.
  */
 
 import { existsSync, mkdirSync } from "node:fs";
@@ -11,9 +11,9 @@ import { fileURLToPath } from "node:url";
 
 import { chromium } from "playwright-core";
 
-const root = fileURLToPath(new URL("../../../", import.meta.url));
+const root = fileURLToPath(new URL("../../../../", import.meta.url));
 const assets = join(root, "ui");
-const pictures = join(root, "target/ui");
+const screenshots = join(root, "target/ui");
 const axe = createRequire(import.meta.url).resolve("axe-core/axe.min.js");
 
 const TYPES = {
@@ -24,8 +24,8 @@ const TYPES = {
   ".txt": "text/plain",
 };
 
-/** What the browser says of any request that fails, which tests provoke; what matters is what the page makes of it. */
-const OF_THE_NETWORK = /^Failed to load resource: /;
+/** Chromium logs this for every failed request. It is ignored, because tests cause such failures on purpose. */
+const NETWORK_ERROR = /^Failed to load resource: /;
 
 export async function startBrowser(context) {
   const executablePath = process.env.CHROMIUM_BIN ?? "/usr/bin/chromium";
@@ -35,42 +35,43 @@ export async function startBrowser(context) {
 }
 
 /**
- * A page of its own, with cookies and storage of its own, at `endpoint`/ui and there at `hash`. `options` go to
- * Playwright. Its `faults` are what it must not have done: `endpoint` and those in `alsoAsked` may be asked for things.
+ * Opens `endpoint`/ui at `hash`, with separate cookies and storage. The page's `violations` include any request outside
+ * `endpoint` and `options.allowedOrigins`. The other options are passed to Playwright.
  */
 export async function openPage(browser, endpoint, hash = "", options = {}) {
-  const { alsoAsked = [], ...rest } = options;
+  const { allowedOrigins = [], ...rest } = options;
   const context = await browser.newContext({ viewport: { width: 1280, height: 900 }, ...rest });
-  // Longer than an election, shorter than a test.
+  // The timeout must be long enough for a leader election.
   context.setDefaultTimeout(20_000);
-  const faults = [];
+  const violations = [];
   const page = await context.newPage();
-  page.on("pageerror", (error) => faults.push(`exception: ${error.stack}`));
+  page.on("pageerror", (error) => violations.push(`exception: ${error.stack}`));
   page.on("console", (message) => {
     const text = message.text();
-    if (["error", "warning"].includes(message.type()) && !OF_THE_NETWORK.test(text)) faults.push(`console: ${text}`);
+    if (["error", "warning"].includes(message.type()) && !NETWORK_ERROR.test(text)) violations.push(`console: ${text}`);
   });
   page.on("dialog", (dialog) => {
-    faults.push(`a script spoke: ${dialog.message()}`);
+    violations.push(`unexpected dialog: ${dialog.message()}`);
     dialog.dismiss();
   });
   page.on("request", (request) => {
     const url = request.url();
-    const isKnown = [endpoint, ...alsoAsked].some((known) => url.startsWith(`${known}/`)) || url.startsWith("blob:");
-    if (!isKnown) faults.push(`asked elsewhere: ${url}`);
+    const isKnown =
+      [endpoint, ...allowedOrigins].some((known) => url.startsWith(`${known}/`)) || url.startsWith("blob:");
+    if (!isKnown) violations.push(`request to another host: ${url}`);
   });
-  await context.exposeFunction("tellFault", (text) => faults.push(text));
+  await context.exposeFunction("reportViolation", (text) => violations.push(text));
   await context.addInitScript(() => {
     document.addEventListener("securitypolicyviolation", (event) => {
-      window.tellFault(`policy: ${event.violatedDirective} ${event.blockedURI} ${event.sample}`);
+      window.reportViolation(`policy: ${event.violatedDirective} ${event.blockedURI} ${event.sample}`);
     });
   });
   if (process.env.TALLYKEEP_UI_FROM_DISK) await serveFromDisk(context);
   await page.goto(`${endpoint}/ui${hash}`);
-  return Object.assign(page, { faults });
+  return Object.assign(page, { violations });
 }
 
-/** To work on the page without building: its files come from the tree, with the headers of the node's own. */
+/** Serves the page's files from the working tree with the node's headers, so that edits need no rebuild. */
 async function serveFromDisk(context) {
   await context.route(/\/ui(\/|$|\?|#)/, async (route) => {
     const { origin, pathname } = new URL(route.request().url());
@@ -83,14 +84,14 @@ async function serveFromDisk(context) {
   });
 }
 
-/** A picture of the page for people, under target/ui. */
-export async function picture(page, name) {
-  mkdirSync(pictures, { recursive: true });
-  await page.screenshot({ path: join(pictures, `${name}.png`), fullPage: true, animations: "disabled" });
+/** Saves a screenshot in target/ui for manual review. */
+export async function saveScreenshot(page, name) {
+  mkdirSync(screenshots, { recursive: true });
+  await page.screenshot({ path: join(screenshots, `${name}.png`), fullPage: true, animations: "disabled" });
 }
 
-/** What axe finds wrong with the page as it is now, by WCAG 2.1 A and AA, a line for each. */
-export async function barriers(page) {
+/** Runs axe with the WCAG 2.1 A, AA and best-practice rules, and returns one line for each issue. */
+export async function findAccessibilityIssues(page) {
   await page.evaluate(await readFile(axe, "utf8"));
   const results = await page.evaluate(() =>
     window.axe.run(document, { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "best-practice"] }),
@@ -100,7 +101,7 @@ export async function barriers(page) {
   );
 }
 
-/** How far the page reaches over its window to the right, in pixels. */
-export function overflow(page) {
+/** Returns the page's horizontal overflow in pixels. */
+export function measureOverflow(page) {
   return page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
 }

@@ -1,22 +1,22 @@
-/** Three nodes with something to show, started as the JavaScript client's tests do it. */
+/** Starts clusters with sample data, using the JavaScript client's test support. */
 
 import assert from "node:assert/strict";
 import { after } from "node:test";
 
-import { startCluster } from "../../../clients/js/test/support/cluster.js";
+import { startCluster } from "../../../../clients/js/test/support/cluster.js";
 
-/** What a file of tests leaves behind, ended when they are over, last things first. */
-export function ending() {
-  const ends = [];
+/** Returns a context whose `after` callbacks run in reverse order once all tests of the file have finished. */
+export function createFileContext() {
+  const cleanups = [];
   after(async () => {
-    for (const end of ends.reverse()) await end();
+    for (const cleanup of cleanups.reverse()) await cleanup();
   });
-  return { after: (end) => ends.push(end) };
+  return { after: (cleanup) => cleanups.push(cleanup) };
 }
 
 export async function send(endpoint, path, body) {
-  const answer = await fetch(endpoint + path, { method: "POST", body: JSON.stringify(body) });
-  return { status: answer.status, body: await answer.json() };
+  const response = await fetch(endpoint + path, { method: "POST", body: JSON.stringify(body) });
+  return { status: response.status, body: await response.json() };
 }
 
 /** Stores a policy, or a plan if `path` is `TYPE/plans/PLAN`. */
@@ -31,8 +31,8 @@ export async function changeTerms(endpoint, type, identifier, change) {
   assert.equal(status, 200, JSON.stringify(body));
 }
 
-/** Three nodes: a limiter that refuses, one that does not, and some audit entries, through node 1. */
-export async function clusterWithData(context) {
+/** Starts three nodes, with one exhausted limiter, twelve limiters within their limits, and twelve audit entries. */
+export async function startClusterWithData(context) {
   const cluster = await startCluster(context, 3);
   const endpoint = cluster.endpoint(1);
   for (let sent = 0; sent < 12; sent += 1) {
