@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
-from tallykeep_testing.read_retry_after_s import wait_for
+from tallykeep_testing.wait import wait_for
 
 from examples import EXAMPLES, Proxy, Response, Setup, running, send_request
 from tallykeep_testing import BINARY
