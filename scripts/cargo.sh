@@ -34,7 +34,8 @@ find_rocksdb() {
   elif pkg-config --exact-version="$version" rocksdb 2>/dev/null; then
     pkg-config --variable=libdir rocksdb
   else
-    # Skip conda-forge if the path contains a space, which a linker flag cannot, or if an earlier run had to compile RocksDB.
+    # Skip conda-forge if the path contains a space, because the linker flag below cannot contain one. Also skip it if
+    # an earlier run has already compiled RocksDB from source.
     [[ $tools != *" "* ]] && { [ -e "$tools/rocksdb/installed" ] || [ ! -e "$compiled/librocksdb.a" ]; } &&
       conda_install rocksdb "rocksdb=$version=*_default" && echo "$tools/rocksdb/lib"
   fi
@@ -61,7 +62,8 @@ export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
 
 if [[ ${TALLYKEEP_ROCKSDB:-} != source && ! " $* " =~ \ (--release|-r|--profile[\ =]release)\  ]] &&
   directory=$(find_rocksdb); then
-  # The program finds the library by its rpath. Unlike RUSTFLAGS, this variable adds to the flags of cargo's configuration.
+  # Add an rpath, so that the program finds the shared library at run time. Prefer CARGO_TARGET_<host>_RUSTFLAGS, which
+  # extends the flags in cargo's configuration, because RUSTFLAGS would replace them.
   flags=CARGO_TARGET_$(rustc --print host-tuple | tr a-z- A-Z_)_RUSTFLAGS
   [ -z "${RUSTFLAGS+set}" ] || flags=RUSTFLAGS
   export ROCKSDB_LIB_DIR=$directory "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$directory"

@@ -74,8 +74,9 @@ process() {
   sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | awk -v boot="$(</proc/sys/kernel/random/boot_id)" '{ print $1, $20 "@" boot }'
 }
 
-# Succeeds if node $1 is running, and sets `pid` and `state`. Comparing start times detects a reused pid. A zombie counts as
-# stopped, because a container without an init process never reaps it.
+# Succeeds if node $1 is running, and sets `pid` and `state`. The process must have the start time recorded in the pid
+# file, because an unrelated process may have reused the pid. A zombie counts as stopped, because a container without an
+# init process never reaps it.
 runs() {
   local started now
   [ -r "$data/node$1.pid" ] && read -r pid started <"$data/node$1.pid" && read -r state now < <(process "$pid") &&
@@ -130,7 +131,8 @@ spawn_wanted() {
   for node in "${wanted[@]}"; do signal "$node" CONT || spawn "$node"; done
 } 9>"$data/.start.lock"
 
-# Succeeds if the selected nodes are listening and, if a quorum is running, ready. Aborts the script if a node has exited.
+# Succeeds if the selected nodes are listening. If enough nodes are running to form a quorum, the selected nodes must
+# also be ready. Aborts the script if a node has exited.
 are_up() {
   local code=0
   [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1s >/dev/null 2>&1 || code=1

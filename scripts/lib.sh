@@ -20,15 +20,16 @@ fail() {
   exit 1
 }
 
-# Reports a check that cannot run here. .ci/run lists them at its end.
+# Prints that a check was skipped because this machine cannot run it. .ci/run lists all skipped checks when it finishes.
 not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
 
-# Exports TALLYKEEP_BIN as an absolute path. Unless it is set, builds the program with the cargo profile $1.
+# Exports TALLYKEEP_BIN as an absolute path. If the variable is not set, first builds the program with the cargo profile
+# $1.
 need_program() {
   if [ -z "${TALLYKEEP_BIN:-}" ]; then
     local targets=(--bin tallykeep)
-    # Building any example makes cargo enable the features that the tests need, so the tests reuse every library of this
-    # build. A release must not have those features.
+    # Also build an example, which makes cargo enable the same dependency features as for tests. A later test build can
+    # then reuse every compiled library. Release builds skip this, because they must not include test features.
     [ "$1" = release ] || targets+=(--example start)
     scripts/cargo.sh build --locked --profile "$1" "${targets[@]}"
     TALLYKEEP_BIN=$target/${1/#dev/debug}/tallykeep
@@ -38,8 +39,8 @@ need_program() {
   export TALLYKEEP_BIN
 }
 
-# Real nodes mostly wait for the disk, and no test needs its files after a power cut. Takes /dev/shm if it has 4 GiB free
-# and allows programs to run, which it often does not in containers.
+# Speeds up tests by pointing TMPDIR at /dev/shm, because nodes spend most of their time waiting for disk syncs. Does
+# nothing if /dev/shm has less than 4 GiB free, or is mounted noexec, as is common in containers.
 keep_temporary_files_in_memory() {
   if [ -z "${TMPDIR:-}" ] && [ -w /dev/shm ] && ! grep -q ' /dev/shm .*noexec' /proc/mounts &&
     [ "$(df -Pk /dev/shm | awk 'END { print $4 }')" -gt $((4 << 20)) ]; then
@@ -63,7 +64,7 @@ conda_install() {
 python_install() {
   local wanted
   python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "Python 3.11 or later is needed"
-  # The environment refers to the support package of one checkout.
+  # Include the checkout's path in the cache key, because the environment imports tallykeep_testing from that path.
   wanted=$(python3 --version && pwd && cat "$2")
   [ "$wanted" != "$(cat "$1/installed" 2>/dev/null)" ] || return 0
   say "Installing $2 into $1"
@@ -91,14 +92,18 @@ debian_unpack() (
 # Prints the path of a program: the one on the PATH, or else /$2 of Debian's package $1.
 debian_program() { type -P "${2##*/}" || { debian_unpack "$1" "$1" && echo "$tools/$1/$2"; }; }
 
-# Puts version $2 of the crate $1 on the PATH. Optimising it would take longer than it saves.
+# Installs version $2 of the crate $1, and puts it on the PATH. It uses a debug build, because the tool runs too briefly
+# to repay the compile time of an optimised build.
 cargo_install() {
   cargo install "$1" --version "$2" --locked --quiet --debug --root "$tools" --target-dir "$tools/build"
   PATH=$tools/bin:$PATH
 }
 
-# Installs GCC and glibc 2.28 for the architecture $1 (x86_64 or aarch64) into $tools/gcc-$1, once. Sets $sysroot, $cross
-# (the prefix of its programs' paths), and $emulate: a command that runs a program with that glibc, on an early processor.
+# Installs GCC and glibc 2.28 for the architecture $1 (x86_64 or aarch64) into $tools/gcc-$1, once. Sets these
+# variables:
+# - $sysroot is the root directory of that glibc.
+# - $cross is the path prefix of the toolchain's programs, as in "${cross}gcc".
+# - $emulate is a command that runs a program with that glibc, on an old processor model that qemu emulates.
 # shellcheck disable=SC2034 # The callers use these variables.
 need_cross_tools() {
   local platform=linux-${1/x86_64/64} cpu=cortex-a53 qemu
@@ -107,6 +112,7 @@ need_cross_tools() {
   sysroot=$tools/gcc-$1/$1-conda-linux-gnu/sysroot
   cross=$tools/gcc-$1/bin/$1-conda-linux-gnu-
   [ "$1" != x86_64 ] || cpu=qemu64
-  # The program runs through its loader, because qemu's own option for a sysroot falls back to this machine's libraries.
+  # Invoke the sysroot's dynamic loader directly. qemu's own sysroot option falls back to this machine's libraries,
+  # which would hide a missing dependency.
   emulate=("$qemu" -cpu "$cpu" "$sysroot/lib64/ld-2.28.so" --inhibit-cache --library-path "$sysroot/lib64")
 }

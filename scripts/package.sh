@@ -118,7 +118,8 @@ for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.
 need_program release
 mkdir -p "$out"
 program=$out/tallykeep
-# scripts/release.sh sets RELEASE_ARCH, and its programs may be built for another architecture.
+# When scripts/release.sh sets RELEASE_ARCH, the binaries may be for another architecture. Stripping and running them
+# then needs the cross toolchain and an emulator.
 cross='' emulate=()
 [ -z "${RELEASE_ARCH:-}" ] || need_cross_tools "$RELEASE_ARCH"
 "${cross}strip" -o "$program" "$TALLYKEEP_BIN"

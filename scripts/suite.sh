@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# A test suite that needs more than Rust: scripts/suite.sh NAME [ARGUMENT...]
+# Runs a test suite that needs tools other than Rust: scripts/suite.sh NAME [ARGUMENT...]
 #
 # CONTRIBUTING.md lists the suites. Arguments go to the suite's runner, pytest or `node --test`. The nodes run
 # TALLYKEEP_BIN, or a build with the cargo profile TALLYKEEP_PROFILE (default: dev).
@@ -40,7 +40,7 @@ suite=${1:-}
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume)$ ]] || need_program release
-# The volume suite's files do not fit into memory.
+# Keep the volume suite's temporary files on disk, because they are too large for /dev/shm.
 [ "$suite" != volume ] || export TMPDIR=${TMPDIR:-/var/tmp}
 [ "$suite" = monitoring ] || need_program "${TALLYKEEP_PROFILE:-dev}"
 keep_temporary_files_in_memory

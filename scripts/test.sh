@@ -6,8 +6,8 @@
 #   scripts/test.sh ARGUMENT...          the tests that the arguments select among all tests, with the same build
 #   scripts/test.sh --all [ARGUMENT...]  all tests, or the selected ones, with the optimised profile `full`
 #
-# The runner receives the arguments: a part of a test's name, `--lib`, `--test NAME` or `--release`. Selecting no test is
-# an error. The last line counts the tests.
+# The arguments are passed to the test runner, and may be part of a test's name, `--lib`, `--test NAME` or `--release`.
+# Selecting no test is an error. The last line of output gives the numbers of passed, failed and skipped tests.
 
 source "$(dirname "$0")/lib.sh"
 
@@ -49,7 +49,7 @@ code=0
 scripts/cargo.sh "${runner[@]}" --locked --no-fail-fast "${arguments[@]}" 2>&1 | tee "$output" || code=$?
 [ $# != 0 ] || echo "$left_out"
 
-# nextest prints one summary, and `cargo test` prints one for each program.
+# Add up the test counts in the output. nextest prints one summary, while `cargo test` prints one per test binary.
 sed $'s/\x1b\\[[0-9;]*m//g' "$output" | awk '
   function count(word) { return match($0, "[0-9]+ " word) ? substr($0, RSTART, RLENGTH) + 0 : 0 }
   /^ *Summary \[/ { passed = failed = skipped = 0 }

@@ -493,7 +493,8 @@ mod tests {
         Settings::parse(path, text, &[]).map_err(|error| error.message)
     }
 
-    /// Returns the error for [`FILE`] with `more` prepended.
+    /// Prepends the settings in `more` to the config file [`FILE`], and returns the resulting parse
+    /// error.
     fn rejection(more: &str) -> String {
         parse(&format!("{more}\n{FILE}")).unwrap_err()
     }

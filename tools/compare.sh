@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# Builds the program, installs its peers below `target`, and runs tools/compare, which measures them. See --help.
+# Builds tallykeep, installs the systems to compare it with under `target`, and runs the benchmarks. See --help.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 
@@ -16,7 +16,8 @@ conda_install bench valkey-server=9.1.0 etcd=3.4.16 postgresql=18.6 wrk=4.2.0 ||
   fail "cannot install Valkey, etcd, PostgreSQL and wrk with micromamba"
 PATH=$tools/bench/bin:$PATH
 
-# The applications install our clients as their READMEs say. workerd comes with the JavaScript client's tests.
+# Install our client libraries for the benchmark applications as a user would. The JavaScript client's development
+# dependencies also provide workerd.
 npm_install clients/js >&2
 rm -rf "$output/node"
 mkdir -p "$output/node"

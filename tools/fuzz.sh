@@ -2,9 +2,12 @@
 #
 # Runs libFuzzer on the decoders and the state machine: [FUZZ_SECONDS=300] tools/fuzz.sh [TARGET...]
 #
-# Runs each target in turn, all if none is named. New inputs are kept in target/fuzz/corpus for the next run. An input that
-# fails ends the run, and is kept in target/fuzz/findings: add it to fuzz/corpus with the fix, and the tests replay it.
-# Without sanitizers the instrumentation needs no nightly toolchain; the targets count memory themselves.
+# Runs the named targets in turn, or all targets by default. New inputs are kept in target/fuzz/corpus for the next run.
+#
+# A failing input ends the run, and is saved in target/fuzz/findings. Commit it to fuzz/corpus together with the fix, so
+# that the tests replay it.
+#
+# Sanitizers are disabled, because they need a nightly toolchain. The targets check their own memory use instead.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_of_a_check_are_ignored() {
+    fn unknown_fields_in_the_body_of_a_check_request_are_ignored() {
         let body =
             br#" {"identifier":"\u00e9\/","config":{"requests":100,"windowMs":60000,"x":[1]},
             "type":"wix","more":{"a":[{}]}} "#;
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_accepts_values_at_their_minimum_and_maximum() {
+    fn a_check_request_accepts_field_values_at_their_minimum_and_maximum() {
         let name = "é".repeat(NAME_BYTES_MAX / 2);
         for (requests, window_ms) in [(0, WINDOW_MS_MIN), (REQUESTS_MAX, WINDOW_MS_MAX)] {
             let config = format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#);

@@ -112,7 +112,9 @@ mod tests {
 
     const OWN: (u128, u64) = (7, 1);
 
-    /// A backup directory in which backups and their shared files are identified by creation time.
+    /// A temporary backup directory. Each backup is a tar file that refers to data files in
+    /// `files/`, which several backups may share. The tests identify both kinds of file by their
+    /// creation time.
     struct BackupDirectory {
         dir: TempDir,
         backups: Backups,
@@ -143,7 +145,8 @@ mod tests {
             self.dir.path().join("files").join(copy_name(time_ms))
         }
 
-        /// Writes a backup that refers to two shared files: its own, and that of the backup made at `shared_ms`.
+        /// Writes a backup and one shared data file, both created at `time_ms`. The backup refers
+        /// to that data file and to the data file created at `shared_ms`.
         fn write(&self, time_ms: u64, shared_ms: u64, format: u32) {
             let files = [time_ms, shared_ms].map(|time_ms| {
                 json!({"name": "a.sst", "bytes": 4, "shared": {"name": copy_name(time_ms), "sha256": ""}})
@@ -213,7 +216,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pruning_removes_only_unused_files_of_its_own_cluster_incarnation() {
+    async fn pruning_keeps_unknown_files_and_files_written_by_other_nodes_or_cluster_incarnations()
+    {
         let directory = BackupDirectory::new();
         let other = Name { incarnation: 8, ..name(1) };
         let writer = Name { node: 2, ..name(1) };

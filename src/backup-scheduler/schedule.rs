@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_backup_of_a_peer_is_abandoned_only_after_a_timeout() {
+    fn an_unfinished_backup_by_another_node_counts_as_abandoned_only_after_a_timeout() {
         let own = Listing {
             verified: vec![name(0, 1), name(6, 2), name(12, 3)],
             partial: vec![name(18, 2)],

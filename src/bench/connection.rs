@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunked_responses_are_read_in_order() {
+    async fn a_response_that_arrives_in_several_pieces_is_reassembled() {
         let mut connection = connect_to_fake_node(&[
             &["HTTP/1.1 200 OK\r\ncon", "tent-length: 6\r\n\r", "\nfo", "obar"],
             &["HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"],

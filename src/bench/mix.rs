@@ -91,8 +91,8 @@ mod tests {
             counts[mix.choose(&mut rng) as usize] += 1;
         }
         for (count, expected) in counts.into_iter().zip([80_000, 15_000, 5_000]) {
-            // The counts are random, so allow just over five standard deviations (at most 632 in
-            // total).
+            // The counts are random. Their standard deviation is at most 127, so the tolerance of
+            // 650 is about five standard deviations.
             assert!((count - expected).abs() < 650, "{counts:?}");
         }
     }

@@ -139,7 +139,7 @@ mod tests {
 
         /// The index stays below 2^34 (544 years at one request per second), so the due time does not saturate.
         #[test]
-        fn the_count_of_due_requests_agrees_with_their_due_times(rate in 1..2_000_000u64, index in 0..1u64 << 34) {
+        fn a_request_counts_as_due_exactly_from_its_scheduled_send_time(rate in 1..2_000_000u64, index in 0..1u64 << 34) {
             let plan = open(rate, Duration::ZERO, End::Requests(u64::MAX));
             let due = plan.due_time(index).unwrap();
             prop_assert!(plan.due_count(due).unwrap() > index);

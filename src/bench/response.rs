@@ -82,7 +82,7 @@ mod tests {
     const DENIED: &str = r#"{"allowed":false,"remaining":0,"resetTime":9,"retryAfter":45}"#;
 
     #[test]
-    fn valid_benchmark_responses_are_classified_by_outcome() {
+    fn valid_responses_are_classified_as_succeeded_denied_or_unavailable() {
         for (operation, status, body, expected) in [
             (Check, 200, ALLOWED, Completion::Succeeded),
             (Check, 429, DENIED, Completion::Denied),

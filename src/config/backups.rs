@@ -83,7 +83,7 @@ mod tests {
     use crate::config::tests::parse;
 
     #[test]
-    fn an_unsafe_backup_location_is_rejected() {
+    fn a_backup_location_in_memory_or_inside_the_data_directory_is_rejected() {
         let rejection = |url: &str| {
             let file = format!(
                 r#"

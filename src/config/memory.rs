@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn default_memory_sizes_are_used_at_or_above_the_documented_memory_limit() {
+    fn caches_and_buffers_keep_their_default_sizes_if_the_memory_limit_is_high_enough() {
         let defaults = MemoryPlan::fit_to_limit(&settings(), None);
         assert_eq!(defaults.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
         assert_eq!(defaults.budgets, Budgets::default());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_sizes_shrink_to_just_fit_a_low_memory_limit() {
+    fn caches_and_buffers_shrink_just_enough_to_fit_a_low_memory_limit() {
         for mib in 176..1024 {
             let used_mib = within_mib(&settings(), mib).total_bytes().div_ceil(MIB as u64) as usize;
             assert!((mib - 16..=mib).contains(&used_mib), "{used_mib} of {mib} MiB");

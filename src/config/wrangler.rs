@@ -264,7 +264,8 @@ mod tests {
         script_name = "wix-gamma-integration-prod"
     "#;
 
-    /// Returns a wrangler file whose script defines both classes, followed by `rest`.
+    /// Returns a wrangler file with bindings for `RateLimiter` and `AuditLogger`, followed by
+    /// `rest`.
     fn own(rest: &str) -> String {
         format!(
             r#"
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_binding_prefers_the_conventional_name() {
+    fn the_binding_named_rate_limiter_is_the_default_even_if_it_is_not_listed_first() {
         let text = r#"
             name = "gate"
             [durable_objects]
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_class_must_exist_after_all_migrations() {
+    fn a_binding_is_rejected_if_the_migrations_delete_or_never_create_its_class() {
         assert!(rejection(&own(""), None).contains("neither migrations nor exports"));
         let deleted = own(&format!(
             "{MIGRATIONS}[[migrations]]\ntag = \"v2\"\ndeleted_classes = [\"AuditLogger\"]"
@@ -427,7 +428,7 @@ mod tests {
     "#;
 
     #[test]
-    fn a_script_with_only_ratelimits_gets_the_default_bindings() {
+    fn a_wrangler_file_with_only_a_ratelimits_section_gets_the_default_bindings() {
         let defaults = |script: &str| {
             let limiter = format!("{script}-RateLimiter");
             let log = format!("{script}-AuditLogger");
@@ -450,8 +451,9 @@ mod tests {
     }
 
     #[test]
-    fn wrangler_ratelimits_add_default_bindings_only_for_missing_classes() {
-        // `EXAMPLE` has no script name. It needs none, because it already binds both classes.
+    fn a_ratelimits_section_adds_a_default_binding_only_for_a_class_without_a_binding() {
+        // `EXAMPLE` has no top-level `name`, which is needed to create a default binding. It is
+        // still accepted, because it already binds both `RateLimiter` and `AuditLogger`.
         for text in [own(MIGRATIONS), EXAMPLE.to_owned()] {
             assert_eq!(keys(&format!("{text}{RATELIMITS}"), None), keys(&text, None));
         }

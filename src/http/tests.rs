@@ -145,7 +145,8 @@ async fn a_path_without_a_route_is_404() {
     }
     let export = send_request(Method::GET, "/do/RATE_LIMITER/name/a/export", "").await;
     assert_problem(export, 404, "not_found").await;
-    // These paths return 404 for other methods too.
+    // If the binding does not exist or its class lacks the endpoint, a request with the wrong
+    // method also gets 404 rather than 405.
     for (method, path) in [
         (Method::GET, "/do/RATE_LIMITER/name/a/log"),
         (Method::GET, "/do/RATE_LIMITER/name/a/log/batch"),
@@ -177,7 +178,8 @@ async fn an_invalid_object_name_or_id_returns_400() {
     }
 }
 
-/// Sends a request with this query string, and returns the `detail` of its 400.
+/// Sends a request with this query string, asserts that the status is 400, and returns the `detail`
+/// field of the error body.
 async fn rejection(api: &Arc<Api>, method: &Method, path: &str, query: &str) -> String {
     let uri = format!("{path}?{query}");
     let response = send_to(api.clone(), method.clone(), &uri, Body::empty()).await;
@@ -197,8 +199,8 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
             let (path, _) = route.paths().remove(0);
             let operation = &document["paths"][&path][route.method.as_str().to_lowercase()];
             let mut parameters = operation["parameters"].as_array().unwrap().clone();
-            // Skip `binding` on routes that address an object, because there the router parses it,
-            // not the handler.
+            // Test only the query parameters that the handler parses. On routes that address an
+            // object, the router parses the `binding` parameter, so skip it there.
             let has_own_binding = route.object_class().is_none();
             parameters
                 .retain(|it| it["in"] == "query" && (has_own_binding || it["name"] != "binding"));
@@ -245,7 +247,7 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
 }
 
 #[tokio::test]
-async fn only_check_reset_and_health_probes_ignore_unknown_parameters() {
+async fn all_routes_except_check_reset_healthz_and_readyz_reject_unknown_query_parameters() {
     with_api(async |api| {
         for (route, _) in documented_routes() {
             if ["/check", "/reset", "/healthz", "/readyz"].contains(&route.path) {
@@ -265,7 +267,7 @@ async fn only_check_reset_and_health_probes_ignore_unknown_parameters() {
 }
 
 #[tokio::test]
-async fn a_node_stops_when_its_proposal_tasks_end() {
+async fn a_node_stops_if_the_background_tasks_that_submit_raft_proposals_exit() {
     let dir = tempfile::tempdir().unwrap();
     let node = isolated_node(dir.path()).await;
     let mut proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());

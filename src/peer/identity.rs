@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn learning_the_cluster_incarnation_disconnects_peers_of_other_incarnations() {
+    async fn a_node_that_learns_its_cluster_incarnation_id_disconnects_peers_with_another_id() {
         let old = Some(Incarnation::random());
         let new = Some(Incarnation::random());
         let node = Identity::new("c", 1, None);
@@ -549,7 +549,8 @@ mod tests {
         node.accept_welcome(&own, Err(false_rejection)).unwrap_err();
         assert!(!node.is_removed(1));
 
-        // `recover` clears the set of removed nodes, so the node id is accepted again.
+        // Clear the set of removed nodes, as the `recover` command does. Node 2 must then be
+        // accepted again.
         node.set_removed([].into());
         removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
         assert!(!removed.is_removed(2));
@@ -594,7 +595,8 @@ mod tests {
         let later = started(2, 8);
         node.accept_hello(&earlier.build_hello(1)).unwrap();
         node.accept_hello(&later.build_hello(1)).unwrap();
-        // The earlier process may have exited, leaving only its connection open.
+        // An open connection from the earlier process does not prove that the process is still
+        // running, so it only counts as possibly alive until a timeout.
         node.record_replaced_process(&earlier.build_hello(1), false);
         assert!(node.may_have_old_process(2) && node.replaced_start_count(2).is_none());
         tokio::time::sleep(CALL_INTERVAL_MAX).await;

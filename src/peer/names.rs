@@ -253,7 +253,8 @@ mod tests {
             [(1, None, 1), (0, Some(addresses(1)), 1), (2, Some(addresses(1)), 2)]
         {
             server.port.store(port, Ordering::Relaxed);
-            // Let the previous lookup finish. It still returns the previous port.
+            // Wait for any lookup that started before the port changed, so that the calls below
+            // start a new lookup.
             sleep(2 * DELAY).await;
             (0..100).for_each(|_| assert_eq!(last(), before));
             sleep(2 * DELAY).await;
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_dns_cache_bounds_its_lookups_and_entries() {
+    async fn the_dns_cache_limits_the_number_of_concurrent_lookups_and_cached_names() {
         let server = Arc::new(Server { port: 1.into(), ..Server::default() });
         let names = DnsCache::new(server.clone(), ResolvedNames::new());
         for round in 1..=3 {

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_zone_is_serialized_by_name_in_json_and_with_its_rule_in_storage() {
+    fn a_time_zone_is_serialized_as_its_name_in_json_but_includes_its_posix_rule_on_disk() {
         let zone: TimeZone = serde_json::from_str("\"Asia/Kolkata\"").unwrap();
         assert_eq!(serde_json::to_string(&zone).unwrap(), "\"Asia/Kolkata\"");
         let stored = crate::codec::encode_versioned(1, &zone);

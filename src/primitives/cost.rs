@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cost_is_parsed_from_a_number_or_a_map_by_limit_name() {
+    fn a_cost_is_parsed_from_a_number_or_from_a_map_of_limit_names_to_amounts() {
         let read =
             |text: &str| serde_json::from_str::<Cost>(text).map_err(|error| error.to_string());
         let tokens = Limit { name: Some("tokens".to_owned()), ..Limit::new(1, 1) };

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_caller_gets_a_result_by_its_own_deadline() {
+    async fn callers_that_share_a_proposal_each_time_out_at_their_own_deadline() {
         let (mut callers, receivers) = group(&[4, 1, 2]);
         let began = Instant::now();
         let results = receivers.into_iter().map(|receiver| async move {

@@ -215,7 +215,8 @@ mod tests {
         let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let since = Instant::now();
         let mut receivers = Vec::new();
-        // The second request has the earlier deadline, like one that has already waited elsewhere.
+        // Give the second request the earlier deadline, so that the request that times out is not
+        // at the front of the queue.
         for seconds in [3, 1] {
             let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(seconds);

@@ -197,8 +197,9 @@ mod tests {
         Namespace::new(namespace).object(name)
     }
 
-    /// There are more limiters than the tracker has slots. The most denied limiters must still rank
-    /// first, with true counts within the estimated bounds.
+    /// The test records more limiters than `TopK` can store, so its counts are estimates. The most
+    /// denied limiters must still rank first, and each true count must lie within the reported
+    /// range.
     #[test]
     fn top_k_finds_the_most_denied_limiters() {
         let top = TopK::default();
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn denial_counts_cover_only_the_last_two_time_intervals() {
+    fn denial_counts_include_only_the_current_and_the_previous_time_window() {
         let top = TopK::default();
         let period = TOP_PERIOD_MS;
         let counts = |now_ms| {

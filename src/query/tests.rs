@@ -1,4 +1,4 @@
-//! Compares queries with a model that checks every entry.
+//! Tests audit log queries, mostly by comparing their results with a simple full scan of the log.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -26,7 +26,8 @@ fn namespace() -> Scope {
     Scope::Namespace(NAMESPACE)
 }
 
-/// Returns the model's result, in the filter's order.
+/// Returns the expected result of a query, computed by a full scan and sorted in the filter's
+/// order.
 fn model(log: &Log, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
     let mut found = log.filter_by_full_scan(day, filter);
     if filter.order == Order::Desc {
@@ -80,8 +81,9 @@ fn logs() -> impl Strategy<Value = Log> {
         texts(&[None, Some("u1"), Some("u2")]),
         texts(&[None, Some(""), Some("::1")]),
     );
-    // Make some shards long enough to have a packed block of entries between two unpacked blocks,
-    // so that queries read both layouts.
+    // Full blocks of entries are packed into one row, while a shard's partly expired first block
+    // and incomplete last block are not. Make some shards span three blocks, so that queries read
+    // both layouts.
     let entries = prop_oneof![5 => prop::collection::vec(entry.clone(), 0..100), 1 => prop::collection::vec(entry, 500..560)];
     let shard = (entries, 0u64..40);
     prop::collection::vec(shard, 3).prop_map(|shards| {
@@ -298,7 +300,7 @@ fn queries_read_entries_of_any_size_in_bounded_chunks() {
 }
 
 #[test]
-fn a_cursor_resumes_after_a_removed_shard() {
+fn paging_continues_in_the_next_shard_if_the_current_shard_is_removed() {
     for order in [Order::Asc, Order::Desc] {
         let mut log = days(3, 5);
         let filter = Filter { order, ..Filter::default() };
@@ -312,7 +314,7 @@ fn a_cursor_resumes_after_a_removed_shard() {
 }
 
 #[test]
-fn a_cursor_resumes_after_expired_entries() {
+fn paging_returns_the_remaining_entries_if_some_expire_between_pages() {
     for (order, already_read) in [(Order::Asc, 0), (Order::Desc, 4)] {
         let mut log = days(1, 20);
         let filter = Filter { order, ..Filter::default() };
@@ -320,8 +322,9 @@ fn a_cursor_resumes_after_expired_entries() {
         log.expire(0, 10);
         let rest = next_page(&log, &filter, 100, &first.cursor);
         let left = model(&log, None, &filter);
-        // In ascending order, the four entries already read have expired. In descending order they
-        // remain, and must not be returned again.
+        // The ten oldest entries have expired. In ascending order, they include the four entries of
+        // the first page. In descending order, the first page's entries still exist, and must not
+        // be returned again.
         assert_eq!(rest.entries, left[already_read..]);
         assert_eq!(rest.cursor, None);
     }
@@ -330,7 +333,7 @@ fn a_cursor_resumes_after_expired_entries() {
 /// A recreated shard restarts its sequence numbers, so a cursor cannot rely on the sequence number
 /// alone.
 #[test]
-fn a_cursor_distinguishes_a_recreated_shard_from_the_removed_one() {
+fn a_cursor_position_in_a_removed_shard_is_not_applied_to_a_new_shard_for_the_same_day() {
     for (order, expected) in [(Order::Asc, 4 + 5), (Order::Desc, 5)] {
         let mut log = days(3, 5);
         let filter = Filter { order, ..Filter::default() };
@@ -389,7 +392,8 @@ fn search(path: &str, json: &str) -> Filter {
     Filter { details: [(DetailsPath::parse(path).unwrap(), values)].into(), ..Filter::default() }
 }
 
-/// Field names as written in JSON, each with its decoded text. Several are equal, or join to the same path.
+/// Field names as written in JSON, each with its decoded text. Some collide on purpose: they decode
+/// to the same text, or contain a dot and so look like a nested path.
 const NAMES: &[(&str, &str)] = &[
     ("a", "a"),
     (r"\u0061", "a"),
@@ -421,7 +425,8 @@ const VALUES: &[&[&str]] = &[
     &[r#""1234567\\\",{\"a\":[""#, r#""1234567\u005c\u0022,{\"a\":[""#],
 ];
 
-/// Generated JSON, and the path and the index in [`VALUES`] of each of its scalars.
+/// A generated JSON text and a list of the scalars in it. Each scalar is described by its path and
+/// its index in [`VALUES`].
 type Generated = (String, Vec<(Vec<&'static str>, usize)>);
 
 fn fields(values: impl Strategy<Value = Generated>) -> impl Strategy<Value = Generated> {
@@ -459,11 +464,13 @@ fn values() -> impl Strategy<Value = Generated> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..crate::seeded::config() })]
 
-    /// The expected entries are known from the generator, so the test shares no parser with the search.
+    /// The generator records which values it puts in each entry, so the expected results do not
+    /// depend on the JSON parser under test.
     #[test]
     fn a_search_by_value_finds_every_matching_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
-        // Separate the entries with filler, so that a match in the same storage block cannot mask
-        // an entry that the index misses.
+        // The index selects whole blocks of entries, so an entry that it misses could still be
+        // found through a match in the same block. Add filler entries to spread the test entries
+        // over different blocks.
         let mut log = Log::default();
         let mut found_by = BTreeMap::<_, Vec<Vec<u8>>>::new();
         for (json, scalars) in &entries {
@@ -505,8 +512,8 @@ fn orders() -> Log {
 #[test]
 fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let mut log = orders();
-    // These orders cover every storage layout: two are in unpacked blocks, two in packed blocks,
-    // and one in an overflow row.
+    // These order ids cover every way of storing an entry. Two entries have their own rows, two are
+    // packed into a row with other entries, and one is so large that it is in an overflow row.
     let wanted = [11, 300, 5_001, SEGMENT_ENTRIES + 1, SEGMENT_ENTRIES + 999];
     let values = wanted.iter().filter_map(|order| Scalar::parse(&order.to_string())).collect();
     let details = [(DetailsPath::parse("order.id").unwrap(), values)].into();
@@ -587,10 +594,11 @@ fn the_cost_of_a_tenant_query_does_not_depend_on_the_data_of_other_tenants() {
     assert_eq!(rows_read("u", "1"), rows_read("nobody", "7"));
 }
 
-/// Each step restarts the search, so looking up many filter values must not use up the step before
-/// it advances.
+/// Each call to `Selection::step` may read only a limited number of rows, and starts by looking up
+/// every filter value in the index. If those lookups used up the limit, the search would never
+/// advance.
 #[test]
-fn selecting_entries_makes_progress_even_with_many_filter_values() {
+fn selecting_entries_for_redaction_finds_all_matches_of_a_filter_with_100_values() {
     let users = Vec::from_iter((0..100).map(|user| &*user.to_string().leak()));
     let mut log = Log::default();
     for user in users.iter().cycle().take(3_000) {

@@ -402,8 +402,9 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS + 600_000));
     }
 
-    /// Cluster time skips an outage. A node that kept running has counted the outage, so its time
-    /// is ahead and must be ignored.
+    /// When the cluster's clock is set after an outage, its steady (monotonic) time does not
+    /// include the outage. A peer that kept running has counted the outage, so its steady time is
+    /// too high until it applies the adjustment.
     #[test]
     fn peer_times_from_before_a_clock_adjustment_are_ignored() {
         let mut progress = Progress { steady_ms: NOW_MS - HOUR_MS, ..Progress::default() };
@@ -421,10 +422,11 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
     }
 
-    /// A batch that sets the clock takes three seconds to commit. If a new leader committed it,
-    /// that leader's batches already include the delay, which must not be added again.
+    /// The leader of Raft term 4 proposes a batch that sets the clock, and the batch takes three
+    /// seconds to commit. If the node is still the leader, it must add those seconds itself. If a
+    /// new leader took over in term 5, that leader's timestamps already include them.
     #[test]
-    fn cluster_time_counts_the_commit_delay_of_a_batch_only_once() {
+    fn the_time_taken_to_commit_a_clock_change_is_added_to_cluster_time_only_once() {
         let start_at_ms = Some(NOW_MS);
         let made_at = Duration::ZERO;
         let stamp = BatchTime { steady_ms: NOW_MS - 500, start_at_ms, term: 4, moves: 0, made_at };

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_state_is_low_below_the_free_space_reserve_and_full_below_a_quarter_of_the_reserve() {
+    fn disk_state_becomes_low_then_critical_then_full_as_the_reserved_space_is_used_up() {
         let level = |free, previous| disk_level(DiskSpace { free, size: 100_000 }, 800, previous);
         assert_eq!(level(800, Disk::Filling), Disk::Filling);
         assert_eq!(level(799, Disk::Filling), Disk::Low);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_counts_as_filling_before_free_space_drops_to_the_reserve() {
+    fn a_disk_is_reported_as_filling_up_when_less_than_20_percent_is_free() {
         let level = |free, size, previous| disk_level(DiskSpace { free, size }, 800, previous);
         assert_eq!(level(20_000, 100_000, Disk::Ample), Disk::Ample);
         assert_eq!(level(19_999, 100_000, Disk::Ample), Disk::Filling);

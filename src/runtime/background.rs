@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn awaited_background_work_has_a_lower_priority_than_its_caller() {
+    fn run_and_join_runs_its_work_at_a_lower_cpu_priority_than_the_caller() {
         let before = nice(0).unwrap();
         let mut during = before;
         let done = run_and_join("test", || {

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_drill_detects_environment_variables_that_name_production_storage_or_witnesses() {
+    fn environment_variables_that_would_connect_a_test_restore_to_production_are_detected() {
         let harmless =
             "AWS_REGION=eu\n# TALLYKEEP__BACKUPS__URL=s3://b\nTALLYKEEP__RAFT__HEARTBEAT_MS=9\n";
         assert_eq!(find_shared_variable(harmless), None);

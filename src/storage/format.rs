@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_directory_with_only_empty_volumes_counts_as_new() {
+    fn a_data_directory_that_contains_only_empty_mount_points_counts_as_new() {
         let data = tempfile::tempdir().unwrap();
         fs::create_dir_all(data.path().join("log").join(LOST_AND_FOUND)).unwrap();
         prepare_data_dir(data.path()).unwrap();

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantine_limits_its_copies_by_count_and_size_without_overwriting_any() {
+    fn quarantining_is_refused_if_disk_space_is_short_or_too_many_directories_are_quarantined() {
         let data = TempDir::new().unwrap();
         for number in 1..=QUARANTINE_COPIES_MAX {
             let quarantine =

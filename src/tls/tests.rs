@@ -196,7 +196,8 @@ async fn peers_can_connect_at_every_step_of_a_ca_rotation() {
             connected.unwrap();
         }
     }
-    // A node rejects files that skip a step, and keeps its old certificates.
+    // Reloading fails if the node's certificate is signed by a CA that the node does not trust. The
+    // node keeps using its previous certificate.
     assert!(reload(1, &old, &[&new]).is_err());
     let (certified, _) = handshake(&nodes[0], &nodes[1]).await;
     certified.unwrap().verify_node(1).unwrap();

@@ -148,7 +148,8 @@ mod tests {
 
     use super::*;
 
-    /// Accepts any certificate but `bad`, and counts the successful reloads.
+    /// A fake TLS listener that counts successful reloads. A reload fails if the certificate file
+    /// contains the text `bad`.
     struct Fake {
         files: Files,
         reloads: Mutex<u32>,

@@ -206,8 +206,8 @@ async fn spans_are_dropped_and_counted_when_the_queue_is_full() {
     end();
     let each = 1 + SPAN_CHILDREN_MAX as u64;
     assert!(spans("dropped") >= dropped + 2 * each);
-    // No collector listens at that address. The exporter does not retry, because no more spans can
-    // come.
+    // No collector is listening, so exporting the queued spans fails. Dropping the tracer signals
+    // shutdown, so the exporter gives up instead of retrying.
     let failed = spans("failed");
     drop(tracer);
     exporter.run().await;
@@ -250,8 +250,8 @@ async fn the_span_exporter_honours_retry_after() {
     let end = || tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
     let received = || collector.received.lock().unwrap().len();
 
-    // The first `Retry-After` exceeds the normal backoff. The second exceeds the total time for
-    // which a batch is retried.
+    // The first `Retry-After` (1 s) is longer than the normal backoff, so it delays the retry. The
+    // second (300 s) is longer than the exporter retries a batch, so the batch fails.
     end();
     wait_until("the first batch fails", || received() == 2 && spans("failed") > failed).await;
     {
@@ -264,7 +264,8 @@ async fn the_span_exporter_honours_retry_after() {
     tokio::time::advance(SPANS_RETRY_AFTER_MAX).await;
     tokio::time::resume();
     wait_until("the second batch is sent", || received() == 3).await;
-    // A stopping node drops its spans instead of waiting for the delay or sending early.
+    // Shut down during another `Retry-After` delay. The exporter must drop the remaining spans,
+    // rather than wait or send them too early.
     end();
     drop(tracer);
     running.await.unwrap();

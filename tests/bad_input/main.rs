@@ -22,7 +22,8 @@ fn random_generators(count: u64) -> impl Iterator<Item = StdRng> {
     let RngSeed::Fixed(seed) = seeded::config().rng_seed else {
         unreachable!("the seed is always fixed")
     };
-    // Seed 1 selects the first `count` generators, seed 2 the next `count`, and so on.
+    // Give each test seed its own range of `count` generator seeds, so that runs with different
+    // test seeds share no cases.
     let first = seed.wrapping_sub(1).wrapping_mul(count);
     (0..count).map(move |number| StdRng::seed_from_u64(first.wrapping_add(number)))
 }
@@ -50,18 +51,18 @@ macro_rules! targets {
 }
 
 targets! {
-    check_body => check_parser_handles_malformed_bodies,
-    log_body => log_parser_handles_malformed_bodies,
-    query_body => query_parser_handles_malformed_bodies,
-    batch_body => batch_parser_handles_malformed_bodies,
-    members_body => membership_parser_handles_malformed_bodies,
-    export_parameters => export_parser_handles_malformed_parameters,
-    object_path => router_handles_malformed_object_paths,
-    idempotency_key => idempotency_key_parser_handles_malformed_headers,
-    cursor => queries_handle_forged_cursors,
-    peer_message => peer_decoders_handle_malformed_messages,
-    stored_value => storage_decoders_handle_corrupt_values,
-    machine => state_machine_handles_malformed_batches,
-    manifest => snapshot_decoder_handles_malformed_manifests,
-    archive => backup_reader_handles_corrupt_archives,
+    check_body => fuzzed_check_request_bodies_are_rejected_or_round_trip,
+    log_body => fuzzed_log_request_bodies_are_rejected_or_produce_a_valid_audit_entry,
+    query_body => fuzzed_query_request_bodies_are_rejected_or_round_trip,
+    batch_body => fuzzed_batch_request_bodies_are_rejected_or_round_trip,
+    members_body => fuzzed_membership_change_requests_are_rejected_or_round_trip,
+    export_parameters => fuzzed_export_parameters_are_rejected_or_round_trip,
+    object_path => fuzzed_object_paths_are_rejected_or_resolve_to_a_valid_object,
+    idempotency_key => fuzzed_idempotency_key_headers_are_rejected_or_round_trip,
+    cursor => forged_cursors_are_rejected_or_return_only_entries_that_match_the_query,
+    peer_message => fuzzed_peer_messages_are_rejected_or_round_trip,
+    stored_value => fuzzed_stored_values_are_rejected_or_round_trip,
+    machine => fuzzed_command_batches_are_rejected_or_applied_deterministically,
+    manifest => fuzzed_snapshot_manifests_are_rejected_or_round_trip,
+    archive => fuzzed_backup_files_are_rejected_or_round_trip,
 }

@@ -1,8 +1,12 @@
 //! Tests that replicas reach the same state, whatever the log contains.
 //!
-//! The input consists of batches with invalid commands, extreme timestamps and corrupt bytes. They are applied both in
-//! memory and on disk. The node on disk is restarted, killed and recovered from its log, and replaced by another node
-//! that installs its snapshot.
+//! The input consists of batches with invalid commands, extreme timestamps and corrupt bytes. They
+//! are applied to an in-memory replica and an on-disk replica. Between batches, the on-disk replica
+//! may:
+//!
+//! - restart cleanly
+//! - crash and replay its log
+//! - be replaced by a new replica that installs its snapshot
 
 use std::sync::Arc;
 
@@ -179,7 +183,8 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
 const NAME: &str = "a";
 const NAMESPACE: NamespaceId = NamespaceId([0; 8]);
 
-/// Generates billing operations for one identifier under one policy. With random names, nearly all would be rejected.
+/// Generates billing operations that all use the same identifier and policy. With random names,
+/// nearly every operation would refer to something that does not exist, and be rejected.
 fn subscription() -> BoxedStrategy<Command> {
     let policy = prop::option::of((limit(), prop::bool::weighted(0.8))).prop_map(|limit| {
         let (limit, metered) = limit?;
@@ -423,8 +428,8 @@ fn group() -> BoxedStrategy<Group> {
     prop_oneof![1 => opening.boxed(), 2 => outside.boxed(), 6 => inside.boxed()]
         .prop_map(|(session, sequence, acked_below, commands)| Group {
             session,
+            sequence,
             acked_below,
-            acked_below: answered_below,
             commands: Arc::new(commands),
         })
         .boxed()
@@ -541,7 +546,8 @@ impl Node {
         Self::open(dir)
     }
 
-    /// Builds a snapshot, which is also the state that survives a kill.
+    /// Builds a snapshot. After a simulated crash ([`Event::Kill`]), the node recovers from the
+    /// newest snapshot.
     fn build_snapshot(&self, snapshots: &Snapshots) {
         snapshots.build(|path| self.store.checkpoint(path).map(|_| Vec::new())).unwrap();
     }

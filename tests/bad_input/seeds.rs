@@ -47,7 +47,8 @@ use tallykeep_tlog::Frontier;
 use super::corpus;
 use super::targets::{TARGETS, Verdict};
 
-/// A seed: its target, its name, and its bytes.
+/// A seed input for fuzzing: the fuzz target's name, the corpus file's name, and the file's
+/// contents.
 type Seed = (&'static str, &'static str, Vec<u8>);
 
 #[test]
@@ -94,7 +95,8 @@ fn every_peer_message_with_a_payload_has_a_valid_fuzz_seed() {
 
 /// The directory that contains each release's format samples. See `tests/data/formats/README.md`.
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
-/// Each line contains a seed's target, its name, and its bytes in hexadecimal.
+/// The name of the file with a release's format samples. Each line contains a fuzz target, the
+/// sample's name, and its bytes in hexadecimal.
 const SAMPLES: &str = "messages.txt";
 
 #[test]
@@ -139,7 +141,8 @@ const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan"
 "overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
 "billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;
 
-/// Returns the generated text seeds. The handwritten ones exist only as files in `fuzz/corpus`.
+/// Returns the generated seed inputs for the URL and JSON parsers. These parsers also have
+/// handwritten seed inputs, which exist only as files in `fuzz/corpus`.
 fn texts() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = Vec::new();
     let limiters = Namespace::new("script-RateLimiter");

@@ -1,7 +1,7 @@
-//! The HTTP API on three real processes: every endpoint, bound and error, on every node.
+//! Tests the endpoints, size limits and errors of the HTTP API against real processes.
 //!
-//! The expected responses are those that the manual documents. They are written as literals, so a change to the program
-//! cannot change them.
+//! The expected responses are those that the manual documents. They are written as literals rather
+//! than with the server's types, so an accidental change of the API fails the tests.
 
 mod checks;
 mod errors;

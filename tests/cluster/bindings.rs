@@ -97,7 +97,8 @@ async fn node_whose_bindings_differ_from_the_cluster_rejects_requests() {
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
-    // If the only two voters disagree, the cluster keeps its current bindings.
+    // Leave only nodes 1 and 3, whose bindings differ. Neither configuration has a majority, so the
+    // cluster keeps its current bindings.
     cluster.kill(3);
     cluster.reconfigure(3, &setting, "# no wrangler file");
     cluster.restart(3);

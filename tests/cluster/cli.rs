@@ -25,7 +25,8 @@ async fn tallykeep(
 
 /// Like [`tallykeep`], but takes the nodes' URLs.
 async fn run_against_urls(urls: &[&str], arguments: &[&str]) -> (Option<i32>, String, String) {
-    // A single URL is an argument; several are passed in the environment.
+    // Cover both ways to specify nodes: pass a single URL with `--endpoint`, and several URLs in
+    // `TALLYKEEP_ENDPOINT`.
     if urls.len() == 1 {
         let endpoint = ["--endpoint", urls[0]];
         return run(&[arguments, &endpoint].concat()).output().await;
@@ -79,7 +80,7 @@ async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_skip_and_report_unreachable_nodes() {
+async fn commands_fail_over_to_a_reachable_node_or_list_the_error_of_each_node() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     cluster.kill(leader);

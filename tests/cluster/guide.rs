@@ -1,7 +1,10 @@
-//! Follows `docs/guide` as a reader does: page by page, in a copy of the repository whose nodes have other ports.
+//! Runs the shell examples of `docs/guide` in order, in a temporary copy of the repository with its
+//! own ports.
 //!
-//! Each `sh` block must succeed. A `text` block right below it is its output, in which `…` stands for any text; ids and
-//! times may differ. A block that cannot run here has `<!-- not run: REASON -->` above it.
+//! - Each `sh` code block must succeed.
+//! - A `text` code block directly below it is the expected output, in which `…` matches any text.
+//!   Ids and times may differ.
+//! - A code block is skipped if `<!-- not run: REASON -->` precedes it.
 //!
 //! After an intended change, `UPDATE_GOLDENFILES=1` writes the new outputs into the pages.
 
@@ -20,7 +23,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The ports that `cluster/node*.toml` configures.
 const PORTS: [u16; 6] = [7001, 7002, 7003, 7101, 7102, 7103];
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f-]{27}";
-/// Matches the other values that differ between runs: request ids, times and durations.
+/// Matches the values besides UUIDs that differ between runs: request ids, times and durations.
 const VOLATILE: &str =
     r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter(?:Ms)?":|retry-after: )\d+|elapsed .*"#;
 
@@ -118,7 +121,8 @@ impl GuideShell {
         let shell = Self { home, ports: Ports::reserve(PORTS.len()), ids: Vec::new() };
         let (root, copy) = (Path::new(ROOT), shell.repository());
         fs::create_dir_all(copy.join("cluster")).unwrap();
-        // Copy the scripts. Through a symlink, they would find and wipe the developer's own cluster.
+        // Copy the scripts instead of linking them. They find the cluster relative to their own
+        // path, so linked scripts would wipe the developer's cluster.
         assert!(
             Command::new("cp")
                 .arg("-r")
@@ -149,7 +153,8 @@ impl GuideShell {
         self.home.path().join("tallykeep")
     }
 
-    /// Replaces the ports and ids of the pages by those of this run.
+    /// Replaces the guide's example ports and ids in `text` with the actual ports and ids of this
+    /// test run.
     fn translate(&self, text: &str) -> String {
         let ports = Regex::new(r"\b7[01]0[123]\b").unwrap();
         let text = ports.replace_all(text, |port: &regex_lite::Captures<'_>| {
@@ -162,8 +167,8 @@ impl GuideShell {
             .fold(text.into_owned(), |text, (shown, real)| text.replace(shown, real))
     }
 
-    /// Records which real id corresponds to each id in `shown`, and replaces the real ids in `printed` with the
-    /// guide's.
+    /// Replaces the UUIDs in the actual output (`printed`) with the example UUIDs in the guide's
+    /// output (`shown`). Remembers each pair, because later commands may use the example UUIDs.
     fn substitute_guide_ids(&mut self, shown: &str, printed: String) -> String {
         let uuid = Regex::new(UUID).unwrap();
         let pairs = uuid.find_iter(shown).zip(uuid.find_iter(&printed));

@@ -37,7 +37,6 @@ fn names(objects: &[Value]) -> BTreeSet<String> {
     objects.iter().filter_map(|object| object["name"].as_str()).map(str::to_owned).collect()
 }
 
-/// Every object is on exactly one page, and prefixes select objects.
 #[tokio::test]
 async fn objects_are_listed_by_prefix_page_by_page() {
     let cluster = TestCluster::start_single().await;
@@ -118,7 +117,8 @@ async fn object_inspection_returns_the_stored_contents() {
         }
     }
 
-    // This object is known only by its id, because no write has used its name.
+    // Look up an object's id, and write to the object only by that id. The cluster then never
+    // stores the name, so the listing shows none.
     let contents = api.get_json(1, "/admin/limiters/RATE_LIMITER/name/secret").await;
     let secret = contents["id"].as_str().expect("an id").to_owned();
     let by_id = format!("/do/RATE_LIMITER/id/{secret}/check");
@@ -162,9 +162,9 @@ async fn object_inspection_returns_the_stored_contents() {
     assert!(bindings["bindings"][1]["bytes"].as_u64().expect("bytes") > 50);
 }
 
-/// The state of a limiter matches the responses to checks, on every node, and reading it counts nothing.
+/// Also checks that inspecting a limiter does not count as a request against its limit.
 #[tokio::test]
-async fn limiter_state_matches_check_responses() {
+async fn limiter_inspection_reports_the_same_remaining_count_and_reset_time_as_the_last_check() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 3, "windowMs": WINDOW_MS}}))
@@ -185,7 +185,8 @@ async fn limiter_state_matches_check_responses() {
             }
         }
     }
-    // Without a policy, the count and the end of the window are known, but no limit.
+    // An inline limit is not stored. Without a policy, inspection therefore returns the count and
+    // the reset time, but `limit` is null.
     let reset_ms =
         api.post(1, "/check", typed_check_body("own", Some("gamma"), 9)).await.assert_allowed(9, 8);
     let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
@@ -199,7 +200,7 @@ async fn limiter_state_matches_check_responses() {
     api.get(1, "/admin/limiters/AUDIT_LOGGER/name/2024-01-15").await.problem(404, "not_found");
 }
 
-/// Each node tracks its own denials, of both single and batched checks. The command adds them up.
+/// Each node counts only the checks that it denied itself, so `objects top` must query all nodes.
 #[tokio::test]
 async fn top_command_sums_the_denial_counts_of_all_nodes() {
     let cluster = TestCluster::start().await;
@@ -242,7 +243,8 @@ async fn top_command_sums_the_denial_counts_of_all_nodes() {
     );
 }
 
-/// A refund lowers the count without moving the rate-limit window, so any node admits the next check.
+/// A refund lowers the count of an exhausted limiter, so every node must admit the next check. The
+/// reset time must not change.
 #[tokio::test]
 async fn refund_is_visible_to_the_next_check_on_every_node() {
     let cluster = TestCluster::start().await;

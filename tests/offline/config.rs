@@ -178,7 +178,7 @@ fn config_error_names_the_environment_variable_and_hides_secrets() {
 }
 
 #[test]
-fn every_command_that_reads_the_configuration_applies_overrides() {
+fn every_command_that_reads_the_config_file_applies_environment_and_command_line_overrides() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.toml");
     // The file is invalid on its own, so no node starts even if a command ignores the overrides.

@@ -22,8 +22,9 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
             limiter_cache_bytes: 1 << 20,
         };
         let state = StateStore::open(&dir.path().join("state"), options).expect("a new state");
-        // The suite purges entries that it has not applied, which our log rejects. So all entries of this log are
-        // marked as flushed.
+        // Our log refuses to purge entries that the state machine has not flushed, but openraft's
+        // suite purges entries without applying them. Mark the first 1,000 entries as flushed in
+        // advance to allow that.
         let flushed = Flushed::default();
         flushed.advance_to(1_000);
         let log = LogStore::open(&dir.path().join("log"), flushed, 1 << 20).expect("a new log");

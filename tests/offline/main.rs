@@ -1,4 +1,5 @@
-//! Tests that need no cluster: single commands, the storage, and the files of the project.
+//! Tests that need no running cluster. They cover the `config` command, the Raft storage, the
+//! documentation, the deployment files and the source layout.
 
 mod config;
 mod conformance;

@@ -129,7 +129,8 @@ fn table_of_contents_lists_every_manual_page() {
     assert!(!listed.is_empty() && differing.is_empty(), "{differing:?}");
 }
 
-/// A page may omit the leading directories of a path, as in `storage/log/mod.rs`.
+/// Paths are matched by suffix, because a page may omit leading directories, as in
+/// `storage/log/mod.rs`.
 #[test]
 fn source_files_mentioned_in_the_manual_exist() {
     let path =

@@ -12,7 +12,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// Returns the metrics in docs/reference/metrics.md, which a test of `src/runtime/metrics` compares with the code.
+/// Returns the metric names listed in `docs/reference/metrics.md`. A test in `src/runtime/metrics`
+/// ensures that this list matches the metrics that nodes export.
 fn documented_metrics() -> BTreeSet<String> {
     let page = read("docs/reference/metrics.md");
     let words = page.split('`').skip(1).step_by(2);
@@ -60,7 +61,9 @@ fn every_alert_is_tested_and_documented() {
     for name in &alerts {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} is not tested");
         let has_runbook = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
-        // An alert for a health finding uses that finding's runbook, so the page only has to mention the alert's name.
+        // Some alerts fire for any of several health problems (findings), and link to the runbook
+        // of the specific problem. Such an alert needs no runbook of its own, only a mention on the
+        // page.
         assert!(has_runbook || page.contains(&format!("`{name}`")), "{name} has no runbook");
     }
     for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {

@@ -128,7 +128,7 @@ fn http_layers_depend_only_on_lower_layers() {
 }
 
 #[test]
-fn each_program_reads_the_wall_clock_in_only_one_source_file() {
+fn only_the_clock_module_and_the_verifier_read_the_system_time() {
     let src = root().join("src");
     let readers: Vec<PathBuf> = list_sources(&src)
         .into_iter()
@@ -139,10 +139,11 @@ fn each_program_reads_the_wall_clock_in_only_one_source_file() {
     assert_eq!(readers, [src.join("audit/verify/lib.rs"), src.join("runtime/clock.rs")]);
 }
 
-/// Expected conditions and corruption have dedicated error types (decision 0007). `peer` is exempt, because rustls reports
-/// an invalid certificate as `InvalidData`.
+/// Code must recognize corruption and expected failures by their dedicated error types, not by a
+/// generic `io::ErrorKind` (design decision 0007). `src/peer` is exempt, because rustls reports an
+/// invalid certificate only as `InvalidData`.
 #[test]
-fn code_does_not_branch_on_invalid_data_or_would_block_errors() {
+fn production_code_does_not_match_on_the_io_error_kinds_invalid_data_and_would_block() {
     let is_branch = |line: &str| {
         let kinds = ["ErrorKind::InvalidData", "ErrorKind::WouldBlock"];
         !line.starts_with("assert")
@@ -187,7 +188,8 @@ fn dependencies(package: &str) -> BTreeSet<String> {
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// Auditors build the verifier, and should need neither libclang nor a C++ compiler.
+/// Auditors build the verifier themselves. A dependency on RocksDB would force them to install
+/// libclang and a C++ compiler.
 #[test]
 fn io_free_crates_and_verifier_do_not_depend_on_an_async_runtime_or_database() {
     for name in ["primitives", "tlog", "machine", "query", "verify"] {

@@ -1,8 +1,11 @@
-//! Auditors: clients that log secrets, request receipts, checkpoints and bundles, and redact entries. Each response is
-//! verified immediately.
+//! Simulated auditors, which are clients that test the audit log. They log entries with unique texts ("secrets") and
+//! redact some of them. They also request receipts, signed checkpoints and export bundles, and verify each response.
 //!
-//! Invariants: every signed response verifies under the trust policy. After the last fault, signing, witnessing and
-//! erasure finish within a bounded time.
+//! Invariants:
+//!
+//! - Every signed response is valid under the cluster's trust policy, which lists the keys that must sign.
+//! - After the last fault, the nodes sign checkpoints and the witness cosigns them within a bounded time.
+//! - After the last fault, all redacted text is erased within a bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,13 +47,14 @@ pub const ERASURE_FINISHES: &str = "erasure finishes";
 
 /// The longest time between two requests of an auditor.
 const THINK_MS_MAX: u64 = 600;
-/// The time allowed for erasure. It is long because a node keeps the files of an interrupted snapshot transfer for up
-/// to two minutes.
+/// The time allowed for erasing redacted text from all disks. It is long because the files of an interrupted snapshot
+/// transfer may contain the text, and a node keeps those files for up to two minutes.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
 /// The time allowed for the witness to cosign. It exceeds the 30 s for which a node may back off after a failed
 /// request.
 const WITNESSING_MAX: Duration = Duration::from_secs(45);
-/// The delay before a log request is retried. It is long enough for most erasures to finish.
+/// The delay between redacting an entry and retrying the request that logged it. The text is usually erased by then, so
+/// the retry tests that erased text cannot return to the disks permanently.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -65,13 +69,13 @@ pub struct Secrets {
 /// An acknowledged redaction. Later redactions compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Redaction {
-    /// The number of the erasure that removes the text from the nodes.
+    /// The sequence number of the erasure request that removes the redacted text from the nodes' disks.
     erasure: u64,
     /// The index of the event in the audit ledger that records the redaction.
     event: u64,
 }
 
-/// An acknowledged entry with a unique text.
+/// An acknowledged audit entry. Its text is unique, so that the disks can be searched for it after a redaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Secret {
     number: u64,
@@ -139,7 +143,8 @@ fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<AuditRequest> {
     })
 }
 
-/// Sends one request to one host, and verifies the response. Returns whether the request is complete.
+/// Sends one request to one host, and verifies the response. Returns false if the request failed, or if the erasure or
+/// witness signature that it asks about is still pending.
 pub async fn send_audit_request(
     world: &World,
     hosts: &[Host],
@@ -153,7 +158,7 @@ pub async fn send_audit_request(
         biased;
         () = process.lifecycle.wait_for_end() => return false,
         result = auditor.execute(request) => match result {
-            // The entry has moved to the archive, so nothing is left to do for it.
+            // The entry has moved to the archive, so a retry would not find it either. Treat the request as complete.
             Err(error) if error.code == Code::UnknownEntry => Ok(true),
             result => result.map_err(|error| classify_error(world, &error)),
         },
@@ -289,8 +294,8 @@ impl Auditor<'_> {
         let fields =
             format!(r#""type":"secret","action":"sent","details":{{"text":"{}"}}"#, text(number));
         let entry = NewEntry { shard, terms, fields: Bytes::from(fields) };
-        // Occasionally add enough entries that storage packs them into a block, so that erasure of packed entries is
-        // tested too.
+        // Occasionally add filler entries. Storage packs entries together once there are `BLOCK_ENTRIES` of them, and
+        // erasure must also work for a packed entry.
         let filler =
             NewEntry { fields: r#""type":"secret","action":"sent""#.into(), ..entry.clone() };
         let fillers = vec![filler; if number % 32 == 4 { BLOCK_ENTRIES as usize } else { 0 }];
@@ -380,13 +385,15 @@ impl Auditor<'_> {
     async fn trust_policy(&self) -> Result<TrustPolicy> {
         let ledger = self.shard(&ledger::object_ref()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
-        // Use the trust policy of an ordinary log, because the audit ledger's policy requires the witness, which may be
-        // unreachable.
+        // Request the trust policy of an ordinary audit log. The audit ledger's own policy also requires the witness's
+        // signature, which checkpoints lack while the witness is unreachable.
         self.cosign.trust_policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
-    /// Verifies signed checkpoints against the reference model and against `before`, the trust policy read before the
-    /// request. A rejected signature is a violation only if the trust policy has not changed since then.
+    /// Verifies the Merkle root of each checkpoint against the reference model, and its signatures against `before`.
+    ///
+    /// `before` is the trust policy that was read before the request. Signing keys may change during the request, so an
+    /// invalid signature is a violation only if the trust policy is still the same.
     async fn verify_checkpoints(
         &self,
         all: impl IntoIterator<Item = &SignedCheckpoint>,
@@ -469,8 +476,8 @@ impl Auditor<'_> {
         if !self.cosign.nodes_pending_erasure(erasure).await.is_empty() {
             return Ok(false);
         }
-        // Skip processes that have exited, because a fault may have replaced their disks since they confirmed the
-        // erasure.
+        // Search only the disks of nodes that are still running. If a node has exited since it confirmed the erasure, a
+        // fault may have restored an old copy of its disk, which still contains the text.
         for (host, _) in running.iter().filter(|(_, process)| !process.lifecycle.has_ended()) {
             if let Err(details) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
                 self.world.violate(erased::INVARIANT, details);

@@ -78,7 +78,8 @@ async fn send_with_retries(
         world.record_event(format_args!(
             "client {client} at node {node}: {request:?} once: {response:?}"
         ));
-        // Denials are not stored under an idempotency key, so the outcome of an earlier attempt stays unknown.
+        // A denial is not stored under the idempotency key. If a retry is denied, an earlier unanswered attempt may
+        // therefore still be applied, so the request's outcome stays unknown.
         let is_denied =
             matches!(&response, Response::Decided(decision) if !decision.limit_decision.allowed);
         if is_unknown && is_denied {
@@ -145,7 +146,8 @@ pub async fn send_request(
     Some(response)
 }
 
-/// Converts an error into the outcome of its request. An error that no fault explains is a violation.
+/// Converts an error into a response for the history: either nothing was changed, or the outcome is unknown. Records an
+/// invariant violation for any error that the injected faults should not cause.
 pub fn classify_error(world: &World, error: &Error) -> Response {
     match error.code {
         Code::UnknownOutcome => Response::Unknown,
@@ -201,7 +203,8 @@ async fn execute(
         Outcome::Refunded { requests, .. } => Ok(Response::Refunded(requests)),
         Outcome::Logged { .. } => Ok(Response::Logged),
         Outcome::CheckedAll { reservation: Some(new), .. } => Ok(Response::Reserved(new.id)),
-        // A retry does not learn the id of a reservation that has expired meanwhile.
+        // An earlier attempt created the reservation, but it expired before this retry. The client never learns the
+        // reservation's id, so record the outcome as unknown.
         Outcome::Rejected(Rejection::ReservationExpired) if result.replayed => {
             Err(Error::unknown_outcome())
         }

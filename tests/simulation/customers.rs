@@ -1,7 +1,8 @@
 //! Billing clients. They grant credits, debit, reserve and refund for a few shared customers, and record what the cluster
 //! acknowledged. `invariants/billing.rs` compares those records with the statements and balances.
 //!
-//! The billing period is a day, so the first period ends twelve seconds into the run, usually during the faults.
+//! Billing periods end at midnight, and each run starts twelve seconds before midnight. The first billing period
+//! therefore usually ends while faults are being injected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,10 +40,11 @@ const CLIENTS: u64 = 3;
 const THINK_MS_MAX: u64 = 1_200;
 const COST_MAX: u64 = 20;
 const RESERVATION_TTL_MS: u64 = 1_000;
-/// The longest time between a reservation and its settlement. It exceeds the time to live, so some commits are late.
+/// The longest time between a reservation and its settlement. It exceeds `RESERVATION_TTL_MS`, so some reservations are
+/// committed after they have expired.
 const JOB_MS_MAX: u64 = 1_500;
-/// The lifetime of an idempotency key. With an explicit lifetime, denials are stored too, so a retry always returns the
-/// original outcome.
+/// The lifetime of the billing clients' idempotency keys. Setting it explicitly makes the cluster store their denied
+/// requests too, so a retry always returns the original outcome instead of being evaluated again.
 const KEY_TTL_MS: u64 = 3_600_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -96,7 +98,8 @@ pub struct BillingClients {
 impl BillingClients {
     /// Signs up the customers and starts the clients. Call this before the first fault.
     pub async fn start(world: &Arc<World>, hosts: &Arc<Vec<Host>>) -> Self {
-        // This generator is not forked from the world's, so that billing does not shift the faults' random numbers.
+        // Seed a separate generator. `World::fork_rng` would consume a shared random number, and thereby change which
+        // faults each seed injects.
         let mut rng = StdRng::seed_from_u64(!world.seed);
         let mut new_client = || Client {
             world: world.clone(),

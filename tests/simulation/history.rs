@@ -8,7 +8,8 @@ use tallykeep_machine::Decision;
 /// A request that a simulated client can send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// A check that is always admitted: its `remaining` shows its position among all checks of `key`.
+    /// Increments the counter `key`, using a rate limit check whose limit is never reached. The `remaining` field of
+    /// the response reveals the counter's new value.
     Count { key: u64 },
     /// A check against a small limit that is never reset.
     Limited { key: u64 },
@@ -18,7 +19,7 @@ pub enum Request {
     Reset { key: u64 },
     /// Refunds requests to a contended limiter.
     Refund { key: u64 },
-    /// A reservation of a few requests.
+    /// Reserves a small cost on the limiter `key`.
     Reserve { key: u64 },
     /// Commits the actual cost of a reservation, which may already be committed.
     Commit { id: [u8; 16] },
@@ -48,8 +49,8 @@ pub enum Response {
     Unknown,
 }
 
-/// A request and its response. `start_event` and `end_event` are positions in the global order of such events, which
-/// shows whether one request ended before another started.
+/// A request and its response. The starts and ends of all requests are numbered in one sequence. Comparing `end_event`
+/// with another request's `start_event` shows whether this request ended before the other started.
 #[derive(Clone)]
 pub struct Call {
     pub client: u64,
@@ -90,7 +91,7 @@ impl History {
         self.events
     }
 
-    /// Records the start of a request. Returns its position.
+    /// Records the start of a request. Returns its index in `calls`.
     pub fn record_request(
         &mut self,
         client: u64,
@@ -116,7 +117,7 @@ impl History {
     pub fn record_response(&mut self, position: usize, response: Response) {
         let event = self.next_event();
         let call = &mut self.calls[position];
-        // A request with an unknown outcome may still be running.
+        // A request with an unknown outcome may still be applied later, so it gets no end event.
         call.end_event = (response != Response::Unknown).then_some(event);
         call.response = response;
         if let Response::Reserved(id) = call.response {

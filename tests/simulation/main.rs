@@ -56,7 +56,8 @@ fn invariants_hold_for_every_seed() {
     println!("{}", totals.summary(started_at.elapsed()));
     assert!(failures.is_empty(), "seeds that failed: {failures:?}");
 
-    // A shorter run may miss a case by chance.
+    // Check that every billing situation was covered. Skip this with fewer seeds than the default, which may miss a
+    // situation by chance.
     if totals.seeds >= SEEDS {
         for case in billing::REQUIRED_CASES {
             assert!(totals.get(&format!("billing:{case}")) > 0, "no seed covers {case}");
@@ -75,8 +76,9 @@ fn same_seed_reproduces_the_same_run() {
 
 /// Runs seeds until one detects the planted bug, and returns its result. Without the bug, the same seed must pass.
 ///
-/// `first_seed` is the seed that last detected the bug. A change to the product can alter the runs, which only makes the
-/// search longer. To shorten it again, pass the seed that the test prints.
+/// `first_seed` is the seed that last detected the bug. After a code change, that seed may no longer trigger the bug,
+/// so the test tries further seeds and gets slower. To speed it up again, set `first_seed` to the seed that the test
+/// prints.
 fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
     let found =
         (first_seed..first_seed + PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));

@@ -100,7 +100,8 @@ fn memory_dir() -> PathBuf {
     if memory.is_dir() { memory } else { std::env::temp_dir() }
 }
 
-/// Writes the nodes' logs to standard error, with the filter in `SIMULATION_LOG`: `openraft=debug,tallykeep=debug`.
+/// Writes the nodes' logs to standard error if `SIMULATION_LOG` is set to a filter, such as
+/// `openraft=debug,tallykeep=debug`.
 fn init_logging() {
     if let Ok(filter) = std::env::var("SIMULATION_LOG") {
         let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
@@ -219,21 +220,23 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     Ok(abandoned_searches)
 }
 
-/// Checks that no node has raised an alarm about a forged audit log. Reading the process-wide metrics is safe, because
-/// each run has its own process.
+/// Checks that no node has falsely reported tampering with an audit log. The alarms are read from process-wide metrics.
+/// Other runs cannot affect those metrics, because each run has its own process.
 fn check_alarms(world: &World) -> Result<(), String> {
     let conflicts = metrics().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
     if conflicts.get() > 0 {
         return Err("a node has reported a conflict with the witness".to_owned());
     }
-    // An unreadable file increments the same metric, so runs with injected corruption are exempt.
+    // Skip this check if the run injected file corruption, because an unreadable file also increments
+    // `audit_differences`.
     if metrics().audit_differences.get() > 0 && !world.faults().contains_key("corrupt file") {
         return Err("a node has reported that an audit log differs".to_owned());
     }
     Ok(())
 }
 
-/// Checks the responses that the clients received. Returns the same kind of result as [`run_phases`].
+/// Checks the responses that the clients received. Returns the number of abandoned linearizability searches, or the
+/// violated invariant with an explanation.
 fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'static str, String)> {
     let violates = |invariant| move |details| (invariant, details);
     let history = lock(&world.history);
@@ -243,7 +246,8 @@ fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'st
     for (stored, now_ms) in &end.reserved {
         reserved::check(&history, stored, *now_ms).map_err(violates("settled exactly once"))?;
     }
-    // The nodes no longer store archived entries, so use the recorded writes. `invariants/archived.rs` checks the archive.
+    // In a run with an archive, the nodes delete old audit entries, so their final state is incomplete. Check the
+    // simulation's record of all written entries instead. `invariants/archived.rs` checks the archive itself.
     let logged = world.plan.retention_ms.map(|_| logged_by_clients(world));
     for (node, entries) in &end.entries {
         let entries = logged.as_ref().unwrap_or(entries);

@@ -83,7 +83,8 @@ pub fn reservation_key(record: &ReservationRecord) -> Option<usize> {
     (0..RESERVATION_LIMITERS).position(|key| record.object == Some(reserved_check(key).object.id))
 }
 
-/// Returns the actual cost of a reservation: zero, or less or more than was reserved.
+/// Derives the cost to commit from a reservation's id. It ranges from 0 to 4, so it can be below or above
+/// [`RESERVED_COST`].
 pub fn actual_cost(id: &[u8; 16]) -> u64 {
     id.iter().map(|byte| u64::from(*byte)).sum::<u64>() % 5
 }

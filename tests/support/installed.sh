@@ -19,7 +19,7 @@ program=${TALLYKEEP_BIN:-$(dirname "$0")/../../target/debug/tallykeep}
 dir=$(realpath "$1")
 unset TALLYKEEP_URL TALLYKEEP_ENDPOINT TALLYKEEP_TOKEN
 export TALLYKEEP_CA=$dir/ca.crt TALLYKEEP_TOKEN_FILE=$dir/operator.token
-# With the production default, a node would preallocate 145 MiB of write-ahead logs at each start.
+# Use a small Raft log to save disk space. By default, a node preallocates 145 MiB of write-ahead logs at each start.
 export TALLYKEEP__SNAPSHOT_LOG_BYTES=${TALLYKEEP__SNAPSHOT_LOG_BYTES:-1048576}
 
 wait_until() {
@@ -43,9 +43,11 @@ install_machine() {
 
 create() {
   local id=1 address token
-  # The ports are below both the ephemeral range and that of tests/cluster. Random addresses keep parallel clusters apart.
+  # Choose a random loopback network and port, so that parallel clusters do not collide. The port is below the ephemeral
+  # range, and below the ports that tests/cluster uses.
   echo "127.$((RANDOM % 254 + 1)).$((RANDOM % 256)) $((RANDOM % 1999 + 10000))" >"$dir/network"
-  # The nodes are daemons, which would outlive a test that crashes. Job control shields this watchdog from the test's signals.
+  # The nodes are daemons and would outlive a crashed test, so start a watchdog that kills them when the test exits.
+  # `set -m` gives the watchdog its own process group, so that signals to the test's group do not reach it.
   set -m
   (while kill -0 "$PPID" && [ -d "$dir" ]; do sleep 1; done && destroy) </dev/null &>/dev/null &
   set +m
@@ -88,7 +90,7 @@ print_leader() {
 
 leader() { wait_until print_leader; }
 
-# In a container, an orphan may remain a zombie.
+# A zombie counts as exited, because a container may have no init process that reaps orphans.
 has_exited() { ! grep -qs '^State:\s*[^[:space:]ZX]' /proc/"$1"/task/*/status; }
 
 signal() {

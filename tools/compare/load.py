@@ -1,4 +1,4 @@
-"""Runs a load generator (an application, wrk, valkey-benchmark or ours), and measures it."""
+"""Runs and measures load generators: applications, wrk, valkey-benchmark and `tallykeep bench`."""
 
 import csv
 import dataclasses
@@ -29,9 +29,10 @@ WRK_SCRIPT = Path(__file__).with_name("wrk.lua")
 # The share of requests that exceed their limit in the "refused" workload of wrk.lua.
 DENIED_SHARE = 0.95
 WARM_UPS_MAX = 20
-# The identifier prefix for `tallykeep bench`. It is fixed, so that runs use the preloaded counts.
+# The identifier prefix for `tallykeep bench`. It is fixed, so that the benchmark hits the rate
+# limit counters that fill.py has created.
 BENCH_PREFIX = "user-"
-# This window outlasts any run, so that the preloaded counts do not expire.
+# This rate limit window outlasts any run, so that the counters from fill.py do not expire.
 BENCH_WINDOW_MS = 60 * 24 * 60 * 60 * 1000
 
 
@@ -43,11 +44,12 @@ class Load:
     name: str
     servers: Servers
     callers: int
-    # Runs the workload, and fails if a response is wrong. Its arguments are the duration in
-    # seconds, whether to verify each response even if that is expensive, and the number of callers.
-    # It returns `requests`, `seconds`, `p50_ms` and `p99_ms`. It may add the numbers of `refused`
-    # (denied) and `late` (completed after `seconds`) requests, and `cpu_s` if the generator is a
-    # long-running process. Each check of a batch counts as a request.
+    # `run(seconds, verify, callers)` runs the workload, and fails if a response is wrong. With
+    # `verify`, it checks every response even if that is slow. It returns a dictionary:
+    # - `requests`, `seconds`, `p50_ms` and `p99_ms`. Each check in a batch counts as a request.
+    # - `refused` (optional): the number of denied requests.
+    # - `late` (optional): the number of requests that completed after `seconds`.
+    # - `cpu_s` (optional): the CPU time of a generator that keeps running between rounds.
     run: Callable
     # Whether nearly all requests are expected to be denied.
     expects_denials: bool = False
@@ -173,8 +175,8 @@ def compare(loads, options):
         _warm_up(load, options.warm_up)
     rounds = {load: [] for load in loads}
     for number in range(options.rounds):
-        # Alternate the order, so that a load does not always inherit the background work of the
-        # same predecessor.
+        # Reverse the order in every other round. A load can leave background work, such as
+        # compactions, which should not always slow down the same following load.
         for load in reversed(loads) if number % 2 else loads:
             rounds[load].append(result := _measure(load, options.seconds))
             say(
@@ -190,8 +192,8 @@ def median(reports, name):
 def _warm_up(load, seconds):
     """Runs a load briefly, and verifies each response. Raises `Failure` if one is wrong.
 
-    It may take several runs, until a slow system responds and the limits of denied checks are
-    reached."""
+    The run is repeated until it has the expected share of denials, because a workload that measures
+    denials must first exhaust its rate limits. It is also repeated if no request has completed."""
     for _ in range(WARM_UPS_MAX):
         if _is_as_intended(load, report := _run(load, seconds, verify=True), 0.005):
             return

@@ -51,7 +51,8 @@ class Postgres:
     def __init__(self, servers):
         self.servers, port = servers, free_port()
         self.url = f"postgresql://postgres@127.0.0.1:{port}"
-        # PostgreSQL refuses to run as root. In a user namespace it can still reach root's files.
+        # PostgreSQL refuses to run as root. A user namespace makes it appear to run as `nobody`,
+        # while it keeps access to the data directories that root owns.
         user = ["unshare", "--map-user=nobody"] if os.getuid() == 0 else []
         serve = [*user, "postgres", "-h", "127.0.0.1", "-k", ""]
         run_program([*user, "initdb", "-D", servers.data(1), "-U", "postgres", "--no-locale"])
@@ -69,7 +70,9 @@ class Postgres:
 
 
 class Etcd:
-    """Three nodes with default settings. They reach each other through `relay`, as `Nodes` do."""
+    """Three etcd nodes with default settings.
+
+    `relay` optionally maps each node's peer address to the address of a proxy that adds latency."""
 
     def __init__(self, servers, relay=None):
         self.servers = servers
@@ -118,8 +121,8 @@ class Workerd:
         servers.spawn(1, command)
         connect = partial(socket.create_connection, ("127.0.0.1", port))
         servers.wait_until(connect, START_TIMEOUT_S, "workerd listens")
-        # This is workerd's best case: few enough objects that their files stay open, and no alarm
-        # fires.
+        # Give workerd its best case. With only 100 objects, all their SQLite files stay open. With
+        # a one-day window, no cleanup alarm fires during the benchmark.
         self.load = wrk([address], "check", identifiers=100, window_ms=24 * 60 * 60 * 1000)
 
     @staticmethod

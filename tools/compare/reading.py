@@ -59,7 +59,9 @@ def query(connection, **fields):
 
 
 def follow_clocks(connection):
-    """Sets the cluster's clock to the nodes' wall clocks, since it does not follow jumps itself."""
+    """Sets the cluster's clock to the nodes' wall clocks.
+
+    Call this after moving the wall clocks, because the cluster ignores sudden clock jumps."""
     _, body = connection.post("/admin/clock/set", b"")
     confirm = {"time": json.loads(body)["time"]}
     connection.post("/admin/clock/confirm", json.dumps(confirm).encode())

@@ -34,13 +34,14 @@ QUERIES = 1_000
 # The number of entries per simulated hour, chosen to fill two query pages for each entry type.
 # Smaller data sets fill fewer hours of each day.
 HOUR_ENTRIES = 2 * PAGE * TYPES
-# The number of active identifiers in the control workload, which is the same at every size.
+# The number of identifiers that the baseline workload checks. It stays constant as the data set
+# grows, to separate the cost of storing more identifiers from the cost of accessing more of them.
 HOT_KEYS = 10_000
 SETTINGS = {
     # No entry may expire until the expiry measurement shortens the retention.
     "retention": "60d",
-    # The cache is large, because all rate limit counters must fit into half of it, even if its
-    # partitions fill unevenly.
+    # The cache is oversized, so that all rate limit counters stay in memory. They must fit into
+    # half of the cache, with room to spare because its partitions fill unevenly.
     "storage__limiter_cache_bytes": 5 * 1024**3,
 }
 LOAD_TIMEOUT_S = 900
@@ -58,7 +59,7 @@ MIB = 1024**2
 
 
 def measure(options, directory):
-    """Returns the figures of each size."""
+    """Runs the benchmark for each data set size, and returns the measurements by size."""
     counts = [10**power for power in range(4, 6 if options.quick else 8)]
     needed = counts[-1] * ROW_DISK_BYTES + BASE_DISK_BYTES
     if shutil.disk_usage(directory).free < needed:
@@ -88,7 +89,7 @@ def format_tables(results):
 
 
 class ScaleRun:
-    """The measurements at one size."""
+    """Benchmarks a cluster that stores `count` identifiers and `count` audit entries."""
 
     def __init__(self, count, options, directory):
         self.count = count
@@ -100,7 +101,8 @@ class ScaleRun:
         self.hours = max(1, min(HOURS, count // DAYS // HOUR_ENTRIES))
         self.figures = {}
         self.peak_bytes = 0
-        # Runs background tasks during a measurement. They fail and exit when the nodes are killed.
+        # Runs background tasks during a measurement. The pool needs no shutdown, because its tasks
+        # fail and exit when the nodes are killed.
         self.threads = ThreadPoolExecutor()
 
     def run(self):
@@ -149,7 +151,10 @@ class ScaleRun:
         self._record("table files, bytes per entry", self.nodes.rows_bytes() / written)
 
     def _fill_identifiers(self):
-        """Checks each identifier once. The restart resets the cluster's clock to the real time."""
+        """Creates a rate limit counter for each identifier, and records the speed and disk usage.
+
+        The nodes start without the fake clock that `_fill_entries` used, so they return to real
+        time."""
         self.nodes.start()
         before, began = self.nodes.rows_bytes(), time.monotonic()
         fill.identifiers(self.nodes, self.count)
@@ -208,8 +213,8 @@ class ScaleRun:
                     raise Failure(f"asked for {kind} in the hour from {start_ms}, got {entry}")
             ids.extend(entry["id"] for entry in entries[:1])
             queries_ms.append(ms)
-        # Only the first proof for each day includes the time to sign its Merkle tree, because the
-        # signature is reused until the tree grows.
+        # Time an inclusion proof for each entry. The first proof from each day's log is slower,
+        # because the nodes must sign that log's Merkle tree. Later proofs reuse the signatures.
         proofs_ms = [
             connections[number % len(NODES)].get(f"/proof?id={id}")[0] * 1000
             for number, id in enumerate(ids)
@@ -362,7 +367,10 @@ class ScaleRun:
         self.nodes.terminate(*nodes)
 
     def _update_peak(self):
-        """Reads the nodes' peak memory use. Call it before a node exits, which discards it."""
+        """Records the nodes' peak memory use.
+
+        Call this before stopping a node, because /proc has the value only while the process runs.
+        """
         self.peak_bytes = max(self.peak_bytes, self.nodes.max_memory_bytes("VmHWM"))
 
     def _record(self, label, value):

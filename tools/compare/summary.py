@@ -8,7 +8,8 @@ from load import median
 from report import figure
 from tallykeep_testing.tables import table
 
-# A row is reported as disturbed if other processes used more than this share of the CPU time.
+# The output includes a warning if unrelated processes used more than this share of the CPU time
+# during a measurement.
 OTHERS_SHARE_MAX = 0.15
 
 
@@ -80,7 +81,8 @@ def format_headline(results):
     """Formats the table for README.md, with the best result of each row in bold."""
     node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
     asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
-    # With one caller, WAITAOF only measures a timer on the replicas, so it is omitted.
+    # Omit WAITAOF from the single-caller rows. Its latency there is dominated by a periodic timer
+    # on Valkey's replicas, so the comparison would be misleading.
     lone_node, lone_python = (names.OURS, None, names.IOREDIS), (names.OURS, None, names.REDIS_PY)
     rows = []
     for label, name, scenario, loads, callers in (

@@ -59,8 +59,8 @@ local plain, full = {}, {}
 local before_key
 
 function init()
-   -- Verified runs, such as warm-ups, draw different identifiers each time. Others use a fixed
-   -- seed.
+   -- Seed verified runs with the time, so that repeated warm-ups reach different identifiers. Other
+   -- runs use a fixed seed, so that they are reproducible.
    math.randomseed((verify and os.time() or 0) * 8 + number)
    local prefix = '{"path":"/api/wix/content","method":"POST","status":200,"note":"'
    local details = prefix .. ("x"):rep(DETAILS_BYTES - #prefix - 2) .. '"}'

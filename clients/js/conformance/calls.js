@@ -1,16 +1,25 @@
-/** Builds calls in the format of `perform.js`, with the metadata that the comparison needs. */
+/**
+ * Builds the calls that are sent to both workerd and tallykeep. `perform.js` describes the format of a call. Extra
+ * fields such as `check` and `log` tell `view.js` how to normalize the response.
+ */
 
 const JSON_TYPE = { "Content-Type": "application/json" };
 
 export const limiter = (name) => ({ binding: "RATE_LIMITER", name });
 export const logger = (name) => ({ binding: "AUDIT_LOGGER", name });
 
-/** Builds a POST with an arbitrary text body. `fields` are added to the call, for example `tag`. */
+/**
+ * Builds a POST with an arbitrary text body. `fields` are copied into the call. One such field is `tag`, a label by
+ * which the rules in `rules.js` recognize the call.
+ */
 export function post(object, path, body, fields = {}) {
   return { object, method: "POST", path, headers: JSON_TYPE, body, ...fields };
 }
 
-/** Builds a valid check. The times in its response are compared with those of earlier checks of the identifier. */
+/**
+ * Builds a valid rate limit check. The `check` field lets `view.js` work out whether the response's reset time belongs
+ * to a new window, or to the window of an earlier check.
+ */
 export function check(object, identifier, requests, windowMs, fields = {}) {
   const body = JSON.stringify({ identifier, config: { requests, windowMs } });
   return post(object, "/check", body, { check: { identifier, windowMs }, ...fields });
@@ -29,8 +38,9 @@ export function log(object, entry, fields = {}) {
 }
 
 /**
- * Builds a query. workerd and tallykeep assign different timestamps, so `startTime` and `endTime` may be functions of
- * the entries that each has logged: `(logs) => ms`.
+ * Builds an audit log query. workerd and tallykeep give the same entry different timestamps, so they need different
+ * time filters. `startTime` and `endTime` may therefore be functions `(logs) => ms`, which are called separately with
+ * the entries of each implementation.
  */
 export function query(object, filters, fields = {}) {
   const body = (memory) => {

@@ -3,7 +3,10 @@
 import { Members, writeJson } from "./json.js";
 import { Relation } from "./view.js";
 
-/** Returns the differences as `{ where, original, ours }`. A value that one response lacks is undefined. */
+/**
+ * Lists the differences between workerd's response (`original`) and tallykeep's (`ours`), each as
+ * `{ where, original, ours }`. If one response lacks a field, its value is undefined.
+ */
 export function compare(original, ours) {
   const found = [];
   const note = (where, a, b) => found.push({ where, original: show(a), ours: show(b) });
@@ -41,7 +44,7 @@ function compareTrees(where, a, b, note) {
   }
 }
 
-/** Formats a value for the report. */
+/** Formats a part of a response for printing in a message about a difference. */
 export function show(value) {
   if (value === undefined || typeof value === "number" || typeof value === "string") return value;
   return value instanceof Relation ? `<${value}>` : writeJson(value);

@@ -12,13 +12,16 @@ import { startSides } from "./sides.js";
 export const PAGE = new URL("../../../docs/reference/compatibility.md", import.meta.url);
 
 /**
- * The number of episodes (call sequences) that run concurrently. Overlapping them saves time, because most wait for the
- * clock.
+ * The number of episodes (call sequences) that run concurrently. Running several at once saves time, because an episode
+ * spends most of its time sleeping, for example until a rate limit window ends.
  */
 const CONCURRENCY = 4;
 const ATTEMPTS_MAX = 20;
 
-/** Makes at least `calls` calls, and returns the `Report`. `only` selects a single episode by its number. */
+/**
+ * Sends at least `calls` calls to both workerd and tallykeep, and returns a `Report` of the differences. If `only` is
+ * set, runs only the episode (call sequence) with that number.
+ */
 export async function conformance(context, { seed, calls, only, objects }) {
   const sides = await startSides(context, { objects });
   const report = new Report(RULES);
@@ -40,7 +43,8 @@ async function play(sides, report, seed, index) {
     try {
       return await play(new Runner(sides, report, name), attempt);
     } catch (error) {
-      // An error may be the consequence of an earlier difference, so only the difference is reported.
+      // If workerd and tallykeep have already responded differently in this episode, that difference may have caused
+      // the error. The difference is reported anyway, so ignore the error.
       if (report.hasUnexplained(name)) return;
       if (!(error instanceof Undecided)) throw new Error(`in ${name}`, { cause: error });
       if (attempt === ATTEMPTS_MAX) throw new Error(`the machine is too slow for ${name}`);
@@ -48,7 +52,10 @@ async function play(sides, report, seed, index) {
   }
 }
 
-/** Returns an error message for each rule without a row in compatibility.md, and for each row without a rule. */
+/**
+ * Checks that `rules.js` and compatibility.md list the same differences. Returns an error message for each rule that
+ * has no table row, and for each table row that has no rule.
+ */
 export async function findUnmatchedRows() {
   const rows = parseRows(await readFile(PAGE, "utf8"));
   const known = new Set([...RULES.map(({ row }) => row), ...Object.keys(UNTESTED)]);

@@ -9,7 +9,10 @@ const COLUMNS = ["id", "timestamp", "type", "action", "userId", "ip", "details"]
 /** The ways in which tallykeep's CSV differs from the original Durable Object's. */
 export const STYLES = ["line ends", "quoted cells", "quoted details", "guarded formulas", "other members"];
 
-/** Formats entries as CSV, applying the given subset of `STYLES`. */
+/**
+ * Formats entries as CSV. `styles` lists the formatting differences of tallykeep to apply, so an empty list produces
+ * the format of the original Durable Object.
+ */
 export function csv(entries, styles) {
   const has = (style) => styles.includes(style);
   const guarded = (cell) => (has("guarded formulas") && /^'*[=+\-@\t\r]/.test(cell) ? `'${cell}` : cell);
@@ -21,7 +24,8 @@ export function csv(entries, styles) {
     const text = writeJson(tree).replaceAll('"', '""');
     return has("quoted details") ? `"${text}"` : text;
   };
-  // The generated entries have no extra field except `requestId`, so the `other` column needs only that field.
+  // The `other` column holds an entry's non-standard fields as JSON. The only such field that these tests generate is
+  // `requestId`.
   const otherOf = (entry) =>
     entry.get("requestId") === undefined ? "" : `"{""requestId"":${writeJson(entry.get("requestId"))}}"`;
   const line = (cells, other) => (has("other members") ? [...cells, other] : cells).join(",");

@@ -164,7 +164,8 @@ async function bigExport(episode) {
 }
 
 /**
- * Logs entries that both workerd and tallykeep accept but may return differently. Each entry uses a separate object.
+ * Logs entries that both workerd and tallykeep accept, but may store differently. Each entry goes to a separate Durable
+ * Object, so that its difference does not appear in the queries for other entries.
  */
 async function unusualEntries(episode) {
   const { random, run, name } = episode;
@@ -218,8 +219,8 @@ async function unusualEntries(episode) {
 }
 
 /**
- * Sends each kind of invalid entry. The object is not read afterwards, because the original Durable Object stores some
- * of them.
+ * Sends each kind of invalid entry. tallykeep rejects them, but the original Durable Object stores some. The two logs
+ * then differ, so they are not read afterwards.
  */
 async function badEntries({ run, name }) {
   const object = logger(name("bad"));
@@ -288,7 +289,8 @@ async function routes(episode) {
     await run.call(post(object, path, "{}", { tag: "unknown path" }));
     await run.call(get(object, path, { tag: "unknown path" }));
   }
-  // Only tallykeep supports batches and idempotency keys, so these calls use an object that is never read.
+  // Only tallykeep supports batches and idempotency keys, so these calls leave different entries in workerd and
+  // tallykeep. Send them to a separate Durable Object, whose entries are never compared.
   const batches = logger(name("batches"));
   const entries = randomEntries(1, 3, episode.random);
   await run.call(post(batches, "/log/batch", JSON.stringify({ entries }), { tag: "batch", count: entries.length }));

@@ -35,7 +35,7 @@ const IDENTIFIERS = [
 const randomIdentifier = (random) => `${random.pick(IDENTIFIERS.slice(0, 15))} ${random.int(0, 9)}`;
 const config = (requests, windowMs) => ({ requests, windowMs });
 
-/** Mixes checks, resets and configuration changes within an open window. */
+/** Mixes checks, resets and limit changes, using rate limit windows that are too long to end during the test. */
 async function longWindows({ random, run, name }) {
   const object = limiter(name("wix"));
   const identifiers = [random.pick(IDENTIFIERS), randomIdentifier(random)];
@@ -71,7 +71,7 @@ function unusualCheck(random, object, identifier, requests, windowMs) {
   ]);
 }
 
-/** Sends checks before and after short windows end. */
+/** Uses rate limit windows of under a second, and sends checks both before and after each window ends. */
 async function shortWindows({ random, run, name }) {
   const object = limiter(name("gamma"));
   const identifier = randomIdentifier(random);
@@ -86,13 +86,13 @@ async function shortWindows({ random, run, name }) {
     await checks(random.int(1, 6));
     await run.waitForWindowEnd(object, identifier, windowMs);
     await checks(1);
-    // Reset the count, because a longer window in the next round would cause the difference that `growingWindows`
-    // tests.
+    // Reset the count, because the next round may pick a longer window. workerd would then resume the old count,
+    // whereas tallykeep would start a new one. `growingWindows` tests that difference separately.
     await run.call(reset(object, identifier));
   }
 }
 
-/** Shortens an open window, which makes it end sooner. */
+/** Lowers `windowMs` while a rate limit window is in progress, which should make that window end sooner. */
 async function shrinkingWindows({ random, run, name }) {
   const object = limiter(name("shrink"));
   const identifier = randomIdentifier(random);
@@ -104,7 +104,10 @@ async function shrinkingWindows({ random, run, name }) {
   await run.call(check(object, identifier, requests, 60_000));
 }
 
-/** Lengthens a window after it has ended. workerd and tallykeep then have different counts, so a reset follows. */
+/**
+ * Raises `windowMs` after a rate limit window has ended. workerd then resumes the old count, whereas tallykeep starts a
+ * new one, so the count is reset afterwards to make them agree again.
+ */
 async function growingWindows({ random, run, name }) {
   const object = limiter(name("grow"));
   const identifier = randomIdentifier(random);
@@ -129,7 +132,10 @@ async function bursts({ random, run, name }) {
   await run.burst(check(object, identifier, 3, windowMs), 8);
 }
 
-/** Sends each kind of invalid check and reset, with separate identifiers. */
+/**
+ * Sends each kind of invalid check and reset. The original Durable Object counts some invalid checks, so the cases use
+ * separate identifiers to avoid affecting each other.
+ */
 async function badInput({ random, run, name }) {
   const object = limiter(name("bad"));
   let identifiers = 0;
@@ -203,7 +209,8 @@ async function routes({ random, run, name }) {
       tag: "other method",
     });
   }
-  // The original Durable Object may have counted a request with the wrong method, so reset the count.
+  // The original Durable Object may have counted a request with the wrong method, which tallykeep rejected. Reset the
+  // count, so that both agree again.
   await run.call(reset(object, "r"));
   for (const path of ["/", "/check/", "/Check", "/%63heck", "//check", "/check/x", "/x", "/check%20"]) {
     await run.call({ ...valid, check: undefined, path, tag: "unknown path" });
@@ -217,7 +224,10 @@ async function routes({ random, run, name }) {
   await run.call({ ...valid, path: "/x/../check" });
 }
 
-/** Sends idempotency keys, which only tallykeep honours. The counts diverge, so each case has its own identifier. */
+/**
+ * Sends checks with idempotency keys. workerd ignores the keys, so it counts checks that tallykeep deduplicates or
+ * rejects. Each case has its own identifier, so that the differing counts do not affect the next case.
+ */
 async function keys({ random, run, name }) {
   const object = limiter(name("keys"));
   const keyed = (identifier, key, tag, requests = 5) => {

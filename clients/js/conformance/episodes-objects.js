@@ -1,4 +1,7 @@
-/** Episodes that verify that every way of addressing an object reaches the same object. */
+/**
+ * Episodes (independent call sequences) that address a Durable Object by name, by id and by URL path. All three must
+ * reach the same object.
+ */
 
 import { durableObjects } from "tallykeep-client";
 

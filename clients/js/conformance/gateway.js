@@ -1,4 +1,6 @@
-/** A Worker that receives calls as JSON, and performs them on the reference Durable Objects. */
+/**
+ * The Worker that runs in workerd. It receives each call as JSON, and performs it on the Durable Objects of objects.js.
+ */
 
 import { AuditLogger, RateLimiter } from "./objects.js";
 import { perform } from "./perform.js";

@@ -8,8 +8,8 @@ import { Random } from "./random.js";
 const EPISODES = { ...limiterEpisodes, ...auditEpisodes, ...objectEpisodes };
 const NAMES = Object.keys(EPISODES);
 /**
- * The relative frequency of each episode after all have run once. The default is 1, because repeating invalid input
- * adds little coverage.
+ * Each kind of episode (call sequence) first runs once. Further episodes are picked at random with these weights.
+ * Unlisted kinds have a weight of 1, because they mostly send fixed input, and repeating them adds little coverage.
  */
 const WEIGHTS = {
   longWindows: 8,
@@ -24,7 +24,7 @@ const WEIGHTS = {
 };
 const WEIGHTED_NAMES = NAMES.flatMap((name) => Array(WEIGHTS[name] ?? 1).fill(name));
 
-/** Returns episode `index` of the run with this seed, as `{ title, play(run, attempt) }`. */
+/** Generates the episode (call sequence) with number `index` from the seed. Returns `{ title, play(run, attempt) }`. */
 export function episode(seed, index) {
   const title = index < NAMES.length ? NAMES[index] : new Random(seed, index).pick(WEIGHTED_NAMES);
   const play = (run, attempt) => {
@@ -36,7 +36,10 @@ export function episode(seed, index) {
   return { title, play };
 }
 
-/** Returns a generator of names that are unique to one attempt at an episode. */
+/**
+ * Returns a function that generates unique names containing `suffix`. Each attempt at an episode has its own suffix, so
+ * it never sees the Durable Objects of another attempt.
+ */
 function names(suffix) {
   let count = 0;
   return (prefix) => `${prefix}:${suffix}-${++count}`;

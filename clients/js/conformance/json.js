@@ -8,7 +8,7 @@
 const TOKEN = /\s*("(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+)/gy;
 
 export class Members {
-  /** @param {[string, unknown][]} list names and values, in their order. */
+  /** @param {[string, unknown][]} list The name and value of each field of the JSON object, in source order. */
   constructor(list) {
     this.list = list;
   }
@@ -27,7 +27,7 @@ export class Members {
   }
 }
 
-/** @throws {SyntaxError} as `JSON.parse` does. */
+/** Parses JSON text into a lossless tree. Throws a `SyntaxError` if the text is not valid JSON. */
 export function readJson(text) {
   JSON.parse(text);
   const tokens = [...text.matchAll(TOKEN)].map(([, token]) => token);
@@ -60,7 +60,10 @@ export function readJson(text) {
   return value();
 }
 
-/** Serializes a tree without whitespace. Values that are not trees are enclosed in angle brackets. */
+/**
+ * Serializes parsed JSON without whitespace. If `view.js` has replaced an id or a time with a placeholder, the
+ * placeholder is written in angle brackets.
+ */
 export function writeJson(tree) {
   if (Array.isArray(tree)) return `[${tree.map(writeJson).join(",")}]`;
   if (tree instanceof Members) {

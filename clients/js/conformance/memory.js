@@ -1,6 +1,8 @@
 /**
- * Tracks the rate limit windows and audit entries in the responses of one implementation (workerd or tallykeep). Times
- * and ids differ between the two, so they are compared by the window or entry that they refer to.
+ * Remembers the rate limit windows and audit entries that one implementation (workerd or tallykeep) has returned.
+ *
+ * The two implementations assign different times and ids, so these values cannot be compared directly. Instead, the
+ * comparison looks up which window or entry a value belongs to, and checks that both responses mean the same one.
  */
 
 /** The tolerated difference between the clock of this process and that of workerd or tallykeep. */
@@ -14,12 +16,18 @@ export class Memory {
   #labels = new Map();
   #exports = new Map();
 
-  /** Returns the identifier's window as `{ startMs, endMs }`, if a check was allowed since the last reset. */
+  /**
+   * Returns the identifier's latest rate limit window as `{ startMs, endMs }`, or undefined if no check has been
+   * allowed since the last reset.
+   */
   window(object, identifier) {
     return this.#windows.get(`${keyOf(object)} ${identifier}`);
   }
 
-  /** Records a window from a response. If the window is already known, the later `endMs` is kept. */
+  /**
+   * Records the rate limit window that a response reported. A change of `windowMs` can give the same window several end
+   * times, in which case the latest is kept.
+   */
   recordWindow(object, identifier, startMs, endMs) {
     const old = this.window(object, identifier);
     const latest = old?.startMs === startMs ? Math.max(old.endMs, endMs) : endMs;
@@ -30,7 +38,10 @@ export class Memory {
     this.#windows.delete(`${keyOf(object)} ${identifier}`);
   }
 
-  /** Records a logged entry under a label, because workerd and tallykeep give the same entry different ids. */
+  /**
+   * Records a logged entry. workerd and tallykeep give the same entry different ids, so the comparison identifies it by
+   * `label`, which is the same for both.
+   */
   recordEntry(object, label, id, sentMs, receivedMs) {
     const log = { label, id, sentMs, receivedMs, timeMs: undefined };
     this.#labels.set(id, log);

@@ -1,6 +1,7 @@
 /**
- * The reference rate limiter and audit logger. They reproduce the behaviour that the original Durable Objects showed in
- * workerd, including the defects listed in `docs/reference/compatibility.md`.
+ * The rate limiter and audit logger that run in workerd, and with which tallykeep is compared. They reproduce the
+ * behaviour of the original classes from the Durable Objects Guide, including the defects listed in
+ * `docs/reference/compatibility.md`.
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;

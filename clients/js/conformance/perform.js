@@ -1,9 +1,15 @@
 /**
- * Performs one call on a namespace. The same code runs on native bindings in workerd, and on this package's in Node.
+ * Sends one call to a Durable Object. This code runs both in workerd, with native bindings, and in Node, with the
+ * bindings of tallykeep-client.
  *
- * A call is `{ object, by?, method, path, headers?, body? }`, where `object` is `{ binding, name }` or `{ binding, id
- * }`. `by` selects how the stub is obtained: `name` (`idFromName`, then `get`), `getByName`, `string` (`idFromString`),
- * or `foreign` (`get` with an id of the other namespace).
+ * A call is `{ object, by?, method, path, headers?, body? }`.
+ * `object` is `{ binding, name }` or `{ binding, id }`.
+ *
+ * `by` selects how the stub is obtained:
+ * - `name` calls `idFromName`, and then `get`.
+ * - `getByName` calls `getByName`.
+ * - `string` converts the id to a string, and parses it with `idFromString`.
+ * - `foreign` calls `get` with an id from the wrong namespace.
  */
 
 const OTHER = { RATE_LIMITER: "AUDIT_LOGGER", AUDIT_LOGGER: "RATE_LIMITER" };
@@ -13,7 +19,8 @@ export async function perform(env, { object, by = "name", method, path, headers,
     const stub = getStub(env, object, by);
     const response = await stub.fetch(`https://conformance${path}`, { method, headers, body });
     const responseHeaders = Object.fromEntries(response.headers);
-    // If the client generated the idempotency key, this header only means that it resent a slow request, so ignore it.
+    // If the test set no idempotency key, the client generated one. `Idempotency-Replayed` then only means that the
+    // client resent a slow request. That depends on timing, so remove the header before the comparison.
     if (headers?.["Idempotency-Key"] === undefined) delete responseHeaders["idempotency-replayed"];
     return {
       id: stub.id.toString(),

@@ -1,4 +1,7 @@
-/** Counts the compared calls, and collects the differences that no rule explains. */
+/**
+ * Counts the calls that were sent to workerd and tallykeep, and collects the differences between their responses that
+ * no rule in `rules.js` permits.
+ */
 
 import { show } from "./compare.js";
 
@@ -7,7 +10,10 @@ export class Report {
   #counts = new Map();
   calls = 0;
   equal = 0;
-  /** Exchanges with differences that no rule explains: `{ exchange, differences }`. */
+  /**
+   * The differences that no rule permits, each as `{ exchange, differences }`. An exchange is a call together with the
+   * responses of workerd and tallykeep.
+   */
   unexplained = [];
 
   constructor(rules) {
@@ -29,12 +35,14 @@ export class Report {
     for (const row of new Set([...rules].map((rule) => rule.row))) this.rows.set(row, (this.rows.get(row) ?? 0) + 1);
   }
 
-  /** Whether this episode had a difference that no rule explains. */
+  /** Returns true if a call of this episode (call sequence) caused a difference that no rule permits. */
   hasUnexplained(episode) {
     return this.unexplained.some(({ exchange }) => exchange.episode === episode);
   }
 
-  /** For each row of compatibility.md, the number of calls with a difference that it explains. */
+  /**
+   * Maps each table row of compatibility.md to the number of calls that showed the difference documented in that row.
+   */
   rows = new Map();
 
   /** The rules that never matched. */
@@ -48,7 +56,10 @@ export class Report {
   }
 }
 
-/** Applies a rule. A rule that throws on an unexpected response format does not match. */
+/**
+ * Returns true if the rule permits the difference. A rule may throw if a response lacks the fields that the rule reads,
+ * which counts as not permitting the difference.
+ */
 function explains(rule, difference, exchange) {
   try {
     return rule.explains(difference, exchange);
@@ -58,7 +69,10 @@ function explains(rule, difference, exchange) {
   }
 }
 
-/** Groups exchanges by path, tag and status codes. */
+/**
+ * Groups the calls with unexpected differences by path, tag and status codes, so that similar failures are printed
+ * once.
+ */
 export function groupExchanges(unexplained) {
   const found = new Map();
   for (const one of unexplained) {

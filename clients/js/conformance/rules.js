@@ -1,9 +1,10 @@
 /**
- * The permitted differences. Each rule names the row of `docs/reference/compatibility.md` that documents it.
+ * The permitted differences between the responses of workerd and tallykeep. Each rule has these fields:
  *
- * A rule is `{ row, explains(difference, exchange), about, benign }`. `explains` inspects both responses, so that it
- * accepts only the documented behaviour. `benign` marks differences such as additional headers: responses that differ
- * only in these count as equal.
+ * - `row` names the table row of `docs/reference/compatibility.md` that documents the difference.
+ * - `explains(difference, exchange)` returns true only if both responses show the documented behaviour.
+ * - `about` describes the rule in error messages.
+ * - `benign` marks a harmless difference, such as an extra header. The responses then still count as equal.
  */
 
 import { csv, STYLES, stylesOf } from "./csv.js";
@@ -35,8 +36,8 @@ function isProblem({ status, headers, body }, expected, code, method) {
 }
 
 /**
- * Builds a rule that lets tallykeep reject calls with one of `tags`, where the original Durable Object responds with
- * one of `statuses`.
+ * Builds a rule for calls that are labelled with one of `tags`. The rule matches if the original Durable Object
+ * responds with one of `statuses`, while tallykeep rejects the call with `status` and the error `code`.
  */
 function rejectionRule(row, tags, statuses, status, code) {
   const explains = (_, { call, original, ours }) =>
@@ -53,14 +54,20 @@ function extraHeaderRule(row, name, value = /./) {
   return { row, explains, about: `header ${name}`, benign: true };
 }
 
-/** Builds a rule for tagged calls whose responses differ at a location that matches `where`. */
+/**
+ * Builds a rule for calls that are labelled with one of `tags`. It permits a difference in the part of the response
+ * that matches `where`, such as `body.remaining`, provided that `predicate` returns true.
+ */
 function differenceRule(row, tags, where, predicate = () => true) {
   const explains = (difference, exchange) =>
     [tags].flat().includes(exchange.call.tag) && where.test(difference.where) && predicate(difference, exchange);
   return { row, explains, about: `${tags}` };
 }
 
-/** Builds a rule for an entry that tallykeep alters. The entry's `altered` field must describe the change. */
+/**
+ * Builds a rule for an audit entry that tallykeep changes before storing it, for example by truncating a field. The
+ * rule matches only if the entry's `altered` list records that change.
+ */
 function alterationRule(row, tag, how) {
   const explains = ({ where }, { call, ours }) => {
     const altered = entriesOf(ours)[0]?.get("altered");
@@ -218,8 +225,8 @@ export const RULES = [
     "invalid_field",
   ),
   rejectionRule(rowName(CHECK, "`windowMs` missing, or a string"), "windowMs missing", [400], 400, "invalid_field"),
-  // The original Durable Object counted the check that it rejected, so its window began earlier and has one request
-  // fewer remaining.
+  // The previous check was invalid. The original Durable Object counted it despite rejecting it, but tallykeep did not.
+  // So in this check, the original reports an earlier window and one request fewer remaining.
   differenceRule(
     rowName(CHECK, "`windowMs` missing, or a string"),
     "after windowMs missing",
@@ -479,6 +486,7 @@ export const UNTESTED = {
 };
 
 /**
- * Sections of compatibility.md that are tested elsewhere: stubs in workerd.test.js, and imports in the server's tests.
+ * Sections of compatibility.md that need no rules, because other tests cover them. workerd.test.js tests the JavaScript
+ * stubs, and the server's tests cover audit log imports.
  */
 export const UNTESTED_SECTIONS = ["Stubs of the JavaScript client", "Imports"];

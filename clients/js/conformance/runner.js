@@ -38,7 +38,8 @@ export class Runner {
     const [original, ours] = sent.map((responses, index) =>
       responses.sort(byRemaining).map((response) => normalize(this.#sides[index], call, response)),
     );
-    // Bursts use long windows, so no window can have ended during these calls.
+    // Unlike `call`, this method does not detect a rate limit window that ends during the calls. That is safe, because
+    // bursts use windows of at least a minute.
     for (let index = 0; index < count; index++) this.#compareAndReport(call, original[index], ours[index]);
   }
 
@@ -91,14 +92,17 @@ export class Runner {
       ours: ours.view,
       bodies: [original.body, ours.body],
       exported: this.#sides.map(({ memory }) => memory.exported(call.object)),
-      // The identifier's window in tallykeep before this call.
+      // The rate limit window that tallykeep last reported for this identifier before this call.
       window: ours.before,
       sentMs: ours.sentMs,
     });
   }
 }
 
-/** Returns true if the call ran after `momentMs`. @throws {Undecided} if the two are too close to tell. */
+/**
+ * Returns true if the call ran after `momentMs`, and false if it ran before.
+ * @throws {Undecided} if the call ran so close to `momentMs` that the order is uncertain.
+ */
 function isOver({ sentMs, receivedMs }, momentMs) {
   if (sentMs > momentMs + SLACK_MS) return true;
   if (receivedMs < momentMs - SLACK_MS) return false;

@@ -1,4 +1,7 @@
-/** The two sides of the comparison: the reference objects in workerd, and three tallykeep nodes behind this package. */
+/**
+ * Starts the two implementations that are compared, called "sides". One is workerd, running the Durable Objects of
+ * objects.js. The other is a three-node tallykeep cluster, accessed through tallykeep-client.
+ */
 
 import { readFile } from "node:fs/promises";
 
@@ -10,8 +13,8 @@ import { Memory } from "./memory.js";
 import { perform } from "./perform.js";
 
 /**
- * Starts workerd and tallykeep, which are stopped in `context.after`. `objects` is a file to run instead of
- * `objects.js`. Each is represented as `{ name, memory, send(call) }`, and `perform.js` describes `call`.
+ * Starts workerd and tallykeep, and returns a handle `{ name, memory, send(call) }` for each. Both are stopped in
+ * `context.after`. If `objects` is set, workerd runs that file instead of `objects.js`.
  */
 export async function startSides(context, { objects = new URL("objects.js", import.meta.url) } = {}) {
   const [cluster, original] = await Promise.all([startCluster(context, 3), startOriginal(context, objects)]);
@@ -40,7 +43,10 @@ function ourSide(endpoints) {
   return { name: "tallykeep", memory: new Memory(), send };
 }
 
-/** Addresses an object by name over plain HTTP. The client would use the id for names that a path cannot contain. */
+/**
+ * Sends a call with the object's name in the URL path, to test how the server handles unusual names. This bypasses the
+ * client, because the client would replace such a name with the object's id.
+ */
 async function byPath(endpoint, env, { object, method, path, headers, body }) {
   const url = `${endpoint}/do/${object.binding}/name/${encodeURIComponent(object.name)}${path}`;
   const response = await fetch(url, { method, headers, body });

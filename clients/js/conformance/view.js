@@ -1,9 +1,9 @@
 /**
- * Normalizes a response for comparison: ids and times are replaced by descriptions of what they refer to, and transport
- * headers are removed.
+ * Normalizes a response, so that the responses of workerd and tallykeep can be compared. Transport headers are removed.
+ * Ids and times always differ, so each is replaced with a `Relation`: a description such as "time of log-3".
  *
- * The result, a view, is `{ threw }` or `{ id, status, headers, body }`. A JSON body becomes a tree of `json.js`, in
- * which each recognized id or time is a `Relation`.
+ * The normalized response is called a view. It is `{ id, status, headers, body }`, or `{ threw }` if the call threw an
+ * error. A JSON body is parsed with `json.js`.
  */
 
 import { Members, readJson, writeJson } from "./json.js";
@@ -13,8 +13,8 @@ import { SLACK_MS } from "./memory.js";
 const TRANSPORT = ["connection", "content-length", "keep-alive", "transfer-encoding"];
 
 /**
- * Stands in for a time or an id, which cannot be compared literally, by describing what it may refer to. Two relations
- * are equal if they share a description.
+ * A placeholder for a time or an id, whose literal value differs between workerd and tallykeep. It lists what the value
+ * may mean, such as "time of log-3". Two placeholders are equal if they have a description in common.
  */
 export class Relation {
   constructor(descriptions) {
@@ -32,7 +32,10 @@ export class Relation {
   }
 }
 
-/** Normalizes a response, and records its windows and entries in `memory`. `sent` is `{ sentMs, receivedMs }`. */
+/**
+ * Normalizes a response, and records the rate limit windows and audit entries that it mentions in `memory`. `sent`
+ * gives the start and end time of the call as `{ sentMs, receivedMs }`.
+ */
 export function view(response, call, memory, sent) {
   if (response.threw !== undefined) return { threw: response.threw };
   const headers = Object.fromEntries(Object.entries(response.headers).filter(([name]) => !TRANSPORT.includes(name)));
@@ -56,8 +59,8 @@ function body({ headers, body: text }) {
 const numberOf = (tree) => (tree?.text === undefined ? NaN : Number(tree.text));
 
 /**
- * Replaces the clock-dependent `resetTime` and `retryAfter` with descriptions, so that responses can be compared. An
- * inconsistent `retryAfter` is kept.
+ * Replaces the clock-dependent `resetTime` and `retryAfter` with descriptions, so that responses can be compared. If
+ * `retryAfter` does not match the time until `resetTime`, it stays a number, and so shows up as a difference.
  */
 function viewCheck(normalized, { object, check: { identifier, windowMs } }, memory, { sentMs, receivedMs }) {
   if (!(normalized.body instanceof Members) || (normalized.status !== 200 && normalized.status !== 429)) return;
@@ -78,7 +81,8 @@ function viewCheck(normalized, { object, check: { identifier, windowMs } }, memo
   if (header !== undefined && Number.isFinite(resetMs) && header === new Date(resetMs).toISOString()) {
     normalized.headers["x-ratelimit-reset"] = "as resetTime";
   }
-  // A denied check starts no window, so its reset time is recorded only if the window is already known.
+  // A denied check reports a reset time, but does not start a rate limit window. So record the window only if the check
+  // was allowed, or if an earlier check started that window.
   const isKnown = startMs === memory.window(object, identifier)?.startMs;
   if (normalized.status === 200 || isKnown) memory.recordWindow(object, identifier, startMs, resetMs);
 }
@@ -97,7 +101,10 @@ function viewLog(normalized, { object, log }, memory, { sentMs, receivedMs }) {
   if (form !== undefined) normalized.body = normalized.body.with("id", new Relation([form]));
 }
 
-/** Replaces the id and timestamp of each entry with its label, in JSON, NDJSON and CSV. */
+/**
+ * Replaces the id and timestamp of each audit entry with a label such as `log-3`, which is the same for workerd and
+ * tallykeep. Handles JSON, NDJSON and CSV bodies.
+ */
 function viewEntries(normalized, call, memory) {
   const list = normalized.body instanceof Members && normalized.body.get("entries");
   if (Array.isArray(list)) {
@@ -131,8 +138,8 @@ function viewEntry(entry, memory) {
 }
 
 /**
- * Returns true if `timeMs` equals the entry's known timestamp or, if none is known, lies within the call that logged
- * it.
+ * Returns true if `timeMs` can be the timestamp of this audit entry. If an earlier response reported the timestamp,
+ * `timeMs` must equal it. Otherwise, `timeMs` must lie between the start and end of the call that logged the entry.
  */
 function isTimeOf(log, timeMs) {
   if (log.timeMs !== undefined) return log.timeMs === timeMs;

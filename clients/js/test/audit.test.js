@@ -1,4 +1,4 @@
-/** Tests audit logging: batching, queue limits, the console fallback, and process exit. */
+/** Tests how the client batches, queues and resends audit entries, and prints undeliverable entries to the console. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";

@@ -1,4 +1,4 @@
-/** Tests batching, node selection and connection reuse. */
+/** Tests how the client batches requests, chooses a node and reuses connections. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -25,7 +25,7 @@ test("checks in one turn of the event loop are batched, and each gets its own re
     return identifier === "7" ? { status: 400, code: "no_policy" } : { ...ALLOWED, remaining: Number(identifier) };
   });
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  // Each check starts in a separate callback, as the requests of different users do.
+  // Start each check in a separate callback, to imitate a server that handles requests from different users.
   const check = (index) => new Promise(setImmediate).then(() => client.check({ identifier: `${index}`, type: "api" }));
   const outcomes = await Promise.allSettled(times(2_500, check));
   assert.deepEqual(

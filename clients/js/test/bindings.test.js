@@ -1,4 +1,7 @@
-/** Tests custom bindings, and tokens that are restricted to them, on a real node. */
+/**
+ * Tests Durable Object bindings with non-default names on a real node, using API tokens that may access only those
+ * bindings.
+ */
 
 import assert from "node:assert/strict";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
@@ -17,7 +20,7 @@ const BINDINGS = {
   LOG: { className: "AuditLogger", scriptName: "shop" },
 };
 
-test("a client with a restricted token can use custom bindings", async (t) => {
+test("a client whose API token is restricted to custom Durable Object bindings can check limits and log there", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "tallykeep-bindings-"));
   t.after(() => rm(directory, { recursive: true, force: true }));
   const wrangler = join(directory, "wrangler.toml");
@@ -57,16 +60,19 @@ test("a client with a restricted token can use custom bindings", async (t) => {
     assert.equal((await client.check(check)).remaining, 9);
   });
 
-  await t.test("entries in a custom log binding are readable there, and absent from the default binding", async () => {
-    const client = await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, TEAM);
-    const id = await client.log({ type: "order", action: "paid" });
-    assert.deepEqual(
-      (await client.query()).entries.map((entry) => entry.id),
-      [id],
-    );
-    assert.match(await new Response(await client.export({ format: "csv" })).text(), new RegExp(`\r\n${id},`));
-    assert.deepEqual((await defaultClient.query({ type: "order" })).entries, []);
-  });
+  await t.test(
+    "audit entries written to a custom binding can be read from it, but not from the default binding",
+    async () => {
+      const client = await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, TEAM);
+      const id = await client.log({ type: "order", action: "paid" });
+      assert.deepEqual(
+        (await client.query()).entries.map((entry) => entry.id),
+        [id],
+      );
+      assert.match(await new Response(await client.export({ format: "csv" })).text(), new RegExp(`\r\n${id},`));
+      assert.deepEqual((await defaultClient.query({ type: "order" })).entries, []);
+    },
+  );
 });
 
 test("a node serves a ratelimit binding from a wrangler file that declares no Durable Objects", async (t) => {

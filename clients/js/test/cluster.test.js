@@ -13,7 +13,7 @@ const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier,
 
 const cluster = await installCluster(test, 3);
 
-test("Durable Object stubs reach their objects in a real cluster", async (t) => {
+test("Durable Object stubs send checks to the correct object in a real cluster", async (t) => {
   // Without a wrangler file, the nodes derive object ids from the cluster's name, so `scriptName` must be that name.
   const env = durableObjects({ url: cluster.url, scriptName: "tallykeep", timeoutMs: 30_000 });
   const { RATE_LIMITER } = env;
@@ -108,10 +108,10 @@ for (const [description, signal, repair] of [
       failures.calls.map((call) => call.arguments),
       [],
     );
-    // Every check saw a different remaining count, and every entry has a different id.
+    // A repeated remaining count would mean that a check was not counted. Audit entry ids must not repeat either.
     assert.equal(new Set(remaining).size, remaining.length);
     assert.equal(new Set(ids).size, ids.length);
-    // Each request was counted once, however often it was sent.
+    // The final count must equal the number of checks, which shows that no retried check was counted twice.
     assert.equal(Math.min(...remaining), 1_000_000 - remaining.length);
   });
 }

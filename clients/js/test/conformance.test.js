@@ -21,7 +21,10 @@ test("the conformance rules match the differences listed in docs/reference/compa
   assert.deepEqual(await findUnmatchedRows(), []);
 });
 
-/** Compares two lists of canned responses. Returns the locations of the differences that no rule explains. */
+/**
+ * Runs the conformance comparison on canned responses of workerd (`original`) and tallykeep (`ours`). Returns where
+ * they differ, such as `body.remaining`, leaving out the differences that a rule permits.
+ */
 async function differences(calls, original, ours) {
   const sideOf = (responses) => ({ memory: new Memory(), send: async () => responses.shift() });
   const report = new Report(RULES);
@@ -42,7 +45,7 @@ const without = (response, name) => ({
   headers: Object.fromEntries(Object.entries(response.headers).filter(([own]) => own !== name)),
 });
 
-test("the comparison detects an altered check response", async (t) => {
+test("the conformance comparison detects a changed status, header or body in a rate limit response", async (t) => {
   // Freeze the clock, so that the window does not move while the test runs.
   const nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
@@ -65,13 +68,16 @@ test("the comparison detects an altered check response", async (t) => {
     ],
     "a header that is missing": [without(ours, "x-ratelimit-reset"), ["header x-ratelimit-reset"]],
     "a header that is new": [withHeaders(ours, { server: "x" }), ["header server"]],
-    "a header of another time": [
+    "a different time in the X-RateLimit-Reset header": [
       withHeaders(ours, { "x-ratelimit-reset": new Date(resetTime + 1).toISOString() }),
       ["header x-ratelimit-reset"],
     ],
-    "a different number": [body({ allowed: true, remaining: 8, resetTime }), ["body.remaining"]],
-    "a number as text": [body({ allowed: true, remaining: "9", resetTime }), ["body.remaining"]],
-    "a number in another form": [{ ...ours, body: ours.body.replace(":9,", ":9.0,") }, ["body.remaining"]],
+    "a different remaining count": [body({ allowed: true, remaining: 8, resetTime }), ["body.remaining"]],
+    "a number that is sent as a string": [body({ allowed: true, remaining: "9", resetTime }), ["body.remaining"]],
+    "a number that is written as 9.0 instead of 9": [
+      { ...ours, body: ours.body.replace(":9,", ":9.0,") },
+      ["body.remaining"],
+    ],
     "a different reset time": [
       withHeaders(body({ allowed: true, remaining: 9, resetTime: resetTime + 2_000 }), {
         "x-ratelimit-reset": new Date(resetTime + 2_000).toISOString(),
@@ -80,11 +86,11 @@ test("the comparison detects an altered check response", async (t) => {
     ],
     "an extra field": [body({ allowed: true, remaining: 9, resetTime, limit: 10 }), ["body.limit"]],
     "a missing field": [body({ allowed: true, resetTime }), ["body.remaining"]],
-    "a different order": [body({ remaining: 9, allowed: true, resetTime }), ["body order"]],
+    "a different order of JSON fields": [body({ remaining: 9, allowed: true, resetTime }), ["body order"]],
     "a body that is not JSON": [{ ...ours, body: "OK" }, ["body", "header x-ratelimit-reset"]],
   };
   for (const [name, [response, where]] of Object.entries(altered)) {
-    await t.test(`the comparison detects ${name}`, async () =>
+    await t.test(`the conformance comparison of two rate limit responses detects ${name}`, async () =>
       assert.deepEqual((await reported(response)).sort(), where),
     );
   }
@@ -108,14 +114,15 @@ test("the conformance comparison detects a reset time that changes within a wind
   ]);
 });
 
-test("the comparison detects an altered audit export", async (t) => {
+test("the conformance comparison detects changed, missing and duplicate entries in an audit export", async (t) => {
   const ids = ["0".repeat(32), "01a21a24-1a3e-7000-8000-bbe8cacb8fcd"];
   const calls = () => [
     log(logger("a"), { type: "t", action: "a" }),
     query(logger("a"), {}),
     get(logger("a"), "/export"),
   ];
-  // Freeze the clock, so that this time lies within each call.
+  // Freeze the clock. The comparison accepts an entry's timestamp only if it lies between the start and end of the call
+  // that logged the entry.
   const timestamp = Date.now();
   t.mock.method(Date, "now", () => timestamp);
   const page = (...entries) => json(200, { entries, count: entries.length });
@@ -129,21 +136,24 @@ test("the comparison detects an altered audit export", async (t) => {
   const altered = {
     "a different id": [page({ ...ours, id: "x" }), ["body.entries[0].id", "body.entries[0].timestamp"]],
     "a different time": [page({ ...ours, timestamp: timestamp + 1 }), ["body.entries[0].timestamp"]],
-    "a different text": [page({ ...ours, action: "b" }), ["body.entries[0].action"]],
+    "a different action": [page({ ...ours, action: "b" }), ["body.entries[0].action"]],
     "a different field of details": [page({ ...ours, details: { n: 2, e: "é" } }), ["body.entries[0].details.n"]],
-    "an escape": [{ ...page(ours), body: page(ours).body.replace("é", "\\u00e9") }, ["body.entries[0].details.e"]],
+    "a character that is written as a Unicode escape": [
+      { ...page(ours), body: page(ours).body.replace("é", "\\u00e9") },
+      ["body.entries[0].details.e"],
+    ],
     "a missing entry": [page(), ["body.entries", "body.count"]],
     "a duplicate entry": [page(ours, ours), ["body.entries", "body.count"]],
     "a different count": [{ ...page(ours), body: page(ours).body.replace('"count":1', '"count":2') }, ["body.count"]],
   };
   for (const [name, [response, where]] of Object.entries(altered)) {
-    await t.test(`the comparison detects ${name}`, async () =>
+    await t.test(`the conformance comparison of two audit exports detects ${name}`, async () =>
       assert.deepEqual(await reported(page(ours), response), where),
     );
   }
 });
 
-test("a conformance rule accepts only the response that it documents", async () => {
+test("a conformance rule permits a difference only for the documented request, status and error code", async () => {
   const problem = (status, code, requestId = "0".repeat(32)) =>
     json(
       status,

@@ -1,4 +1,7 @@
-/** Tests the fallback, which decides checks when the cluster cannot. vectors.test.js covers its arithmetic. */
+/**
+ * Tests the fallback, which decides checks inside the client while the cluster is unavailable. vectors.test.js tests
+ * the exact counts and reset times that the fallback computes.
+ */
 
 import assert from "node:assert/strict";
 import test from "node:test";
@@ -50,7 +53,7 @@ const CAUSES = {
 };
 
 for (const [cause, respond] of Object.entries(CAUSES)) {
-  test(`after ${cause}, checks are decided according to the fallback option`, async (t) => {
+  test(`after ${cause}, checks are limited locally, allowed or denied, as the fallback option specifies`, async (t) => {
     captureErrors(t);
     const { endpoint } = await startFakeNode(t, respond);
     const check = (type) => ({ identifier: "a", type, limits: LIMIT });
@@ -77,7 +80,7 @@ for (const [cause, respond] of Object.entries(CAUSES)) {
   });
 }
 
-test("a storage quota error for one identifier does not send other identifiers to the fallback", async (t) => {
+test("the cluster still decides checks of other identifiers after one identifier gets a storage quota error", async (t) => {
   captureErrors(t);
   const node = await startCheckNode(t, ({ identifier }) =>
     identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED,
@@ -110,7 +113,7 @@ test("a timeout caused by a stalled client process does not mark the cluster una
   assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("during an outage, checks return immediately until a single background probe succeeds", async (t) => {
+test("during an outage, checks are decided locally without waiting, until a background probe succeeds", async (t) => {
   const lines = captureErrors(t);
   const advance = stopClock(t);
   const probes = [];
@@ -126,7 +129,7 @@ test("during an outage, checks return immediately until a single background prob
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${reason}`]);
   await waitFor("the probe has arrived", () => probes.length === 1);
-  // Even after more than 5 s, no second probe is sent while the first is in flight.
+  // Advance the clock by 10 s. The client must not send a second recovery probe while the first is still in flight.
   advance(10_000);
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${reason}`]);
@@ -162,7 +165,8 @@ test("during an outage, the client enforces each customer's cached limits", asyn
   await changeAndCheck("evil", { block: { expiresTime } });
   await changeAndCheck("former", { plan: "gold" });
   await changeAndCheck("former", { remove: ["plan"] });
-  // The response for one identifier tells the client the new limits of the whole plan.
+  // Raise the gold plan's limit to 5. The client learns this from the response for the customer "trial", and must apply
+  // it to every customer on that plan.
   await putPlan("gold", { requests: 5 });
   const overrides = { "10m": { requests: 6, expiresTime } };
   await send("POST", "/terms", { type: "api", identifier: "trial", plan: "gold", overrides });
@@ -180,7 +184,7 @@ test("during an outage, the client enforces each customer's cached limits", asyn
   assert.deepEqual([await passed("trial", "api"), await passed("evil", "api")], [5, 2]);
 });
 
-test("the fallback neither enforces a soft limit nor reports its remaining count", async (t) => {
+test("during an outage, the client neither enforces a soft limit nor reports its remaining count", async (t) => {
   const client = await createOfflineClient(t);
   const soft = { identifier: "a", type: "trial", limits: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
   const mixed = { identifier: "a", type: "api", limits: [soft.limits, { ...LIMIT, requests: 5 }], cost: 2 };
@@ -192,7 +196,7 @@ test("the fallback neither enforces a soft limit nor reports its remaining count
   );
 });
 
-test("the fallback applies checkAll atomically, even if an identifier is repeated", async (t) => {
+test("during an outage, checkAll counts all of its checks or none, even if an identifier is repeated", async (t) => {
   const client = await createOfflineClient(t);
   const user = { identifier: "user", type: "api", limits: LIMIT };
   const company = { identifier: "company", type: "api", limits: { ...LIMIT, requests: 3 } };
@@ -249,7 +253,7 @@ test("during an outage, reset clears the local count and throws", async (t) => {
   }
 });
 
-test("rateLimitBinding uses the fallback during an outage", async (t) => {
+test("rateLimitBinding enforces its limit locally during an outage", async (t) => {
   const limiter = rateLimitBinding(await createOfflineClient(t), {
     namespaceId: "1001",
     simple: { limit: 1, period: 600 },
@@ -260,7 +264,7 @@ test("rateLimitBinding uses the fallback during an outage", async (t) => {
   );
 });
 
-test("under a flood of identifiers, the fallback bounds its memory and still enforces every limit", async (t) => {
+test("during an outage, a flood of identifiers uses bounded memory, and existing limits stay enforced", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
   const client = await createOfflineClient(t);
@@ -274,7 +278,8 @@ test("under a flood of identifiers, the fallback bounds its memory and still enf
     for (let index = 0; index < count; index++)
       await client.check({ identifier: `${name}${index}`, type: "flood", limits });
     collect();
-    // The test runner tracks each promise until the turn of the event loop after its collection.
+    // The test runner keeps data about each promise, and frees it one event loop turn after the promise is garbage
+    // collected. Wait for that turn and collect again, so that this data is not measured.
     await new Promise(setImmediate);
     collect();
     return process.memoryUsage().heapUsed;
@@ -285,7 +290,7 @@ test("under a flood of identifiers, the fallback bounds its memory and still enf
   // Without a memory bound, the counts of 100,000 more identifiers would take over 10 MB.
   assert.ok((await flood("b", 100_000, short)) - fullBytes < 3_000_000);
   assert.deepEqual([await passed("early"), await passed("late")], [0, 2]);
-  // The flood's windows expire, which frees space for new counts.
+  // Advance the clock until the counters of the flooding identifiers expire, which frees space for new counters.
   nowMs += short.windowMs;
   assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
   assert.equal(
@@ -332,7 +337,7 @@ test("a check is denied if its cost names an unknown limit", async (t) => {
   }
 });
 
-test("releasing a fallback reservation does not return tokens that the bucket has already refilled", async (t) => {
+test("during an outage, releasing a reservation does not return tokens that the bucket has already refilled", async (t) => {
   const client = await createOfflineClient(t);
   let nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
@@ -344,7 +349,7 @@ test("releasing a fallback reservation does not return tokens that the bucket ha
   assert.equal(await countAllowed(11, () => client.check({ identifier: "a", type: "api", limits })), 1);
 });
 
-test("a reservation that expires before its request is retried is decided locally", async (t) => {
+test("the client decides a reservation locally if a retried request finds that it has already expired", async (t) => {
   captureErrors(t);
   const node = await startFakeNode(t, ({ url, socket }, response) => {
     if (!url.startsWith("/reserve")) json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
@@ -354,13 +359,14 @@ test("a reservation that expires before its request is retried is decided locall
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const { counted, reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
   assert.deepEqual([counted, reservation.id], [false, "local"]);
-  // A caller that repeats an explicit idempotency key must not get a second reservation from the fallback.
+  // With an explicit idempotency key, an earlier call may already have used the expired reservation. The client must
+  // therefore throw, instead of granting a second reservation locally.
   const repeated = client.reserve({ identifier: "a", type: "api", limits: LIMIT, idempotencyKey: "mine" });
   await assert.rejects(repeated, { code: "reservation_expired" });
   assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("during an outage, a customer's next cached limits apply when the earlier limits expire", async (t) => {
+test("during an outage, the client switches to a customer's next cached limit when a temporary limit expires", async (t) => {
   captureErrors(t);
   let nowMs = 0;
   t.mock.method(Date, "now", () => nowMs);
@@ -379,7 +385,10 @@ test("during an outage, a customer's next cached limits apply when the earlier l
   assert.deepEqual(passed, [0, 5, 2]);
 });
 
-/** Returns a client that has cached `policies`, and whose further checks all use the fallback. */
+/**
+ * Returns a client that has cached `policies`. Its node fails all later requests, so the client decides all further
+ * checks locally.
+ */
 async function createClientWithPolicies(t, policies, options) {
   captureErrors(t);
   const node = await startFakeNode(t, (_, response) => {
@@ -409,7 +418,8 @@ test("a denial during an outage has a retry delay of at most a second if a retry
     [{ type: "sold", cost: { tokens: 11 } }, 1_000],
     [{ type: "prepaid" }, 1_000],
     [{ type: "sold", identifier: "paused", cost: 2 }, 1_000],
-    // A retry may succeed, because the cluster's policy may allow more than `fallbackLimit`.
+    // The cost exceeds `fallbackLimit`, but the client does not know this type's real limit, which may be higher. So a
+    // retry may succeed after the outage.
     [{ type: "unknown", cost: 3 }, 1_000],
     [{ type: "sold", identifier: "banned" }],
     [{ type: "sold", cost: { calls: 6 } }],

@@ -69,12 +69,15 @@ test("code samples written for Durable Objects run unchanged", async (t) => {
     assert.equal((await checkRateLimit(env, "user-123", "gamma", config)).allowed, false);
   });
 
-  await t.test("a hand-written check through stub.fetch can fail open during an outage", async (t) => {
-    t.mock.method(console, "error", () => {});
-    const dead = durableObjects({ endpoints: [await deadEndpoint()], timeoutMs: 100 });
-    const { allowed, remaining } = await checkWithStub(dead, "gamma", "user-123", { requests: 1, windowMs: 60000 });
-    assert.deepEqual([allowed, remaining], [true, 0]);
-  });
+  await t.test(
+    "stub.fetch throws during an outage, so that the caller's error handler can allow the request",
+    async (t) => {
+      t.mock.method(console, "error", () => {});
+      const dead = durableObjects({ endpoints: [await deadEndpoint()], timeoutMs: 100 });
+      const { allowed, remaining } = await checkWithStub(dead, "gamma", "user-123", { requests: 1, windowMs: 60000 });
+      assert.deepEqual([allowed, remaining], [true, 0]);
+    },
+  );
 
   await t.test("entries logged through logAudit and stub.fetch can be queried and exported", async () => {
     const promises = [];

@@ -13,7 +13,10 @@ import { startWorker } from "./support/workerd.js";
 
 const cluster = await installCluster(test);
 
-/** A Worker with its own Durable Object class. A request with a `url` uses that cluster instead of the class. */
+/**
+ * The source of a Worker that calls rate limiter methods. By default, it calls its own Durable Object class. If the
+ * request contains a `url`, it calls the tallykeep cluster at that URL through `LimiterStub` instead.
+ */
 const WORKER = `
   import { DurableObject } from "cloudflare:workers";
   import { durableObjects, LimiterStub } from "tallykeep-client";
@@ -81,7 +84,7 @@ test("LimiterStub counts request costs separately for each object and key", asyn
     [await getRemaining(stub), await getRemaining(stub, { cost: 5 }), await getRemaining(stub, { key: "b" })],
     [9, 4, 9],
   );
-  // The id addresses the same object, whereas another name has a separate count.
+  // A stub created from the id of object "a" shares that object's count. Object "b" has a separate count.
   assert.equal(await getRemaining(RATE_LIMITER.get(RATE_LIMITER.idFromString(`${stub.id}`))), 3);
   assert.equal(await getRemaining(RATE_LIMITER.getByName("b")), 9);
   const denied = await stub.count({ requests: 1, windowMs: 60_000 });
@@ -113,7 +116,7 @@ test("stub.fetch logs a configuration error when the node rejects a malformed re
   }
 });
 
-test("a denial and a missing entry are not logged as configuration errors", async (t) => {
+test("a stub does not log a denied check or a missing audit entry as a configuration error", async (t) => {
   const lines = captureErrors(t);
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
   assert.equal((await RATE_LIMITER.getByName("none").count({ requests: 0, windowMs: 60_000 })).allowed, false);
@@ -136,7 +139,7 @@ test("a call of an unknown method, or with invalid arguments, is rejected and lo
   }
 });
 
-test("during an outage, LimiterStub methods throw like the methods of a Durable Object", async (t) => {
+test("during an outage, LimiterStub.count throws a retryable TallykeepError", async (t) => {
   captureErrors(t);
   const { RATE_LIMITER } = durableObjects({ endpoints: [await deadEndpoint()] });
   const counted = RATE_LIMITER.getByName("a").count({ requests: 1, windowMs: 60_000 });

@@ -38,7 +38,7 @@ async function assertLimited(get) {
   assert.ok(Number(denied.headers.get("retry-after")) >= 1);
 }
 
-test("the Express middleware limits by address or custom identifier, and forwards errors", async (t) => {
+test("the Express middleware limits requests per IP address or per custom identifier", async (t) => {
   const client = new Client({ url: cluster.url });
   const app = express();
   app.get("/ip", expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
@@ -60,7 +60,7 @@ test("the Express middleware limits by address or custom identifier, and forward
   await assertLimited(() => fetch(`${url}/ip`));
   await assertLimited(() => fetch(`${url}/key`, { headers: { "X-Api-Key": "one" } }));
   await assertLimited(() => fetch(`${url}/key`, { headers: { "X-Api-Key": "two" } }));
-  // All requests without a key share one count.
+  // Requests without an X-Api-Key header have no identifier, so they all share one count.
   await assertLimited(() => fetch(`${url}/key`));
   const response = await fetch(`${url}/broken`);
   assert.deepEqual([response.status, await response.text()], [500, "mine"]);
@@ -117,8 +117,8 @@ test("the middleware passes errors to next(), because Express 4 ignores rejected
 });
 
 /**
- * For each framework, starts an application with one middleware for each set of options. Returns a function that sends
- * a request with an `X-Plan` header.
+ * Maps each framework to a function that starts an application. That function installs one rate limit middleware per
+ * options object. It returns `get(plan)`, which sends a request with `plan` in the `X-Plan` header.
  */
 const servers = {
   Express: async (t, ...all) => {
@@ -145,7 +145,10 @@ function summarize({ status, headers }) {
   return { status, ...Object.fromEntries([...headers].filter(([name]) => /ratelimit|retry/.test(name))) };
 }
 
-/** Returns options for a middleware that has a separate count and sends the IETF draft's RateLimit headers. */
+/**
+ * Returns middleware options that enable the IETF draft's RateLimit headers. The identifier is random, so that the
+ * middleware shares its count with no other middleware.
+ */
 function createOptions(client, type, requests, windowMs = 600_000) {
   const identifier = randomUUID();
   return { client, type, limits: { requests, windowMs }, identifier: () => identifier, standardHeaders: "draft-12" };
@@ -222,7 +225,7 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: rate limit headers of an earlier middleware never contradict a later middleware`, async (t) => {
+  test(`${name}: a middleware removes an earlier middleware's rate limit headers if they would be misleading`, async (t) => {
     captureErrors(t);
     const client = new Client({ url: cluster.url });
     const endpoints = [await deadEndpoint()];
@@ -241,7 +244,7 @@ for (const [name, start] of Object.entries(servers)) {
     assert.deepEqual([denied.status, denied["x-ratelimit-remaining"], denied.ratelimit], [429, "0", undefined]);
   });
 
-  test(`${name}: Retry-After also covers an earlier middleware's limit that the request used up`, async (t) => {
+  test(`${name}: with two middlewares, Retry-After is long enough for both exhausted limits to recover`, async (t) => {
     const client = new Client({ url: cluster.url });
     // The token bucket refills one token per hour, so Retry-After must be one hour, not the full window of two.
     const limits = { requests: 2, windowMs: 7_200_000, algorithm: "token-bucket" };
@@ -254,7 +257,7 @@ for (const [name, start] of Object.entries(servers)) {
     assert.ok(Number(waitS) > 3_000 && Number(waitS) <= 3_600, waitS);
   });
 
-  test(`${name}: Retry-After also covers an earlier middleware's limit that has too little quota for a retry`, async (t) => {
+  test(`${name}: Retry-After is extended if an earlier middleware has too little quota left to allow a retry`, async (t) => {
     const client = new Client({ url: cluster.url });
     const hourly = { ...createOptions(client, "api"), limits: { requests: 13, windowMs: 3_600_000 }, cost: () => 5 };
     const get = await start(t, hourly, createOptions(client, "login", 1));
@@ -340,7 +343,7 @@ for (const [name, start] of Object.entries(servers)) {
   });
 }
 
-test("the Hono middleware limits requests, and adds its headers to every kind of response", async (t) => {
+test("the Hono middleware adds rate limit headers even to hand-built and immutable responses", async (t) => {
   const client = new Client({ url: cluster.url });
   const identifier = (c) => c.req.header("CF-Connecting-IP");
   const app = new Hono();

@@ -1,8 +1,9 @@
 /**
- * Migrates a Worker with the code and commands of docs/guide/moving-in.md, while replaying an access log against it.
+ * Migrates a Worker from Durable Objects to tallykeep, using the code and commands of docs/guide/moving-in.md. An
+ * access log is replayed against the Worker throughout the migration.
  *
- * If `ACCESS_LOG` names a file, the whole file is replayed, and the cluster has three machines, each of which is
- * replaced at the end.
+ * Set `ACCESS_LOG` to the path of an access log for a longer test. It replays that whole file against a cluster of
+ * three machines, and finally replaces each machine.
  */
 
 import assert from "node:assert/strict";
@@ -41,7 +42,7 @@ function findBlock(text) {
   return code.replace(new RegExp(`^${indent}`, "gm"), "");
 }
 
-/** Applies a diff in which `{…}` stands for the body of a top-level function. */
+/** Applies a diff from moving-in.md to `source`. The diff abbreviates the body of each removed function as `{…}`. */
 function applyDiff(source, diff) {
   for (const hunk of diff.trim().split("\n\n")) {
     const lines = (sign) => hunk.split("\n").flatMap((line) => (line.startsWith(sign) ? line.slice(1) : []));
@@ -53,7 +54,10 @@ function applyDiff(source, diff) {
   return source;
 }
 
-/** Returns the requests of the access log. Each client gets a loopback address, from which it can really connect. */
+/**
+ * Returns the requests of the access log. Each client address is replaced with a distinct loopback address, so that the
+ * test can send that client's requests from a real source address.
+ */
 async function readVisits() {
   const lines = (await readFile(ACCESS_LOG ?? resolve("../../../examples/access.log"), "utf8")).trimEnd().split("\n");
   const addresses = new Map();
@@ -65,7 +69,10 @@ async function readVisits() {
   });
 }
 
-/** Starts the old Worker with its own objects. Its clock is a day behind until `/midnight` is requested. */
+/**
+ * Starts the Worker as it is before the migration, with native Durable Objects. Its clock runs a day behind until
+ * `/midnight` is requested, so that it writes an audit log for yesterday that the test can import.
+ */
 async function startOldWorker(t, source) {
   const main = `
     import app from "./app.js";
@@ -118,7 +125,10 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   const repository = join(home, "tallykeep");
   await mkdir(repository);
   const variables = { FIXTURE: resolve("../../../tests/support/installed.sh") };
-  /** Runs the code block of moving-in.md that contains `text`. Queries print all their entries as JSON. */
+  /**
+   * Runs the shell code block of moving-in.md that contains `text`. Adds `--all --json` to each `tallykeep query`
+   * command, so that the test can parse the complete result.
+   */
   const runBlock = async (text, own) => {
     const program = `tallykeep() { [ "$1" != query ] || set -- "$@" --all --json; "$FIXTURE" "$CLUSTER" run "$@"; }`;
     const env = { ...process.env, no_proxy: "*", ...variables, ...own };
@@ -129,8 +139,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   const visits = await readVisits();
   const served = [];
   /**
-   * Sends a request from `ip`. The client address header is genuine for the old Worker, as on Cloudflare, and forged
-   * for the new Worker, which must ignore it.
+   * Sends a request from `ip`. The old Worker gets the true address in `CF-Connecting-IP`, as it would on Cloudflare.
+   * The new Worker gets a forged address in that header, to test that it ignores the header.
    */
   const send = async (worker, { ip, path }, number = 0) => {
     const claimed = worker === old ? ip : `10.0.${number >> 8}.${number % 256}`;
@@ -149,7 +159,10 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
     return Object.assign(record, await send(worker, request, served.push(record) - 1));
   };
   let next = 0;
-  /** Replays `count` access log lines against the Workers in turn, spread over the time that `meanwhile` runs. */
+  /**
+   * Replays the next `count` lines of the access log, alternating between `workers`. While the promise `meanwhile` is
+   * pending, the replay slows down, so that requests keep arriving during that operation.
+   */
   const serve = async (workers, count, meanwhile) => {
     const [first, end] = [served.length, Math.min(next + count, visits.length)];
     const call = async () => {
@@ -221,7 +234,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   await serve(moved, share(0.15), importRemainingDays());
   await old.end();
 
-  // Forged headers do not bypass the limit, and the processes share their counts.
+  // The flooding client must get one limit in total, although it forges its address header and calls both Worker
+  // processes. It has already used one request above.
   assert.equal(countAllowed(await flood(moved)).get(FLOODER), LIMIT - 1);
   assert.equal(await countSearches(moved), LIMIT);
   for (const worker of moved) assert.doesNotMatch(worker.output(), /tallykeep:/);
@@ -232,7 +246,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   assert.equal(await countSearches(moved), PROCESSES * LIMIT);
   await cluster.start(...machines);
   for (const worker of moved) {
-    // Only the cluster has the reset time from before the outage, so seeing it again shows that the outage is over.
+    // During the outage, each Worker counted locally, with a new reset time. Once a Worker returns the reset time from
+    // before the outage, it must be using the cluster again.
     await waitFor("the cluster decides", async () => (await visit(worker, { ip: FLOODER, path: "/" })).reset === reset);
   }
   const allowedInOutage = countAllowed(outage);
@@ -250,8 +265,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
 
   const entries = await waitFor("every request is in the log", async () => {
     const outputs = await Promise.all(remainingDays.map((day) => runBlock("tallykeep query", { day })));
-    // If the test has crossed midnight, two days are queried. Both outputs include the default binding's entries, so
-    // remove the duplicates.
+    // If the test ran past midnight, it has run the query commands for two days. Each output includes all entries of
+    // the new Worker, so remove the duplicates.
     const [first, second = []] = outputs.map((output) => output.trimEnd().split("\n"));
     const all = [...first, ...second.filter((line) => !first.includes(line))];
     return all.length >= served.length && all.map((line) => JSON.parse(line));

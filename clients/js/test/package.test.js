@@ -16,7 +16,7 @@ const root = fileURLToPath(new URL("../", import.meta.url));
 const tsc = fileURLToPath(import.meta.resolve("typescript/lib/tsc.js"));
 const manifest = JSON.parse(await readFile(join(root, "package.json"), "utf8"));
 
-test("the package can be installed and imported by itself", async (t) => {
+test("the npm package can be installed and imported without its optional peer dependencies", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "tallykeep-pack-"));
   t.after(() => rm(directory, { recursive: true, force: true }));
   const packed = await run("npm", ["pack", "--json", "--ignore-scripts", "--pack-destination", directory], {
@@ -58,7 +58,8 @@ test("the package can be installed and imported by itself", async (t) => {
     ["TallykeepStorage"],
   ]);
 
-  // TypeScript's `node10` module resolution ignores `exports` and relies on `typesVersions`.
+  // Check that the type declarations are also found with TypeScript's `node10` module resolution, which ignores
+  // `exports` in package.json and reads `typesVersions` instead.
   await writeFile(
     join(directory, "main.cts"),
     `import { rateLimit, TallykeepStore } from "tallykeep-client/express";

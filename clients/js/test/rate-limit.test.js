@@ -37,7 +37,7 @@ test("a check with several limits returns a result for each limit", async (t) =>
   );
 });
 
-test("charge returns a result in the format of check, and refund returns the refunded amount", async (t) => {
+test("charge returns the remaining count and reset time, and refund returns the refunded amount", async (t) => {
   const node = await startFakeNode(t, (request, response) => {
     json(
       response,
@@ -69,7 +69,7 @@ test("charge returns a result in the format of check, and refund returns the ref
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);
 });
 
-test("charge, refund and reset throw on failure instead of using the fallback", async (t) => {
+test("charge, refund and reset throw if the cluster rejects them or is unavailable", async (t) => {
   const lines = captureErrors(t);
   const calls = [
     ["charge", (client) => client.charge({ identifier: "a", type: "login", limits: LIMIT })],
@@ -96,7 +96,7 @@ test("charge, refund and reset throw on failure instead of using the fallback", 
   assert.deepEqual(lines(), []);
 });
 
-test("a check without limits uses the stored policy of its type", async (t) => {
+test("a check that specifies no limits uses the policy that the cluster stores for its type", async (t) => {
   const client = new Client({ url: cluster.url });
   await assert.rejects(client.check({ identifier: "1.2.3.4", type: "login" }), {
     name: "TallykeepError",
@@ -124,7 +124,7 @@ test("a check without limits uses the stored policy of its type", async (t) => {
   assert.equal((await client.check({ identifier: "1.2.3.4", type: "login", limits: LIMIT })).remaining, 0);
 });
 
-test("an arbitrary JSON value as an identifier or cost neither throws nor affects the rest of its batch", async (t) => {
+test("a check with a malformed identifier or cost neither throws nor affects other checks in its batch", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   let deep = [];
   for (let level = 0; level < 100_000; level++) deep = [deep];
@@ -266,7 +266,7 @@ test("an invalid limit, cost, identifier or type throws a TypeError", async () =
   }
 });
 
-test("checkRateLimit returns results in the format of the Durable Objects Guide", async (t) => {
+test("checkRateLimit returns allowed, remaining and resetTime, and adds retryAfter to every denial", async (t) => {
   captureErrors(t);
   const resetTime = Date.now() + 3_600_000;
   t.mock.method(Date, "now", () => resetTime - 44_500);
@@ -336,7 +336,8 @@ test("the IETF draft headers report each limit's name, remaining quota and reset
   assert.deepEqual(standard(allowed, LIMIT), ['"api";q=100;w=60', '"api";a=99;w=42']);
   assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, LIMIT));
   assert.deepEqual(standard(denied, { ...LIMIT, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
-  // The caller does not know the limits of a stored policy, so `RateLimit-Policy` is omitted.
+  // If a check uses a policy stored in the cluster, the caller has no limits to pass to `rateLimitHeaders`. The
+  // `RateLimit-Policy` header describes those limits, so it is omitted.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
   const limits = [
     { name: null, limit: 100, ...allowed },
@@ -350,7 +351,10 @@ test("the IETF draft headers report each limit's name, remaining quota and reset
     '"api";a=99;w=42, "tokens";a=0;w=1',
   ]);
 
-  // Windows are rounded up to at least one second, integers are capped at 15 digits, and names are escaped to ASCII.
+  // Extreme values must be adjusted to fit the header syntax:
+  // - Windows are rounded up to at least one second.
+  // - Integers are capped at 15 digits.
+  // - Names are escaped to ASCII.
   const all = { ...allowed, remaining: Number.MAX_SAFE_INTEGER, resetTime: now };
   const most = { requests: Number.MAX_SAFE_INTEGER, windowMs: 1 };
   assert.deepEqual(standard(all, most, 'a"\\é€'), [

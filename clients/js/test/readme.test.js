@@ -21,7 +21,7 @@ const samples = [...readme.matchAll(/```js\n(.*?)```\n(?:```text\n(.*?)```\n)?/g
 /** Patterns for the parts of the output that vary between runs. */
 const PLACEHOLDERS = { number: "\\d+", time: "\\d{4}-\\d\\d-\\d\\dT[\\d:.]{12}Z", id: "[0-9a-f-]{36}" };
 
-test("the README's code samples are found, and none is skipped because of its language", () => {
+test("every code block in the README is JavaScript that these tests run, expected output, or a shell command", () => {
   assert.ok(samples.length > 0);
   assert.equal(samples.length, readme.match(/^ *```js$/gm).length);
   const fences = readme.match(/^```\w*$/gm).filter((fence) => fence !== "```");
@@ -35,7 +35,7 @@ test("the README's code samples run against a real node", async (t) => {
   t.after(() => rm(directory, { recursive: true, force: true }));
 
   for (const [index, { code, output }] of samples.entries()) {
-    await t.test(`README sample ${index + 1} behaves as documented`, async (t) => {
+    await t.test(`README sample ${index + 1} produces its documented output or HTTP response`, async (t) => {
       const [port] = await reservePorts(1);
       const file = join(directory, `${index}.js`);
       const real = code

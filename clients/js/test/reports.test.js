@@ -1,6 +1,6 @@
 /**
- * Tests how the client sends the cluster the usage that it allowed during an outage. reservation.test.js checks the
- * resulting bill.
+ * During an outage, the client allows requests locally, and later sends their usage to the cluster for billing. These
+ * tests cover the delivery of that usage. reservation.test.js checks the billed totals.
  */
 
 import assert from "node:assert/strict";
@@ -19,7 +19,7 @@ import { waitFor } from "./support/wait.js";
 /** Responds with a 503 whose `Retry-After` exceeds the deadline, so that the call fails immediately. */
 const fail = (response, code) => problem(response, 503, code, { "Retry-After": "600" });
 
-test("usage that the cluster may already have billed is resent for at most five minutes", async (t) => {
+test("the client stops resending usage five minutes after an attempt with an unknown outcome", async (t) => {
   captureErrors(t);
   const lines = t.mock.method(console, "log", () => {}).mock;
   const advance = stopClock(t);

@@ -35,7 +35,7 @@ test("checkAll counts either all of its checks or none", async (t) => {
       [false, 1],
     ],
   );
-  // `check` and `checkAll` share the same limiters.
+  // A plain `check` must see the request that `checkAll` counted for the company.
   assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
   for (const cost of [3, -1])
     assert.equal((await client.checkAll({ checks: [company, { ...user, cost }] })).allowed, false);
@@ -94,7 +94,7 @@ test("a concurrency limit denies requests until the open reservation ends", asyn
   });
 });
 
-test("a soft limit allows every request, sets no headers, and reports wouldDeny", async () => {
+test("an exceeded soft limit allows the request and reports wouldDeny", async () => {
   const client = new Client({ url: cluster.url });
   const trial = { requests: 1, windowMs: 1_000_000, soft: true };
   const check = async (limits) => {
@@ -155,7 +155,7 @@ test("a commit and a release are retried even if all nodes refuse the connection
     const send = async (url, init) => (attempts++ < 3 ? fetch(url, init) : Response.json(settled));
     const client = new Client({ endpoints: [dead], timeoutMs: 60_000, fetch: send });
     await client.reservation(ID)[settle]();
-    // Other calls fail as soon as all nodes have refused the connection.
+    // Unlike commit and release, extend fails as soon as all nodes have refused the connection.
     attempts = 0;
     await assert.rejects(client.reservation(ID).extend(1_000), { name: "TallykeepError", message: /ECONNREFUSED/ });
   }
@@ -296,7 +296,8 @@ test("billed usage includes the requests that the client allowed while all nodes
   await cluster.signal(1, "SIGKILL");
   const running = new Client({ url: cluster.url, timeoutMs: 1_000 }).reservation(id);
   await assert.rejects(running.commit({ large: 1_000 }));
-  // The first check may be written to a closed connection and would then not be billed, so give it a cost of 0.
+  // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node counted
+  // that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
   await use(0);
   const repeated = await reserve(4);
   await repeated.commit({ large: 2 });

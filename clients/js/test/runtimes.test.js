@@ -1,4 +1,7 @@
-/** Runs the shared client scenarios, and misconfigured clients, inside a request handler of each JavaScript runtime. */
+/**
+ * Tests the client inside an HTTP request handler of each JavaScript runtime. The tests run the call sequences of
+ * tests/data/scenarios.json, and check the errors that a misconfigured client reports.
+ */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -33,7 +36,8 @@ test.after(() => rm(directory, { recursive: true, force: true }));
 const caches = { DENO_DIR: directory, DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
 const env = { ...process.env, TALLYKEEP_URL: cluster.url, NO_PROXY: "*", ...caches };
 /**
- * This limit is shorter than the clients' timeout, so a call that waits despite a refused connection fails the test.
+ * The time limit for each request to the test application. It is shorter than the client's 120 s timeout in `tryAll`,
+ * so the test fails if the client waits for that timeout after a refused connection.
  */
 const TIME_LIMIT_MS = 60_000;
 
@@ -44,7 +48,12 @@ await once(closing.listen(0, "127.0.0.1").unref(), "listening");
 const withoutCa = cluster.url.replace(/\?.*/, "");
 const failsWith = (code) => [code, code, false, code];
 const OUTAGE = ["outage", false, false, "outage"];
-/** For each client configuration: its options, the expected call results, and the line that `stub.fetch` should log. */
+/**
+ * The client configurations to test. Each is an array of:
+ * - the client's options,
+ * - the expected results of the four calls in `tryAll`,
+ * - a pattern for the error message that `stub.fetch` should log.
+ */
 const CASES = {
   correct: [{ scriptName: "wix-gamma-integration" }, [4, 3, true, 1], /^$/],
   staging: [{ scriptName: "gate-staging" }, failsWith("script_not_allowed"), /another environment/],
@@ -56,7 +65,7 @@ const CASES = {
 };
 const UNTRUSTED = { untrusted: [{ url: withoutCa }, failsWith("not_tallykeep"), /certificate/] };
 
-/** Returns the options of each case. */
+/** Maps the name of each test case to its client options, merged with `defaults`. */
 function listOptions(cases, defaults) {
   return Object.fromEntries(Object.entries(cases).map(([name, [own]]) => [name, { ...defaults, ...own }]));
 }
@@ -79,7 +88,7 @@ async function call(routeUrl, body, limitMs = TIME_LIMIT_MS) {
 
 /** Runs each scenario in a separate request, and then restarts the leader if a scenario has killed it. */
 async function runScenarios(t, serverUrl) {
-  // The leader is looked up beforehand, so that it dies while calls are in flight.
+  // Look up the leader now. A lookup during the scenario could delay the kill until no calls are in flight.
   const leader = await cluster.leader();
   const killer = await startFakeNode(t, async (_, response) => {
     await cluster.signal(leader, "SIGKILL");
@@ -88,8 +97,9 @@ async function runScenarios(t, serverUrl) {
   await call(`${serverUrl}/prepare`, { url, scenarios, killUrl: killer.endpoint });
   try {
     for (const [index, name] of Object.keys(scenarios).entries()) {
-      // Let the server become idle before one request, because a timer of an earlier call would wake a hung runtime and
-      // hide the hang. That request has a short time limit, because a hung runtime also wakes after about 30 s.
+      // Detect a runtime that fails to wake up for the client's callbacks (denoland/deno#34369). A timer left by an
+      // earlier call would wake the runtime and hide the bug, so let the server become idle before one request. The
+      // runtime also wakes by itself after about 30 s, so give that request a shorter time limit.
       const isIdle = index === 1;
       if (isIdle) await sleep(500);
       await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`, undefined, isIdle ? 15_000 : TIME_LIMIT_MS);
@@ -105,7 +115,7 @@ for (const [program, ...args] of [
   ["deno", "run", "--no-lock", "--allow-net", "--allow-env=TALLYKEEP_URL"],
   ["bun"],
 ]) {
-  test(`in ${program}, the client passes the shared scenarios and reports misconfiguration`, async (t) => {
+  test(`in ${program}, rate limit, billing and audit calls return the results listed in scenarios.json`, async (t) => {
     const child = start(program, [...args, resolve("support/server.js")], { env, stdio: ["pipe", "pipe", "inherit"] });
     t.after(() => stop(child));
     let output = "";
@@ -122,7 +132,7 @@ for (const [program, ...args] of [
   });
 }
 
-test("in workerd, the client passes the shared scenarios and reports misconfiguration", async (t) => {
+test("in workerd, rate limit, billing and audit calls return the results listed in scenarios.json", async (t) => {
   const modules = {
     "worker.js": `
       import { handle } from "application.js";
@@ -162,7 +172,7 @@ test("in workerd, ctx.waitUntil lets a reservation commit finish after the respo
   assert.equal(await waitFor("the commit is billed", queryTotal), 7);
 });
 
-test("in the edge runtime, the client reaches the cluster and reports misconfiguration", async () => {
+test("in the Next.js edge runtime, calls succeed with valid settings, and fail with a wrong token or CA", async () => {
   for (const [cases, variables] of [[CASES, { NODE_EXTRA_CA_CERTS: cluster.ca }], [UNTRUSTED]]) {
     const args = [resolve("support/edge.js"), `tryAll("edge", ${JSON.stringify(listOptions(cases))})`];
     const options = { env: { ...env, ...variables }, timeout: TIME_LIMIT_MS };

@@ -17,8 +17,9 @@ const times = (length, call) => Array.from({ length }, (_, index) => call(index)
 const commitOf = (cost) => ({ reservation: "a", action: "commit", ...(cost !== undefined && { cost }) });
 
 /**
- * Starts a node that accepts every item of every batch, and names each reservation after its identifier. Before it
- * responds, it awaits `intercept(kind, response)`, which may respond instead.
+ * Starts a fake node, and creates a client for it. The node accepts every item of every batch, and uses the request's
+ * identifier as the reservation id. A test can delay or replace a response with `intercept(kind, response)`, which the
+ * node awaits before responding.
  */
 async function setUp(t, intercept = () => {}) {
   const batches = [];
@@ -34,7 +35,7 @@ async function setUp(t, intercept = () => {}) {
   return { node, client, batches, listSettlements };
 }
 
-test("concurrent reservations, settlements and charges each share a batch", async (t) => {
+test("concurrent reservations, settlements and charges are sent in one batch per kind of call", async (t) => {
   const { client, batches, listSettlements } = await setUp(t);
   const results = await Promise.all(times(50, (index) => client.reserve({ ...CHECK, identifier: `${index}` })));
   await Promise.all([
@@ -146,7 +147,7 @@ test("a reservation's commit is still sent after the caller aborts its signal", 
   }
 });
 
-test("a reservation that arrives after its caller has cancelled is released", async (t) => {
+test("the client releases a reservation that is granted after the caller has aborted the reserve call", async (t) => {
   const abort = new AbortController();
   const { client, listSettlements } = await setUp(t, () => abort.abort(FAILURE));
   await assert.rejects(client.reserve({ ...CHECK, signal: abort.signal }), FAILURE);
@@ -154,7 +155,7 @@ test("a reservation that arrives after its caller has cancelled is released", as
   assert.deepEqual(listSettlements(), [{ reservation: "a", action: "release" }]);
 });
 
-test("a cancelled reservation stays open if it has an explicit idempotency key", async (t) => {
+test("aborting a reserve call with an explicit idempotency key does not release the reservation", async (t) => {
   const abort = new AbortController();
   const { client, listSettlements } = await setUp(t, () => abort.abort(FAILURE));
   await assert.rejects(client.reserve({ ...CHECK, signal: abort.signal, idempotencyKey: "k" }), FAILURE);
@@ -163,7 +164,7 @@ test("a cancelled reservation stays open if it has an explicit idempotency key",
   assert.deepEqual(listSettlements(), []);
 });
 
-test("close commits the cost recorded by an unfinished reservation.run, and flush does not", async (t) => {
+test("close commits the cost recorded so far by a running reservation.run callback, but flush does not", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const { reservation } = await client.reserve({ ...CHECK, cost: { tokens: 9, images: 1 } });
   await reservation.run(async () => {
@@ -189,7 +190,7 @@ test("reservation.run returns its result during an outage, and the commit is res
   assert.deepEqual(listSettlements(), [commitOf(7)]);
 });
 
-test("commit uses the recorded cost for limits that its argument omits", async (t) => {
+test("if commit is given no cost for a limit, it uses the cost passed to reservation.record", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const reservation = client.reservation("a");
   reservation.record({ tokens: 5, images: 2 });

@@ -29,8 +29,8 @@ import { waitFor } from "./support/wait.js";
 const cluster = await installCluster(test, 3);
 
 /**
- * For each library, starts a server that allows `limit` requests per `windowMs`, and returns a function that sends a
- * request. The Express and Hono servers respond to `/fail` with a 500.
+ * Maps each rate limiting library to a function that starts a server allowing `limit` requests per `windowMs`. That
+ * function returns `get(path)`, which sends a request. The Express and Hono servers respond to `/fail` with a 500.
  */
 const servers = {
   "express-rate-limit": async (t, options, { limit, windowMs }, libraryOptions = {}) => {
@@ -102,7 +102,7 @@ async function collectStatuses(get, count, path) {
   return all;
 }
 
-test("servers that share a limit allow exactly that many requests while the leader is killed", async (t) => {
+test("two web servers together allow exactly their shared limit, even if the cluster's leader is killed", async (t) => {
   const [limit, requests] = [150, 200];
   const leader = await cluster.leader();
   const limiters = [];
@@ -118,7 +118,7 @@ test("servers that share a limit allow exactly that many requests while the lead
   }
   let sent = 0;
   let killed;
-  // The limiters take turns, so that all have requests in flight when the leader dies.
+  // Rotate through the rate limiting libraries, so that each has requests in flight when the leader is killed.
   const sendRequests = async (_, index) => {
     while (sent < requests * limiters.length) {
       const { gets, counts } = limiters[sent++ % limiters.length];
@@ -134,7 +134,7 @@ test("servers that share a limit allow exactly that many requests while the lead
   for (const { name, counts } of limiters) assert.deepEqual(counts, { 200: limit, 429: requests - limit }, name);
 });
 
-test("each store implements the interface of its rate limiting library", async (t) => {
+test("third-party rate limiting libraries can count, refund and reset requests through tallykeep stores", async (t) => {
   const client = new Client({ url: cluster.url });
   const two = { limit: 2, windowMs: 60_000 };
 
@@ -187,10 +187,11 @@ test("each store implements the interface of its rate limiting library", async (
   });
 
   for (const [name, start] of Object.entries(servers)) {
-    await t.test(`${name}: limits and durations are rounded or clamped`, async (t) => {
-      // express-rate-limit warns about a limit of 0.
+    await t.test(`${name}: the store rounds fractional limits and windows, and clamps out-of-range ones`, async (t) => {
+      // Mute the warning that express-rate-limit prints for a limit of 0.
       t.mock.method(console, "warn", () => {});
-      // @fastify/rate-limit replaces an infinite value with its default, which has the same effect here.
+      // @fastify/rate-limit replaces Infinity with its default limit or window. Those defaults produce the same status
+      // codes, so that library needs no special case.
       for (const [limit, windowMs, expected] of [
         [Infinity, 60_000, [200, 200]],
         [1e30, 60_000, [200, 200]],
@@ -274,19 +275,23 @@ test("each store implements the interface of its rate limiting library", async (
     },
   );
 
-  await t.test("@fastify/rate-limit: settings that the store cannot honour are rejected", async () => {
-    for (const setting of ["continueExceeding", "exponentialBackoff"]) {
-      const options = { [setting]: true, store: tallykeepStore({ client, type: "refused" }) };
-      await assert.rejects(async () => fastify().register(fastifyRateLimit, options), {
-        name: "TypeError",
-        message: /continueExceeding/,
-      });
-    }
-  });
+  await t.test(
+    "@fastify/rate-limit: the store rejects the continueExceeding and exponentialBackoff settings",
+    async () => {
+      for (const setting of ["continueExceeding", "exponentialBackoff"]) {
+        const options = { [setting]: true, store: tallykeepStore({ client, type: "refused" }) };
+        await assert.rejects(async () => fastify().register(fastifyRateLimit, options), {
+          name: "TypeError",
+          message: /continueExceeding/,
+        });
+      }
+    },
+  );
 
   await t.test("@nestjs/throttler: a key is blocked for blockDuration, and not longer", async () => {
     const storage = new TallykeepStorage({ client, type: "block" });
-    // `block` exceeds a limit of 0 in a window of 1 ms. `hit` stays within its limit, so only a block can deny it.
+    // `block` uses a limit of 0, so it always exceeds the limit and gets the key blocked. `hit` stays within its limit
+    // of 5, so it is denied only while the key is blocked.
     const block = (key, blockDuration) => storage.increment(key, 1, 0, blockDuration, "default");
     const hit = (key, blockDuration, name = "default") => storage.increment(key, 60_000, 5, blockDuration, name);
     const { isBlocked, totalHits, timeToBlockExpire } = await block("a", 60_000);
@@ -355,7 +360,7 @@ for (const [name, start] of Object.entries(servers)) {
   });
 }
 
-test("a request allowed during an outage keeps its full reset time, so express-rate-limit can refund it", async (t) => {
+test("during an outage, the Express store returns the end of the window as an allowed request's reset time", async (t) => {
   captureErrors(t);
   const store = new TallykeepStore({ client: new Client({ endpoints: [await deadEndpoint()] }), type: "a" });
   rateLimit({ store, ...LIMIT });

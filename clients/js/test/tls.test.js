@@ -27,7 +27,7 @@ test("a timeout is treated as an outage even if another endpoint is not a tallyk
   assert.match(lines()[0], /timeout; .* is not a tallykeep node/);
 });
 
-test("if an older workerd hides a certificate error, the log names the likely cause", async (t) => {
+test("if workerd reports only a generic internal error, the client logs an untrusted certificate as the likely cause", async (t) => {
   const lines = captureErrors(t);
   // workerd 2025-09-06 throws this generic message for a certificate error.
   const send = () => Promise.reject(new Error("internal error; reference = 26ndqj8e9s7td76k34kjqti7"));

@@ -182,7 +182,9 @@ test("a call with a stalled request body fails at the deadline or on abort", asy
   assert.equal(node.requests.length, 0);
 });
 
-test("if all nodes refuse the connection, the call ends with an error that says why", { timeout: 60_000 }, async () => {
+test("a call fails with a retryable ECONNREFUSED error if all nodes refuse the connection", {
+  timeout: 60_000,
+}, async () => {
   const stub = createStub([await deadEndpoint(), await deadEndpoint()], { timeoutMs: 600_000 });
   await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
     assert.ok(error instanceof TallykeepError && error instanceof Error);
@@ -242,7 +244,7 @@ test("a token_rate_limited response is retried on another node with the same ide
   const rateLimit = (_, response) => problem(response, 429, "token_rate_limited", { "Retry-After": "1" });
   const busy = await startFakeNode(t, rateLimit);
   const good = await startFakeNode(t, allow);
-  // GET is tested too, because its responses are streamed.
+  // Test GET as well as POST, because the client streams GET responses, and must still find the error code in the body.
   for (const init of [CHECK, { method: "GET" }]) {
     const response = await createStub([busy.endpoint, good.endpoint]).fetch("https://any/check", init);
     assert.deepEqual(await response.json(), ALLOWED);
@@ -255,7 +257,7 @@ test("a token_rate_limited response is retried on another node with the same ide
   assert.deepEqual(streamed, [undefined, undefined]);
 });
 
-test("a call throws if every node rate-limits its token beyond the deadline", async (t) => {
+test("a call throws if every node throttles the API token with a Retry-After that exceeds the call's deadline", async (t) => {
   const headers = { "Retry-After": "3600", "X-Request-Id": "r-1" };
   const rateLimit = (_, response) => problem(response, 429, "token_rate_limited", headers);
   const [one, two] = [await startFakeNode(t, rateLimit), await startFakeNode(t, rateLimit)];
@@ -314,7 +316,7 @@ test("a 5xx without a problem+json body throws an error with its status", async 
   });
 });
 
-test("a 507 throws without a retry, because it applies to the whole cluster", async (t) => {
+test("a 507 Insufficient Storage response throws an error without a retry", async (t) => {
   for (const code of ["insufficient_storage", "object_full", "objects_full", "idempotency_keys_full"]) {
     const full = await startFakeNode(t, (_, response) => problem(response, 507, code));
     const stub = createStub([full.endpoint]);
@@ -345,7 +347,8 @@ test("a redirect is not followed, so the token is not sent to another server", a
   const stub = createStub([node.endpoint], { token: "secret" });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 307);
   assert.equal(other.requests.length, 0);
-  // A browser does not expose a redirect response, so the call throws.
+  // In a browser, `fetch` returns an opaque response with status 0 for a redirect. The stub cannot pass that response
+  // on, so it must throw.
   const hidden = createStub([node.endpoint], { fetch: async () => Response.error(), timeoutMs: 200 });
   await assert.rejects(hidden.fetch("https://any/check", CHECK), { name: "TallykeepError", message: /is a redirect/ });
 });
@@ -354,7 +357,8 @@ test("consecutive stub calls reuse their connection", async (t) => {
   const node = await startFakeNode(t, allow);
   const stub = createStub([node.endpoint]);
   for (let call = 0; call < 20; call++) await (await stub.fetch("https://any/check", CHECK)).text();
-  // The platform may open a second connection if a call comes just before the first one is free again.
+  // Allow two connections, because the HTTP library opens a second one if a call starts just before the first
+  // connection returns to the pool.
   assert.ok(node.sockets.size <= 2, `${node.sockets.size} connections`);
 });
 
@@ -402,7 +406,7 @@ test("a response to a GET is streamed, and can be aborted while it is read", asy
   const response = await stub.fetch("https://any/export?format=ndjson", { signal: abort.signal });
   const reader = response.body.getReader();
   assert.equal(new TextDecoder().decode((await reader.read()).value), "first\n");
-  // Wait beyond the deadline, which applies only until the response begins.
+  // Wait longer than the 2 s timeout. The stream must stay open, because the timeout ends when the response begins.
   await new Promise((resolve) => setTimeout(resolve, 2_200));
   parts[0].write("second\n");
   assert.equal(new TextDecoder().decode((await reader.read()).value), "second\n");
@@ -410,7 +414,7 @@ test("a response to a GET is streamed, and can be aborted while it is read", asy
   await assert.rejects(reader.read(), { name: "AbortError" });
 });
 
-test("a response that is read late is complete, even after garbage collection", async (t) => {
+test("a response body can still be read in full after the garbage collector has run", async (t) => {
   v8.setFlagsFromString("--expose-gc");
   const collect = vm.runInNewContext("gc");
   const node = await startFakeNode(t, (_, response) => json(response, 200, ALLOWED));
@@ -450,8 +454,9 @@ test("an endless response is abandoned at a size limit", async (t) => {
   });
   const client = new Client({ endpoints: [endless.endpoint, node.endpoint], timeoutMs: 60_000 });
   const env = durableObjects({ client });
-  // The client and the stub use different HTTP transports, so test both. A node is retried only after the previous
-  // attempt has ended, so a retry proves that the endless response was abandoned.
+  // The client and the stub use different HTTP transports, so test both. The healthy node responds only after a request
+  // to the endless node has been retried. A retry happens only after the previous attempt has ended, so these calls
+  // finish only if an endless response was abandoned.
   await Promise.all([client.query(), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
 });
 
@@ -493,7 +498,8 @@ test("a pending connection attempt is cancelled when its call times out", async 
   const silent = net.createServer((socket) => socket.on("error", () => {}).resume()).listen(0, "127.0.0.1");
   t.after(() => silent.close());
   await once(silent, "listening");
-  // Without the cancellation, the connection attempt would last until undici's own timeout of 10 s.
+  // The program prints each connection error. If the client did not cancel the attempt, undici would give up after 10
+  // s, and the output would contain a timeout error.
   const program = `
     import { subscribe } from "node:diagnostics_channel";
     import { checkRateLimit, durableObjects } from "tallykeep-client";

@@ -1,4 +1,7 @@
-/** The cases on which the server and all clients must agree: tests/data/vectors.json of the repository. */
+/**
+ * Runs the test cases of tests/data/vectors.json. The server and the other clients run the same cases, which keeps
+ * their behaviour consistent.
+ */
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
@@ -49,7 +52,7 @@ test("every section of vectors.json has a test", () => {
   assert.deepEqual(Object.keys(vectors), parts);
 });
 
-test("identifiers are normalized as vectors.json specifies", async (t) => {
+test("the client escapes control characters in identifiers, and shortens long identifiers", async (t) => {
   const node = await startCheckNode(t, () => ALLOWED);
   const client = new Client({ endpoints: [node.endpoint] });
   for (const { text, identifier } of vectors.names.cases) {
@@ -58,7 +61,7 @@ test("identifiers are normalized as vectors.json specifies", async (t) => {
   }
 });
 
-test("audit entries are stored as vectors.json specifies", async (t) => {
+test("invalid or oversized fields of an audit entry are escaped, converted or truncated when it is stored", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const { cases } = vectors.stored_entries;
   const results = await Promise.all(cases.map(({ sent }) => client.logInBackground(sent)));
@@ -69,7 +72,7 @@ test("audit entries are stored as vectors.json specifies", async (t) => {
   }
 });
 
-test("oversized audit entries are truncated as vectors.json specifies", async (t) => {
+test("the client truncates the largest values of an oversized audit entry before sending it", async (t) => {
   const node = await startFakeNode(t, (_, response) => json(response, 200, { results: [{ status: 200, id: "a" }] }));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   for (const { name, entry, sent } of vectors.shortened_entries.cases) {
@@ -78,18 +81,18 @@ test("oversized audit entries are truncated as vectors.json specifies", async (t
   }
 });
 
-test("networkOf maps addresses to networks as vectors.json specifies", () => {
+test("networkOf maps IPv6 addresses to their /64 network, and IPv4 addresses to themselves", () => {
   for (const { network, addresses } of vectors.networks.cases) {
     for (const address of addresses) assert.equal(networkOf(address), network, address);
   }
 });
 
-test("Retry-After headers are parsed as vectors.json specifies", () => {
+test("a Retry-After header is parsed as seconds or a date, and ignored if it is invalid", () => {
   const { now_ms, cases } = vectors.retry_after;
   for (const { header, wait_ms } of cases) assert.equal(retryAfterMs(header, now_ms) ?? null, wait_ms, header);
 });
 
-test("the cluster and the fallback count costs as vectors.json specifies", async (t) => {
+test("fractional costs are rounded up and invalid costs are denied, with or without an outage", async (t) => {
   captureErrors(t);
   const { limit, cases } = vectors.costs;
   const [live, dead] = [{ url: cluster.url }, { endpoints: [await deadEndpoint()] }];
@@ -112,7 +115,10 @@ test("the cluster and the fallback count costs as vectors.json specifies", async
   }
 });
 
-/** Adjusts a step's expected wait: vectors.json gives the full wait, but the fallback reports at most one second. */
+/**
+ * Returns the retry delay and reset time to expect for a denied check. vectors.json gives the time until the limit has
+ * capacity again. During an outage, the client caps that time at one second, because the cluster may soon recover.
+ */
 function adjustForOutage({ allowed, time_ms, reset_ms }, limits) {
   if (allowed || reset_ms === undefined) return {};
   if (limits.some(({ requests }) => requests === 0)) return { reset_ms: time_ms, retry_after_s: null };
@@ -120,7 +126,7 @@ function adjustForOutage({ allowed, time_ms, reset_ms }, limits) {
 }
 
 for (const { name, limits, steps } of vectors.fallback.cases) {
-  test(`local rate limiting during an outage matches vectors.json: ${name}`, async (t) => {
+  test(`when the client limits requests locally during an outage, ${name}`, async (t) => {
     captureErrors(t);
     const client = new Client({ endpoints: [await deadEndpoint()] });
     const startMs = 1_800_000_000_000;

@@ -58,15 +58,17 @@ test("an abort signal cancels a call before it is sent, in flight, and while it 
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const asleep = new AbortController();
   const waiting = client.check({ ...CHECK, waitMs: 3_600_000, signal: asleep.signal });
-  // Both checks are in one batch, so after this turn of the event loop the first check is waiting to retry.
+  // Send a second check in the same batch as the first. One event loop turn after it returns, the first check has also
+  // received its denial, and is waiting to retry.
   await client.check(CHECK);
   await new Promise(setImmediate);
   asleep.abort(reason);
   await assert.rejects(waiting, reason);
 });
 
-test("three processes use a shared token bucket fully and evenly", async (t) => {
-  // A short run on a busy machine can only show that no process starves, and that waits are shorter than a second.
+test("three processes that wait on one token bucket use most of its tokens, and none of them starves", async (t) => {
+  // The default 4 s run is too noisy to measure fairness, so its thresholds are low. They only require that each
+  // process gets a token, and that the total is higher than one retry per second would achieve.
   const [seconds, totalMin, eachMin] = process.env.LONG_TESTS ? [30, 270, 50] : [4, 24, 1];
   const cluster = await installCluster(t);
   const limits = { requests: 10, windowMs: 1_000, algorithm: "token-bucket", burst: 2 };

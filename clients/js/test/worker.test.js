@@ -39,11 +39,13 @@ test("the example Worker of workers.md keeps rate limiting and logging while the
   const [, build] = /^ *npx (esbuild .*)$/m.exec(page);
   execFileSync("npx", ["--no", ...build.split(" ")], { cwd: directory, stdio: "pipe" });
   const [, config] = /^ *TALLYKEEP_URL=\S+ npx workerd serve (\S+)$/m.exec(page);
-  // The readiness probe of `serveWorker` acts as the one request from 127.0.0.1 that workers.md shows.
+  // The example in workers.md shows the count after one request from 127.0.0.1. `serveWorker` sends exactly one request
+  // to check readiness, so the count must now be 1.
   const worker = await serveWorker(t, join(directory, config), { TALLYKEEP_URL });
   assert.match(await cluster.runFromPage(page, "objects limiter"), /^100\/1m +1 /m);
   const leader = await cluster.leader();
-  // Neither a forged address header nor a query string changes the caller's identifier.
+  // Each request has a different forged address header and query string. The Worker must ignore both, and count the
+  // requests by their real source address.
   const get = async (number, localAddress = "127.0.0.2") => {
     const options = { localAddress, headers: { "CF-Connecting-IP": `1.2.3.${number}` } };
     const [response] = await once(http.get(`${worker.url}/api/wix/content?${number}`, options), "response");
@@ -72,7 +74,7 @@ test("the example Worker of workers.md keeps rate limiting and logging while the
   assert.doesNotMatch(worker.output(), /rror/);
 });
 
-test("bindings created at a Worker's top level support concurrent logging, stub calls and the fallback", async (t) => {
+test("bindings created in a Worker's global scope can be shared by concurrent requests", async (t) => {
   const source = `
     import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
     const live = durableObjects({ url: "${cluster.url}" });
@@ -102,7 +104,8 @@ test("bindings created at a Worker's top level support concurrent logging, stub 
   const worker = await startWorker(t, { "worker.js": source }, { ca: cluster.ca });
   const get = (path, init) => fetch(worker.url + path, init);
 
-  // These requests run concurrently, and none may depend on another request's timers.
+  // Send concurrent requests that share one client. workerd cancels a request's timers when that request ends, so the
+  // client must not rely on one request's timer to send the entries of another.
   const together = await Promise.all([get("/many"), get("/alone"), get("/wait"), get("/alone"), get("/many")]);
   assert.deepEqual(
     together.map(({ status }) => status),
@@ -218,7 +221,8 @@ test("a Worker batches checks within each request, but not across requests", asy
 test("all requests to a Worker share the same local counts until the outage ends", async (t) => {
   let hasRecovered = false;
   const node = await startCheckNode(t, async () => {
-    // Delay the response, so that a Worker request that does not wait for it ends first.
+    // During the outage, never respond. Afterwards, respond with a delay, to test that the Worker waits for its
+    // recovery probe: workerd would cancel the probe if the Worker's request ended first.
     await new Promise((resolve) => (hasRecovered ? setTimeout(resolve, 50) : undefined));
     return ALLOWED;
   });

@@ -1,4 +1,4 @@
-/** Compares this package with real workerd. */
+/** Tests that this package's Durable Object bindings behave like the native bindings of workerd. */
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
@@ -40,17 +40,19 @@ test("the bindings produce the same ids, errors and requests as native Durable O
     calls: await observe(calls, RATE_LIMITER, AUDIT_LOGGER),
   };
 
-  // Verify that the probe recorded real results, so that the comparison below is meaningful.
+  // Spot-check the results of the native bindings. If probe.js were broken, it could record the same wrong results for
+  // both implementations, and the comparison below would still pass.
   assert.match(native.local["ids of names"].value[0][0], /^[0-9a-f]{64}$/);
   assert.equal(native.local["idFromString of zeros"].threw.name, "TypeError");
   assert.equal(native.calls["a POST of a stream"].value.body.body, "streamed");
 
   for (const part of ["local", "calls"]) {
     for (const [name, expected] of Object.entries(native[part])) {
-      await t.test(`in workerd, the bindings match native behaviour: ${name}`, () =>
-        assert.deepEqual(ours[part][name], expected),
+      await t.test(
+        `in workerd, the bindings give the same result or error as native Durable Objects for: ${name}`,
+        () => assert.deepEqual(ours[part][name], expected),
       );
-      await t.test(`in Node, the bindings match native behaviour: ${name}`, () =>
+      await t.test(`in Node, the bindings give the same result or error as native Durable Objects for: ${name}`, () =>
         assert.deepEqual(inNode[part][name], expected),
       );
     }

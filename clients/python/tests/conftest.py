@@ -50,7 +50,9 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     """Returns a factory for fake nodes.
 
-    Hedging is delayed, because tests count requests, and a busy machine could cause extra ones."""
+    It also raises the delay after which the client resends a slow request to another node. Tests
+    count requests, and on a busy machine such hedged requests would change the counts.
+    """
     monkeypatch.setattr(_nodes, "HEDGE_S", 30)
     with ExitStack() as stack:
 
@@ -64,7 +66,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledCluster]:
-    """Installs a three-node cluster with two limiter bindings and two log bindings."""
+    """Installs a three-node cluster with an extra rate limiter binding and audit log binding."""
     bindings = "".join(
         f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{kind}"\nscript_name = "b"\n'
         for name, kind in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
@@ -77,7 +79,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledClust
 
 @pytest.fixture
 def stop(cluster: InstalledCluster) -> Iterator[Stop]:
-    """Kills or freezes a node of the shared cluster, and restarts it after the test."""
+    """Yields a function that kills or freezes a node. The node is restarted after the test."""
     stopped = []
 
     def stop_node(id: int, signal_number: signal.Signals) -> None:

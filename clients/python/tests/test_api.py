@@ -114,7 +114,7 @@ def test_check_accepts_two_calendar_limits_with_different_anchor_days() -> None:
     ]
 
 
-def test_charge_uses_the_request_and_result_format_of_a_check() -> None:
+def test_charge_is_sent_as_a_batch_and_its_response_is_parsed_into_a_decision() -> None:
     check = make_check("i", "login", 5, 1, None, 1800)
     charge = _api.charge_batch([_api.charge(check, None)], None)
     body = b'{"charges":[%s]}' % check.json
@@ -125,7 +125,7 @@ def test_charge_uses_the_request_and_result_format_of_a_check() -> None:
         _api.charge(make_check("i", "login", cost=-1), None)
 
 
-def test_refund_request_contains_limiter_and_amount() -> None:
+def test_refund_request_contains_identifier_type_amount_and_time() -> None:
     refund = _api.refund("i", "login", {"tokens": 300}, 7, None)
     assert (refund.path, json.loads(refund.body)) == (
         "/refund",
@@ -512,7 +512,7 @@ def test_export_url_contains_every_value_of_a_filter() -> None:
         _api.export({"type": []}, "csv", True)
 
 
-def test_query_filters_are_sent_under_their_api_names() -> None:
+def test_query_filters_are_sent_with_the_camel_case_names_of_the_http_api() -> None:
     times = {"start_time_ms": 1, "end_time_ms": 2}
     query = untyped.query(
         {**times, "type": "t", "action": "a", "user_id": "u", "ip": "1.2.3.4", "order": "asc"},

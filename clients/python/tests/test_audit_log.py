@@ -134,7 +134,8 @@ def test_audit_log_raises_on_an_invalid_argument(nodes: Nodes) -> None:
 
 
 def test_resent_audit_batch_keeps_its_original_idempotency_key_and_token(nodes: Nodes) -> None:
-    # Retry-After exceeds the client's timeout, so each call fails at once and AuditLog must resend.
+    # Retry-After exceeds the client's timeout, so the client fails at once instead of retrying. Any
+    # further request must therefore come from the resend logic of AuditLog.
     (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "60"}))
     with Client([node.endpoint], token="old") as client, AuditLog(client) as audit:
         first = audit.log("t", "a")
@@ -253,7 +254,8 @@ def test_concurrent_threads_lose_no_audit_entries(nodes: Nodes) -> None:
     assert sum(list_batch_sizes(node.requests)) == 400
 
 
-# With "localhost", the name is resolved during interpreter shutdown, when no thread can start.
+# The "localhost" case needs a DNS lookup during interpreter shutdown. Python cannot start threads
+# at that point, so the lookup must work without a new thread.
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_queued_entries_are_sent_at_process_exit(nodes: Nodes, tmp_path: Path, host: str) -> None:
     (node,) = nodes(accept_entries)

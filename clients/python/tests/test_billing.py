@@ -1,4 +1,4 @@
-"""Tests billing: statements must match the usage that was served, even if the cluster fails."""
+"""Tests that customers are billed for the usage that they were served, even if nodes fail."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_long_poll_may_exceed_the_request_timeout_without_a_duplicate_request(
     assert client.read_feed(wait_ms=30_000).cursor == "c"
 
 
-def test_token_with_billing_scope_can_change_a_customers_plan_and_billing_period(
+def test_token_with_billing_scope_can_change_the_plan_and_billing_period_of_a_customer(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
     client, type, name = (
@@ -165,7 +165,7 @@ def test_token_with_billing_scope_can_change_a_customers_plan_and_billing_period
     assert newest.details["after"]["billingPeriod"] == period
 
 
-def test_delayed_request_does_not_undo_a_later_change_of_a_customers_plan(
+def test_late_duplicate_of_a_plan_change_does_not_undo_a_newer_plan_change(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_policy(cluster, type := unique_name(), {"limits": [RATE]})
@@ -187,7 +187,7 @@ def test_delayed_request_does_not_undo_a_later_change_of_a_customers_plan(
     asyncio.run(run())
 
 
-def test_usage_allowed_during_an_outage_is_billed_under_the_customers_plan(
+def test_usage_during_an_outage_is_limited_and_billed_according_to_the_plan_of_each_customer(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_: object) -> None:
@@ -215,7 +215,7 @@ def test_usage_allowed_during_an_outage_is_billed_under_the_customers_plan(
 
 
 def serve(reply: Reply, request: ReceivedRequest) -> None:
-    """Admits everything. Only the type `pro` is metered."""
+    """Allows every request, and returns two policies. Only `pro` has billed (metered) limits."""
     policies = [
         {"type": "pro", "limits": [metered_limit("a", 100), metered_limit("b", 10), RATE]},
         {"type": "free", "limits": [RATE]},
@@ -229,7 +229,7 @@ list_charges = partial(list_items, kind="charges")
 
 @pytest.fixture
 def fast_resend(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shortens the pause between attempts, and stops the fallback's clock."""
+    """Makes the client resend usage quickly, and freezes the clock that timestamps that usage."""
     monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
     monkeypatch.setattr(_fallback, "read_clock", lambda: (7_500, 0))
 
@@ -388,12 +388,13 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
     assert settled == {("a", "commit"), ("b", "release"), ("c", "commit")}
 
 
-# A cost, and the months in which it may be billed: the first (0), the second (1) or neither (None).
+# A cost, and the set of billing months in which the cluster may have billed it. 0 is the first
+# month, 1 is the second month, and None means that the cost may not have been billed at all.
 ExpectedCharge = tuple[int, set[int | None]]
 
 
 def list_totals(charges: list[ExpectedCharge]) -> set[tuple[int, int]]:
-    """Returns the possible totals of both months."""
+    """Returns every pair (first month's total, second month's total) that the charges can yield."""
     totals = {(0, 0)}
     for cost, months in sorted(charges, key=lambda charge: len(charge[1])):
         totals = {(a + cost * (m == 0), b + cost * (m == 1)) for a, b in totals for m in months}
@@ -410,14 +411,18 @@ async def retry_during_outage(call: Callable[[], Awaitable[Any]]) -> Any:
 
 @dataclass
 class Customer:
-    """A customer's requests, and the application's own record of them."""
+    """Sends requests for one customer, and records what the customer should be billed for them."""
 
     client: AsyncClient
     name: str
     plan: str
     end_ms: int
     is_strict: bool
-    """Whether all its requests are admitted by the cluster, and remain covered until billed."""
+    """If true, the customer must never use more than its allowance plus its credits.
+
+    Such a customer is denied during outages, never commits more than it reserved, and never has
+    credits revoked.
+    """
     is_running: bool = True
     admitted: list[ExpectedCharge] = field(default_factory=list)
     refunded: list[ExpectedCharge] = field(default_factory=list)
@@ -431,8 +436,9 @@ class Customer:
         async with asyncio.TaskGroup() as settlements:
             while self.is_running:
                 await asyncio.sleep(0.15)
-                # Use large random costs, so that a billing error is unlikely to equal the cost of a
-                # check whose outcome is unknown.
+                # A check that got no response may or may not be billed, so the test accepts totals
+                # with and without its cost. Use large random costs, so that a real billing error is
+                # unlikely to produce one of those accepted totals.
                 cost, since_ms, held = random.randint(1_000, 9_999), now_ms(), None
                 arguments: Any = {
                     "identifier": self.name,
@@ -475,7 +481,8 @@ class Customer:
             for id in (step, random.randint(0, step)):
                 await call(client.grant, limit="tokens", id=str(id), amount=15_000)
             self.granted += 15_000
-            # Skip strict customers, because revoking reserved credits would cause overage.
+            # Strict customers must never use more than they have paid for. Revoking credits that
+            # they have already reserved could break that rule, so skip those customers.
             if step % 4 == 3 and not self.is_strict:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
@@ -568,7 +575,7 @@ def inject_faults(cluster: InstalledCluster, customers: list[Customer]) -> None:
     wait_for_more("exhausted", 1, [customer for customer in customers if customer.is_strict])
 
 
-def test_statements_match_served_usage_despite_node_failures(
+def test_billing_statements_match_the_usage_served_to_customers_despite_node_failures(
     cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Contains the identifier and cost of each check that was sent but received no response.
@@ -599,7 +606,8 @@ def test_statements_match_served_usage_despite_node_failures(
         customer = Customer(
             clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny"
         )
-        # A large plan keeps the local fallback from reaching its limit during the outage.
+        # With the "local" fallback, the client enforces the plan's limits during the outage. Give
+        # those customers high limits, so that their requests keep being allowed.
         large = "large" if fallback == "local" else None
         with Client(url, timeout_s=30) as billing:
             billing.change_terms(
@@ -620,8 +628,8 @@ def test_statements_match_served_usage_despite_node_failures(
     with asyncio.Runner() as runner, Client(url, timeout_s=30) as reader:
         try:
             for customer in customers:
-                # Backdate a charge, so that the first month has a statement even if the test starts
-                # late.
+                # On a slow machine, the first billing month may end before any request is sent.
+                # Backdate a charge into that month, so that it always gets a statement.
                 reader.charge(customer.name, plan, time_ms=customer.end_ms - DAY_MS)
                 customer.admitted.append((1, {0}))
             runner.run(run())

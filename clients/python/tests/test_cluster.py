@@ -69,7 +69,8 @@ def test_rate_limit_is_enforced_exactly_across_all_nodes(
             (None, 4),
             ("tokens", 2),
         ]
-    # A charge counts even above the limit. A refund returns at most the counted amount.
+    # A charge is counted even if it exceeds the limit. A refund lowers the count again, but never
+    # below zero.
     charged = client.charge(name, "several", limits=limits[1:], cost=4)
     assert (charged.allowed, charged.remaining) == (True, 0)
     assert not client.check(name, "several", limits=limits).allowed
@@ -149,7 +150,7 @@ def test_reserved_cost_counts_immediately_and_can_be_settled_only_once(
     assert remaining() == 3
 
 
-def test_unusual_identifiers_are_normalized_and_limited(
+def test_empty_oversized_and_non_string_identifiers_are_rate_limited(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, type = connect(cluster.url), unique_name()
@@ -179,7 +180,7 @@ def test_query_returns_all_fields_of_a_logged_entry(
 
 
 @pytest.mark.parametrize("user_id", ["mallory\n", "a\ud83d", "m" * 600, "", "\x00\\"])
-def test_log_accepts_unusual_user_ids(
+def test_audit_entry_with_an_empty_long_or_malformed_user_id_is_found_by_that_id(
     connect: Connect, cluster: InstalledCluster, user_id: str
 ) -> None:
     client, type = connect(cluster.url), unique_name()
@@ -366,7 +367,8 @@ def test_no_call_fails_while_the_leader_is_killed_or_paused(
         checks, entries = len(load.remaining) + 500, len(load.ids) + 50
         wait_for("the load continues", lambda: has_reached(checks, entries))
     assert load.failures == []
-    # Each check was counted separately, and each entry has a unique id.
+    # A repeated remaining count would mean that a check was not counted. Audit entry ids must not
+    # repeat either.
     assert len(set(load.remaining)) == len(load.remaining)
     assert len(set(load.ids)) == len(load.ids)
     # The count equals the number of responses, so no retry was counted twice.
@@ -399,7 +401,7 @@ def test_client_keeps_rate_limiting_and_buffering_entries_during_quorum_loss(
 
 def test_clients_keep_working_after_every_node_is_replaced(cluster: InstalledCluster) -> None:
     name, url = unique_name(), cluster.url
-    del cluster.url  # Later tests need a connection string with the new machines.
+    del cluster.url  # Clear the cached URL, so that later tests get the new nodes' addresses.
     with ExitStack() as stack:
         clients = [
             stack.enter_context(closing(open_client(kind, url, timeout_s=60)))
@@ -439,14 +441,14 @@ def test_a_truncated_connection_string_is_rejected(cluster: InstalledCluster) ->
         assert url.partition("@")[0][-20:] not in str(caught.value)
 
 
-def test_certificates_pass_the_strict_checks_of_python_3_13(cluster: InstalledCluster) -> None:
+def test_cluster_certificates_pass_strict_x509_verification(cluster: InstalledCluster) -> None:
     strict = ssl.create_default_context(cafile=cluster.ca)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
     with Client(cluster.url, ssl_context=strict, timeout_s=30) as client:
         assert client.check(unique_name(), requests=1, window_ms=1).counted
 
 
-def test_each_durable_object_binding_has_its_own_limiters_or_log(
+def test_durable_object_bindings_do_not_share_rate_limit_counts_or_audit_entries(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     name, limit = unique_name(), {"requests": 1, "window_ms": HOUR_MS}
@@ -468,7 +470,7 @@ def test_each_durable_object_binding_has_its_own_limiters_or_log(
         assert json.loads(b"".join(parts))["id"] == id
 
 
-def test_prefix_restricted_token_can_check_only_matching_names(
+def test_token_restricted_to_a_name_prefix_can_use_only_limiters_with_that_prefix(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     name, limit = unique_name(), {"requests": 1, "window_ms": HOUR_MS}

@@ -28,7 +28,8 @@ def test_entry_fields_are_serialized_unchanged() -> None:
         '"details":{"é":[1180591620717411303424,null]},"requestId":"r","timestamp":1}'
     )
     assert serialize_entry("t", "a", None, None, None, None) == b'{"type":"t","action":"a"}'
-    # An oversized or non-string user id is sent unchanged, because the server normalizes it.
+    # The client sends an oversized or non-string user id unchanged, because the server shortens it
+    # or converts it to a string.
     assert round_trip(None, user_id="m" * 600)["userId"] == "m" * 600
     assert round_trip(None, user_id=7)["userId"] == 7
 
@@ -68,7 +69,7 @@ def test_unserializable_value_does_not_affect_other_details() -> None:
     assert (details["broken"], details["other"]) == ("[a Broken]", 1)
 
 
-def test_details_with_an_oversized_key_are_truncated_as_one_value() -> None:
+def test_details_object_with_an_oversized_key_is_replaced_by_its_truncated_json() -> None:
     entry = round_trip({"n" * 2_000_000: 1})
     assert entry["details"]["value"].startswith('{"nnn')
     assert [record["path"] for record in entry["altered"]] == ["/details"]

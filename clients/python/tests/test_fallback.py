@@ -1,4 +1,7 @@
-"""Tests the fallback, which decides checks during an outage. See also ``test_vectors``."""
+"""Tests the fallback, which decides checks inside the client while the cluster is unavailable.
+
+``test_vectors`` tests the exact counts and reset times that the fallback computes.
+"""
 
 from __future__ import annotations
 
@@ -55,14 +58,14 @@ FAULTS: dict[str, Fault] = {
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Replaces the fallback's clock. The test sets the time in milliseconds in element 0."""
+    """Replaces the fallback's clock. A test sets the time by assigning ``clock[0]``, in ms."""
     now_ms = [0]
     monkeypatch.setattr(_fallback, "read_clock", lambda: (now_ms[0], 0))
     return now_ms
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_fallback_enforces_the_limit_in_every_kind_of_outage(
+def test_client_enforces_the_limit_locally_in_every_kind_of_outage(
     connect: Connect, nodes: Nodes, fault: str
 ) -> None:
     (node,) = nodes(FAULTS[fault])
@@ -166,7 +169,7 @@ def test_only_new_identifiers_are_limited_locally_when_the_server_quota_is_full(
     assert [client.check(name, **LIMIT).counted for name in ("new", "old")] == [False, True]
 
 
-def test_fallback_count_persists_across_event_loops() -> None:
+def test_local_count_during_an_outage_persists_across_event_loops() -> None:
     client = AsyncClient([dead_endpoint()])
     assert sum(asyncio.run(client.check("a", **LIMIT)).allowed for _ in range(5)) == 3
 
@@ -211,7 +214,7 @@ def test_timeout_before_sending_is_not_treated_as_an_outage(
     asyncio.run(run())
 
 
-def test_misconfigured_endpoint_does_not_prevent_fallback_during_overload(
+def test_check_is_decided_locally_if_one_node_is_overloaded_and_the_other_is_misconfigured(
     connect: Connect, nodes: Nodes
 ) -> None:
     busy, plain = nodes(FAULTS["overloaded"], allow)
@@ -220,7 +223,7 @@ def test_misconfigured_endpoint_does_not_prevent_fallback_during_overload(
         assert not connect(order).check("a", **LIMIT).counted
 
 
-def test_cost_for_an_unknown_limit_name_is_denied(connect: Connect, nodes: Nodes) -> None:
+def test_check_is_denied_if_its_cost_names_an_unknown_limit(connect: Connect, nodes: Nodes) -> None:
     def decide(reply: Reply, request: ReceivedRequest) -> None:
         unknown = {"status": 400, "code": "unknown_limit"}
         if request.path != "/check/batch":
@@ -247,8 +250,8 @@ def test_cost_for_an_unknown_limit_name_is_denied(connect: Connect, nodes: Nodes
                 assert {
                     (decision.allowed, decision.counted) for decision in (checked, reserved)
                 } == {(False, False)}
-    # The client must not send malformed limit names, because the server would reject them with a
-    # different error code.
+    # The client must deny a cost with malformed limit names without sending it. The server would
+    # reject it as an invalid request instead of with `unknown_limit`, and the check would raise.
     assert all(
         b'"cost":{"x":1}' in request.body or b'"cost":0' in request.body
         for request in node.requests
@@ -294,7 +297,8 @@ def test_local_fallback_enforces_the_cached_limits_of_each_plan_and_customer(
         client.check(name, "login")
     del terms["former"]
     client.check("former", "login")
-    # The response for one identifier tells the client the new limits of the whole plan.
+    # Raise the pro plan's limit to 6. The client learns this from the response for "vip", and must
+    # also apply it to "early", who is on the same plan.
     plans["pro"] = limits(6)
     client.check("vip", "login")
     node.handler = FAULTS["overloaded"]
@@ -387,13 +391,16 @@ def test_release_does_not_return_tokens_that_the_bucket_has_already_refilled(
     assert allowed_count + client.check("a", limits=limits, cost=0).remaining == 10
 
 
-def test_fallback_can_release_the_oldest_of_many_reservations(clock: list[int]) -> None:
+def test_oldest_of_10001_reservations_made_during_an_outage_can_still_be_released(
+    clock: list[int],
+) -> None:
     async def run() -> None:
         async with AsyncClient([dead_endpoint()]) as client:
             limits = [Limit(10_001, algorithm="concurrency")]
             reservations = [(await client.reserve("a", limits=limits))[1] for _ in range(10_001)]
             assert reservations[0] is not None
-            # LiteLLM deep-copies a request's metadata, which includes the reservation.
+            # Release a deep copy first. This must work, because LiteLLM deep-copies the request
+            # metadata in which the reservation is stored.
             await copy.deepcopy(reservations[0]).release()
             await reservations[0].release()
             assert [(await client.reserve("a", limits=limits))[0].allowed for _ in "ab"] == [1, 0]
@@ -420,7 +427,8 @@ def test_local_fallback_bounds_its_memory_without_evicting_active_counters(
         == 99 + 16 * 3
     )
     assert count_allowed("late", "login", HOUR_MS, 0) == 3
-    # Identifiers that do not fit share counters per limit, up to SHARED_MAX counters in total.
+    # The table of per-identifier counters is full, so new identifiers use shared overflow counters.
+    # At most 40 of those may exist, and the checks above have created 17.
     assert sum(count_allowed("a", str(index), 5_000, 0, 1) for index in range(100)) == 40 - 17
     assert sum(len(table) for table in counts._tables.values()) == 100 + 40
     # The short windows have expired and freed memory, but the hourly counts are retained.
@@ -428,7 +436,7 @@ def test_local_fallback_bounds_its_memory_without_evicting_active_counters(
     assert sum(count_allowed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
 
 
-def test_reservation_that_expires_while_being_retried_is_decided_locally(
+def test_client_decides_a_reservation_locally_if_a_retry_finds_that_it_has_expired(
     connect: Connect, nodes: Nodes
 ) -> None:
     expired = {"results": [{"status": 409, "code": "reservation_expired"}]}
@@ -447,7 +455,7 @@ def test_reservation_that_expires_while_being_retried_is_decided_locally(
     assert raised.value.code == "reservation_expired"
 
 
-def test_local_fallback_stops_applying_a_customers_override_or_plan_when_it_expires(
+def test_client_stops_applying_a_cached_plan_or_override_that_expires_during_an_outage(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
     def policy(requests: int, **more: object) -> dict[str, Any]:
@@ -497,8 +505,8 @@ def test_temporary_denial_during_an_outage_tells_the_caller_to_retry_in_one_seco
         client.check_all([Check("a", "api"), Check("b", None, 1, HOUR_MS)]),
         client.check("a", **LIMIT),
         client.check("paused", "api"),
-        # These denials are temporary, because the type's policy is not cached and might allow the
-        # checks.
+        # The client has not cached the policy of the type "unknown". That policy might allow these
+        # checks once the cluster is back, so the denials are temporary.
         client.check("a", "unknown", cost=2),
         client.check("a", "unknown", cost={"tokens": 1}),
     ]

@@ -25,7 +25,8 @@ import faulthandler, os, signal, sys, threading
 faulthandler.register(signal.SIGALRM, chain=True)
 from tallykeep import AsyncClient, AuditLog, Client, _nodes
 
-# Delay hedging: tests count requests, and a busy machine could cause extra ones.
+# The client resends a slow request to another node after HEDGE_S. Raise that delay, so that a busy
+# machine does not change the request counts that the tests assert.
 _nodes.HEDGE_S = 30
 
 def fork_child(work):
@@ -92,7 +93,8 @@ def test_parent_connection_stays_open_after_forked_children_exit(
     def check():
         assert client.check("a", requests=1, window_ms=1).allowed
     check()
-    # The first child closes its client. The second exits normally, which runs finalizers.
+    # Neither child may close the parent's connection. The first child calls `client.close()`. The
+    # second exits normally, which runs the finalizers of the inherited objects.
     wait_for_children([fork_child(lambda: (check(), client.close()) and 0)])
     id = os.fork()
     if not id:
@@ -109,7 +111,8 @@ def test_parent_connection_stays_open_after_forked_children_exit(
 def test_client_works_after_a_fork_while_other_threads_are_calling(
     nodes: Nodes, tmp_path: Path
 ) -> None:
-    # The threads ensure that a lock is held or a request is in flight at each fork.
+    # Four threads call the client continuously, so that each fork is likely to happen while a lock
+    # is held or a request is in flight.
     program = """
     client = Client(sys.argv[1:], timeout_s=60)
     audit = AuditLog(client)
@@ -128,7 +131,8 @@ def test_client_works_after_a_fork_while_other_threads_are_calling(
     for _ in range(20):
         id = os.fork()
         if not id:
-            # Exit normally, so that finalizers also run for the inherited requests.
+            # Exit with `sys.exit`, so that the child runs the finalizers of the in-flight requests
+            # that it inherited. `fork_child` skips finalizers.
             child()
             sys.exit()
         wait_for_children([fork_child(child), id])
@@ -185,7 +189,9 @@ def test_entries_queued_before_a_fork_are_sent_only_by_the_parent(
     ]
 
 
-def test_forked_child_has_its_own_fallback_count_and_lock(tmp_path: Path) -> None:
+def test_forked_child_starts_with_fresh_local_rate_limit_counts_and_an_unlocked_mutex(
+    tmp_path: Path,
+) -> None:
     program = """
     import logging
     logging.disable()

@@ -18,9 +18,11 @@ from test_cluster import unique_name
 
 CONFIGS = {
     "default": "",
-    # The client's locks and TLS context are created before the worker patches their classes.
+    # The application is loaded before gevent patches the standard library, so the client has
+    # unpatched locks and an unpatched TLS context.
     "preload": "preload_app = True",
-    # The worker inherits the client's greenlets.
+    # gevent patches the standard library before the application is loaded. The client's threads are
+    # then greenlets, which survive the fork into the gunicorn worker.
     "patched preload": "import gevent.monkey; gevent.monkey.patch_all(); preload_app = True",
 }
 
@@ -75,7 +77,8 @@ from tallykeep import AuditLog, Client
 
 audit = AuditLog(Client(timeout_s=60))
 is_reporting, has_forked = threading.Event(), threading.Event()
-# The callback suspends the sending greenlet while the entry is still in the queue.
+# This callback blocks the greenlet that sends entries. The fork therefore happens after the entry
+# was sent, but before it is removed from the queue.
 logged = audit.log(sys.argv[1], "parent")
 logged.add_done_callback(lambda _: is_reporting.set() or has_forked.wait())
 is_reporting.wait()
@@ -88,7 +91,9 @@ else:
 """
 
 
-def test_forked_child_does_not_resend_the_batch_of_its_parent(cluster: InstalledCluster) -> None:
+def test_forked_child_does_not_resend_audit_entries_that_its_parent_has_sent(
+    cluster: InstalledCluster,
+) -> None:
     type = unique_name()
     result = subprocess.run(
         [sys.executable, "-c", FORK_WHILE_SENDING, type],
@@ -118,7 +123,8 @@ def stream():
 
 request = gevent.spawn(stream)
 is_streaming.wait()
-# The second kill interrupts the wait for the commit.
+# The first kill makes the greenlet leave the `with` block, which starts the commit. The second kill
+# interrupts the greenlet while it waits for that commit.
 request.kill(block=False)
 request.kill()
 client.close()

@@ -67,7 +67,9 @@ def limiter(request: pytest.FixtureRequest, cluster: InstalledCluster) -> Iterat
         yield limiter
 
 
-def test_limits_package_fixed_window_limiter_works_on_tallykeep_storage(limiter: Any) -> None:
+def test_fixed_window_limiter_of_the_limits_package_counts_denies_and_clears_hits(
+    limiter: Any,
+) -> None:
     limit, user = parse("10 per 2 hours"), unique_name()
     assert limiter.get_window_stats(limit, user).remaining == 10
     assert abs(limiter.get_window_stats(limit, user).reset_time - time.time()) < 60
@@ -84,7 +86,9 @@ def test_limits_package_fixed_window_limiter_works_on_tallykeep_storage(limiter:
     assert limiter.get_window_stats(limit, user).remaining == 10
 
 
-def test_limits_storage_handles_extreme_costs_and_limits(limiter: Any) -> None:
+def test_limits_storage_denies_out_of_range_costs_and_clamps_out_of_range_limits(
+    limiter: Any,
+) -> None:
     limit, user = parse("3 per 10 years"), unique_name()
     assert limiter.hit(limit, user, cost=1.5)
     assert not any(limiter.hit(limit, user, cost=cost) for cost in (-1, 2**53 - 1, 10**30))
@@ -133,14 +137,15 @@ def test_limits_storage_health_check_fails_during_an_outage(cluster: InstalledCl
 
 
 @pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 10), ("deny", 0)])
-def test_limits_storage_uses_the_fallback_during_an_outage(
+def test_limits_storage_allows_or_denies_hits_during_an_outage_according_to_the_fallback_option(
     fallback: str, allowed_count: int
 ) -> None:
     storage = Storage(dead_endpoint().replace("http", "tallykeep"), fallback=fallback)
     with storage.client:
         limiter = strategies.FixedWindowRateLimiter(storage)
         assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == allowed_count
-        # The reset time must be near, because web frameworks derive `Retry-After` from it.
+        # Web frameworks derive `Retry-After` from the reset time. It must be at most a second away,
+        # so that users retry soon, when the cluster may be back.
         assert limiter.get_window_stats(parse("3/hour"), "a").reset_time <= time.time() + 1
 
 

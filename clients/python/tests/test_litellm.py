@@ -34,7 +34,7 @@ def hourly_limits(tokens: int) -> list[Limit]:
 
 
 class User:
-    """A user who calls a model, with one token budget per limiter type."""
+    """A user who calls a language model. ``budgets`` maps each budget's name to its tokens."""
 
     def __init__(self, client: Client, async_client: AsyncClient, budgets: dict[str, int]) -> None:
         self._name = unique_name()
@@ -45,7 +45,7 @@ class User:
         ]
 
     async def call_model(self, **arguments: Any) -> Any:
-        """Calls the model."""
+        """Calls LiteLLM's mock model as this user. ``arguments`` override those in ``CALL``."""
         return await litellm.acompletion(**{**CALL, "user": self._name, **arguments})
 
     def list_remaining(self) -> list[int]:
@@ -56,7 +56,10 @@ class User:
         ]
 
     async def wait_for_remaining(self, *expected: int) -> None:
-        """Waits until LiteLLM's background callbacks have left these amounts in the budgets."""
+        """Waits until the budgets have ``expected`` tokens left.
+
+        Waiting is necessary, because LiteLLM reports token usage in background callbacks.
+        """
         await asyncio.to_thread(
             wait_for, f"{expected} are left", lambda: self.list_remaining() == [*expected]
         )
@@ -70,7 +73,7 @@ async def open_user(cluster: InstalledCluster, **budgets: int) -> AsyncIterator[
             yield User(client, async_client, budgets)
 
 
-def test_parallel_calls_never_overspend_while_the_leader_dies(
+def test_parallel_model_calls_never_exceed_the_token_budget_when_the_leader_is_killed(
     cluster: InstalledCluster, stop: Stop
 ) -> None:
     tokens = 20_000
@@ -129,7 +132,7 @@ def test_unread_stream_keeps_its_tokens_reserved(cluster: InstalledCluster) -> N
     asyncio.run(main())
 
 
-def test_a_response_from_litellms_cache_costs_nothing(
+def test_response_from_the_litellm_cache_uses_no_tokens_of_the_budget(
     cluster: InstalledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -200,7 +203,9 @@ def test_token_budget_is_enforced_locally_during_an_outage() -> None:
     asyncio.run(main())
 
 
-def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledCluster) -> None:
+def test_policy_from_the_model_api_example_rate_limits_litellm_calls_and_bills_their_tokens(
+    cluster: InstalledCluster,
+) -> None:
     type, name = unique_name(), unique_name()
     setup = (ROOT / "examples/model_api/setup.sh").read_text()
     for command in re.findall(r"^tallykeep (.*) >", setup, re.MULTILINE):
@@ -212,7 +217,7 @@ def test_example_plan_counts_model_calls_and_bills_tokens(cluster: InstalledClus
         return await litellm.acompletion(**{**CALL, "user": name, **arguments})
 
     async def count(client: AsyncClient) -> tuple[int, int]:
-        """Returns the counted calls, and the billed tokens."""
+        """Returns how many calls the rate limit has counted, and how many tokens were billed."""
         calls, _ = (await client.check(name, type, cost=0)).limits
         periods = (await client.query_usage(name, type))["periods"]
         return calls.limit - calls.remaining, sum(period["total"] for period in periods)
@@ -272,7 +277,8 @@ def test_model_tokens_are_counted_only_against_limits_listed_in_token_limits(
 
 def test_model_call_is_billed_to_the_api_key_if_present_and_otherwise_to_the_user() -> None:
     assert identify_payer({"user": "u"}) == "u"
-    # A user of the proxy cannot choose another payer.
+    # The API key takes precedence over `user`. Otherwise, a caller of the LiteLLM proxy could bill
+    # someone else by setting that argument.
     assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
     assert identify_payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
     both = {"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}
@@ -313,7 +319,7 @@ def test_token_estimate_covers_the_prompt_and_the_maximum_output(
     assert estimate_max_tokens({**CALL, **arguments}) in range(tokens, tokens + 40)
 
 
-def test_token_estimate_skips_tokenless_calls_and_rejects_unbounded_calls() -> None:
+def test_token_estimate_is_none_for_non_text_calls_and_raises_if_output_size_is_unknown() -> None:
     assert estimate_max_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
     assert estimate_max_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
     assert estimate_max_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None

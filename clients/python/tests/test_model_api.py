@@ -1,6 +1,7 @@
-"""Tests ``examples/model_api`` under uvicorn on an installed cluster, and its guide.
+"""Tests the example application ``examples/model_api``, running under uvicorn with a real cluster.
 
-Every expected amount is computed by hand from the plans in ``setup.sh``.
+Every expected amount is computed by hand from the plans in the example's ``setup.sh``. The last
+test checks that the code excerpts in ``docs/guide/usage.md`` match the example.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ PERIOD_S = 6
 
 
 class Customer:
-    """A customer of the example, and the payment provider's events about them."""
+    """Calls the example API as one customer, and simulates payment webhooks for that customer."""
 
     def __init__(self, api: httpx2.Client) -> None:
         created = api.post("/customers", json={"email": "a@example.com"}).raise_for_status().json()
@@ -51,7 +52,7 @@ class Customer:
         return self._api.get(path, headers=self._headers).raise_for_status().json()
 
     def balance(self) -> tuple[int, int]:
-        """Returns the allowance plus the credits, and the credits alone."""
+        """Returns (all remaining tokens including prepaid credits, the prepaid credits alone)."""
         account = self.get("/account")
         return account["remaining"], account["credits"]
 
@@ -71,7 +72,7 @@ class Customer:
         return response
 
     def spend(self, tokens: int) -> str:
-        """Makes a call that must be allowed, and returns its job's id."""
+        """Makes a model call that uses ``tokens`` and must succeed. Returns the call's job id."""
         return self.call(tokens).raise_for_status().headers["Job-Id"]
 
     def send(self, type: str, secret: bytes = SECRET, **fields: object) -> int:
@@ -81,7 +82,10 @@ class Customer:
         return self._api.post("/webhook", content=body, headers=headers).status_code
 
     def deliver(self, type: str, **fields: Any) -> None:
-        """Sends an event as a provider may: twice at once, and then again."""
+        """Sends a webhook event three times, because payment providers may deliver duplicates.
+
+        The first two deliveries are concurrent. All three must succeed.
+        """
         with ThreadPoolExecutor() as pool:
             statuses = list(pool.map(lambda _: self.send(type, **fields), range(2)))
         assert [*statuses, self.send(type, **fields)] == [204, 204, 204]
@@ -95,7 +99,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def api(cluster: InstalledCluster, directory: Path) -> Iterator[httpx2.Client]:
-    """Runs the operator's script, and starts the application with the token that it creates."""
+    """Runs the example's ``setup.sh``, and starts the application with the resulting API token."""
     (directory / "tallykeep").symlink_to(BINARY)
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")
@@ -147,7 +151,7 @@ def read_denial(response: httpx2.Response) -> tuple[int, object]:
 
 
 def select_amounts(period: dict[str, Any]) -> dict[str, Any]:
-    """Returns the amounts of a statement."""
+    """Returns only the token amounts from the usage statement of a billing period."""
     names = ("allowance", "admitted", "refunded", "corrections", "total", "overage", "credits")
     return {name: period[name] for name in names if name in period}
 
@@ -182,13 +186,13 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     # The streams used 5 * (90 + 10) = 500 tokens of the monthly allowance, and no credits.
     assert acme.balance() == (5500, 5000)
 
-    # A customer who disconnects pays for the prompt and the one token so far: 99 + 1 = 100.
+    # A customer who disconnects pays for the 99 prompt tokens and the one token generated so far.
     pause.touch()
     with acme.stream("word " * 99, 1000) as stream:
         assert next(stream.iter_text()) == "This "
     wait_for("the abandoned call is billed", lambda: acme.balance() == (5400, 5000))
     pause.unlink()
-    # A call that the model fails is free.
+    # If the model raises an error, the customer is not charged.
     with acme.stream("fail", 1000) as stream, suppress(httpx2.RemoteProtocolError):
         stream.read()
     assert acme.balance() == (5400, 5000)
@@ -206,18 +210,21 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     bad_job = acme.spend(1000)
     assert acme.balance() == (2150, 2150)
 
-    # A plan upgrade keeps the usage and the credits, so the balance is 10,000 - 1,000 + 2,150.
+    # Upgrading to the pro plan keeps this month's usage and the credits. The balance is the new
+    # allowance of 10,000, minus the 1,000 already used, plus 2,150 credits.
     acme.deliver("subscription", version=1, plan="pro")
     assert acme.balance() == (11_150, 2150)
     acme.spend(2000)
     assert acme.balance() == (9150, 2150)
 
-    # A refund returns the 1,000 credits that paid for the job, once, and only to its owner.
+    # Another customer cannot get a refund for this job. Its owner gets the 1,000 credits back only
+    # once, although the refund event is delivered three times.
     assert other.send("refund", job=bad_job) == 404
     acme.deliver("refund", job=bad_job)
     assert acme.balance() == (10_150, 3150)
 
-    # A chargeback removes 3,000 - 850 = 2,150, and replaying the payment does not restore them.
+    # A chargeback removes the payment's unused credits: 3,000 - 850 = 2,150. Replaying the payment
+    # event must not restore those credits.
     acme.deliver("chargeback", payment="second")
     assert f"{acme.id} has used 850 tokens of second" in (directory / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
@@ -225,7 +232,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     # A chargeback that arrives before its payment is rejected, so that the provider resends it.
     assert acme.send("chargeback", payment="third") == 409
 
-    # Pay as you go: 9,000 = the last 7,000 of the allowance + 1,000 credits + 1,000 of overage.
+    # A 9,000-token call exceeds the balance, so it needs the pay-as-you-go plan. It then uses the
+    # last 7,000 tokens of the allowance and 1,000 credits. The other 1,000 are billed as overage.
     assert acme.call(9000).status_code == 402
     acme.deliver("subscription", version=2, plan="pay-as-you-go")
     acme.spend(9000)
@@ -270,7 +278,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         "admitted": 17_850,
         "refunded": 1000,
         "corrections": 0,
-        # 10,000 of the allowance + (6,850 - 1,000) credits + 1,000 of overage
+        # The total consists of 10,000 tokens from the allowance, 5,850 from credits (6,850 used
+        # minus 1,000 refunded), and 1,000 of overage.
         "total": 16_850,
         "overage": 1000,
         "credits": {
@@ -313,10 +322,11 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     expected = [select_amounts(third), select_amounts(second) | corrected, select_amounts(first)]
     assert [select_amounts(period) for period in acme.get("/statements")["periods"]] == expected
 
-    # Expect three notices, because the balance ran low three times: at 150, and twice at 0.
+    # Expect three low-balance notices: the balance fell to 150 once, and to 0 twice.
     wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
     assert acme.notices() == [150, 0, 0]
-    # Each event is in the history once, and each change names its token.
+    # Each event must appear in the account's history exactly once. An event that was caused by an
+    # API call must name the caller's API token as its author.
     events = acme.get("/history")["events"]
     authors = [event["details"].get("author") for event in events]
     (operator,) = [name for name in authors if name and name.startswith("operator-")]
@@ -358,23 +368,25 @@ def test_disconnected_callers_pay_only_for_the_tokens_served(
     with ExitStack() as stack:
         for count in range(20):
             stream = stack.enter_context(acme.stream(f"stall {count}", 4000))
-            # The stack keeps the iterator alive, which would otherwise close the connection.
+            # Keep the iterator in the ExitStack, because garbage collection of the iterator would
+            # close the connection too early.
             chunks, text = stack.enter_context(closing(read_chunks(stream))), ""
             while text.count(" ") < count:
                 text += next(chunks)
-            # The prompt has two tokens, and is free if the answer has not begun.
+            # The two prompt tokens are billed only if the model has generated at least one token.
             served += 2 + len(text.split()) if text else 0
         assert acme.balance()[0] == 1_000_000 - 20 * 4002
         stop(cluster.leader(), signal.SIGKILL)
     assert served == 19 * 2 + sum(range(20))
     wait_for_bill(served)
 
-    # An empty answer does not cost the reserved maximum.
+    # If the model generates nothing, the customer pays nothing, although tokens were reserved.
     with acme.stream("silent", 4000) as stream:
         assert stream.read() == b""
     wait_for_bill(served)
 
-    # This caller hangs up while the application is sending, rather than waiting for the model.
+    # The callers above disconnected while the application was waiting for the model. This caller
+    # disconnects while the application is writing the response.
     with acme.stream("endless", 4000) as stream:
         next(stream.iter_bytes())
     wait_for("the hold has ended", lambda: acme.balance()[0] > 1_000_000 - served - 4001)
@@ -383,18 +395,19 @@ def test_disconnected_callers_pay_only_for_the_tokens_served(
     wait_for_bill(served + 1 + sent)
 
 
-def test_denial_has_retry_after_only_if_waiting_helps(
+def test_denial_has_a_retry_after_header_only_if_a_later_retry_could_succeed(
     api: httpx2.Client, cluster: InstalledCluster, stop: Stop
 ) -> None:
     acme = Customer(api)
     acme.spend(600)
-    # Next month's allowance is 1,000 tokens, so waiting helps a call of 1,000 but not of 1,001.
+    # Next month's allowance is 1,000 tokens. A call for 1,000 tokens could succeed then, so its
+    # denial has a Retry-After header. A call for 1,001 tokens could not, so its denial has none.
     status, wait_s = read_denial(acme.call(1000))
     (period,) = acme.get("/statements")["periods"]
     assert (status, wait_s) == (402, pytest.approx(period["endTime"] / 1000 - time.time(), abs=30))
     assert read_denial(acme.call(1001)) == (402, None)
 
-    # A call that the model fails still counts as a request.
+    # A call counts against the per-minute request limit even if the model raises an error.
     cluster.run("terms", "override", "models", acme.id, "minute=2")
     with acme.stream("fail", 10) as stream, suppress(httpx2.RemoteProtocolError):
         stream.read()

@@ -27,8 +27,9 @@ PLACEHOLDERS = {
     "time": r"\d{4}-\d\d-\d\dT[\d:.]{12}Z",
     "token": "[0-9a-f]{16}",
 }
-# Maps text that identifies a sample to the README command that shows its counts, and to a pattern
-# for that command's output.
+# For some samples, the README also gives a `tallykeep` command that shows the resulting counts.
+# Each key is a substring of such a sample. Each value holds a substring of the command, and a
+# pattern for the command's expected output.
 FOLLOW_UP_COMMANDS = {
     '"signup"': ("objects limiter", "5/1h +1 "),
     "flask_limiter": ("--name-prefix limits:", "2001:db8:0:0::/64"),
@@ -41,7 +42,7 @@ def url(cluster: InstalledCluster) -> str:
 
 
 def test_every_python_block_in_the_readme_is_tested() -> None:
-    # The remaining block is the LiteLLM proxy module, which tests/e2e/litellm runs.
+    # One Python block is not run here: the module for the LiteLLM proxy. tests/e2e/litellm runs it.
     assert len(SAMPLES) == len(code_blocks(README, "python")) - 1 == 11
     assert all(any(text in code for code, _ in SAMPLES) for text in FOLLOW_UP_COMMANDS)
 

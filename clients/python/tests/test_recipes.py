@@ -1,4 +1,7 @@
-"""Tests ``examples/recipes`` on a cluster that is set up by the commands in their docstrings."""
+"""Tests the example programs in ``examples/recipes``.
+
+Each recipe's docstring lists ``tallykeep`` commands, which the tests run to set up the cluster.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ Load = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[InstalledCluster]:
-    """A cluster whose policies and usage log belong to the recipes alone."""
+    """Starts a separate one-node cluster, which has no policies or usage from other tests."""
     with installed_cluster(1) as cluster:
         yield cluster
 
@@ -75,7 +78,7 @@ def load(node: InstalledCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lo
 
 
 def list_totals(recipe: Any, identifier: str) -> dict[str, int]:
-    """Returns what an identifier is billed, by limit."""
+    """Returns the identifier's total billed usage for each limit name."""
     totals: dict[str, int] = {}
     for period in recipe.client.query_usage(identifier)["periods"]:
         totals[period["limit"]] = totals.get(period["limit"], 0) + period["total"]
@@ -100,7 +103,7 @@ def verify(account: str, password: str) -> bool:
 
 
 def find_lockout_s(login: Any, name: str) -> int:
-    """Returns how long even the right password is denied."""
+    """Asserts that the account is locked, and returns the seconds until a login may be retried."""
     with pytest.raises(login.TooManyAttemptsError) as denial:
         login.log_in(name, "right", lambda *_: pytest.fail("the password was verified"))
     return int(denial.value.retry_after_s)
@@ -113,7 +116,8 @@ def test_recipes_guide_references_every_recipe_file() -> None:
 
 def test_login_limit_counts_only_failed_attempts(load: Load) -> None:
     login, name = load("login"), unique_name()
-    # Successful logins neither count as failures nor clear them. All spellings share a count.
+    # A successful login must neither count as a failure nor clear earlier failures. Account names
+    # that differ only in case or surrounding whitespace must share one failure count.
     for spelling in (name, name.upper(), f" {name}", f"{name}\t"):
         assert not login.log_in(spelling, "wrong", verify)
         assert all(login.log_in(name, "right", verify) for _ in range(3))
@@ -173,7 +177,8 @@ def test_login_lockout_is_timed_from_the_last_failure(load: Load) -> None:
 def test_password_guess_counts_as_a_failure_after_its_reservation_expires(load: Load) -> None:
     login, name = load("login"), unique_name()
     assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
-    # While the fifth guess hangs, as if its process had died, a sixth keeps trying.
+    # The fifth guess hangs until its reservation expires, as if its process had died. Meanwhile, a
+    # sixth login keeps retrying. It must be denied, because the expired guess counts as a failure.
     login.TTL_MS, login.WAIT_S = 500, 2.5
 
     def outlast_reservation(account: str, password: str) -> bool:
@@ -192,7 +197,7 @@ def test_recipes_deny_logins_and_spending_during_an_outage(load: Load) -> None:
     assert not load("prices", dead).buy("acme", tokens=1).allowed
 
 
-def test_nested_network_limits_cap_an_attacker_with_many_addresses(load: Load) -> None:
+def test_limits_per_ipv6_prefix_restrict_an_attacker_who_uses_many_addresses(load: Load) -> None:
     networks = load("networks")
 
     def count_allowed(addresses: list[str | None]) -> int:
@@ -233,7 +238,8 @@ def test_team_members_cannot_exceed_their_spending_caps_or_the_team_balance(
         {},
     )
 
-    # A member's cap counts neither requests that the wallet denied nor usage in another team.
+    # Dave's request is denied because the team has no credits left, so it must not count against
+    # his spending cap. Alice's spending in "acme" must not count against her cap in another team.
     assert spend("dave") == 0
     wallet.top_up("acme", "payment-2", 10_000)
     wallet.top_up("other", "payment-3", 1000)
@@ -269,14 +275,16 @@ def test_all_products_are_paid_from_one_credit_balance(load: Load) -> None:
     for _ in range(2):
         prices.top_up(name, "payment-1", 100)
 
-    # Of 1,000,000 credits, this takes 2 * 40,000 + 3 * 1,000.
+    # The customer has 1,000,000 credits. Two images cost 40,000 each, and 1,000 tokens cost 3 each.
     assert prices.buy(name, images=2, tokens=1000).balance == 917_000
-    # A negative quantity is no discount, and an unknown product is not free.
+    # A negative quantity must be denied, so that it cannot lower the price. An unknown product must
+    # raise an error instead of costing nothing.
     assert not prices.buy(name, images=3, tokens=-40_000).allowed
     with pytest.raises(KeyError):
         prices.buy(name, credits=0)
 
-    # A failed job pays for what it has recorded, even for a product that it did not expect.
+    # A failed job is billed for the usage that it has recorded. That includes the image, although
+    # the job reserved only tokens.
     _, reservation = prices.reserve(name, tokens=100_000)
     with suppress(ConnectionError), reservation:
         reservation.record(prices.compute_cost(tokens=500, images=1))
@@ -294,7 +302,7 @@ def test_all_products_are_paid_from_one_credit_balance(load: Load) -> None:
     assert prices.buy(name).balance == 34_000 - 30_000
 
 
-def test_the_webhook_gets_every_entry_despite_failures(
+def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_http_errors(
     load: Load, node: InstalledCluster, cluster: InstalledCluster, nodes: Nodes, tmp_path: Path
 ) -> None:
     prices, name, cursor = load("prices"), unique_name(), tmp_path / "cursor"
@@ -343,7 +351,8 @@ def test_the_webhook_gets_every_entry_despite_failures(
 
     for cents in (1, 2, 3):
         prices.top_up(name, f"payment-{cents}", cents)
-    # The forwarder is killed in the middle of a page, so it repeats the first entry.
+    # The forwarder saves its cursor only after delivering a whole page of entries. It is killed
+    # while sending the second entry, so it sends the first entry again after the restart.
     with forwarding():
         assert is_hanging.wait(60)
     with forwarding():
@@ -363,7 +372,8 @@ def test_the_webhook_gets_every_entry_despite_failures(
         wait_for("the entry after the outage is delivered", lambda: len(accepted) >= 6)
     assert list_cents()[4:] == [4, 5]
 
-    # Simulate a restore with a cursor from another cluster, which is rejected in the same way.
+    # A cluster that was restored from a backup rejects old cursors, and the forwarder must then
+    # start from the beginning. Simulate this with another cluster's cursor, which is also rejected.
     cursor.write_text(read_usage_log(cluster, None).cursor)
     with forwarding():
         wait_for("all entries are repeated", lambda: len(accepted) >= 11)

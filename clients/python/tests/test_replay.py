@@ -1,4 +1,7 @@
-"""Tests ``examples/replay.py`` on an installed cluster. ``ACCESS_LOG`` overrides the input."""
+"""Tests ``examples/replay.py``, which replays a web server's access log against a cluster.
+
+Set ``ACCESS_LOG`` to replay a file other than ``examples/access.log``.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,8 @@ def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leade
         logged = sorted((entry["details"]["line"], entry["ip"]) for entry in entries)
         assert logged == list(enumerate(addresses, start=1))
         assert Counter(entry["ip"] for entry in entries if entry["details"]["allowed"]) == allowed
-        # The remaining count reveals a double-counted check, even if the limit was not reached.
+        # For an address below its limit, the assertions above would miss a check that was counted
+        # twice. So also compare each address's remaining count.
         for address, count in allowed.items():
             decision = client.check(address, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
             assert (decision.counted, decision.remaining) == (True, LIMIT - count)

@@ -22,7 +22,7 @@ from test_fork import run_script
 
 
 def list_settled(node: FakeNode) -> list[tuple[str, str, object]]:
-    """Returns the id, the action and the cost of each settlement that a node has received."""
+    """Returns (reservation id, action, cost) for each commit or release that the node received."""
     items = list_items(node, "settlements")
     return [(item["reservation"], item["action"], item.get("cost")) for item in items]
 
@@ -66,7 +66,7 @@ TOKENS_AND_IMAGES = {"tokens": 50, "images": 2}
         (TOKENS_AND_IMAGES, [{"tokens": 7}, 0], 0, 0),
     ],
 )
-def test_reservation_context_commits_the_recorded_cost(
+def test_leaving_the_with_block_of_a_reservation_commits_the_recorded_cost(
     connect: Connect, nodes: Nodes, reserved: Any, recorded: Any, finished: Any, failed: Any
 ) -> None:
     (node,) = nodes(grant)
@@ -85,7 +85,7 @@ def test_reservation_context_commits_the_recorded_cost(
     assert list_settled(node) == [(id, "commit", cost) for id, cost in costs]
 
 
-def test_exception_in_a_reservation_context_commits_a_cost_of_zero(
+def test_exception_in_the_with_block_of_a_reservation_commits_zero_for_each_named_limit(
     connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(grant)
@@ -95,7 +95,7 @@ def test_exception_in_a_reservation_context_commits_a_cost_of_zero(
     assert list_settled(node) == [("r-1", "commit", {"cap": 0, "sum": 0})]
 
 
-def test_reservation_context_does_not_repeat_an_explicit_settlement(
+def test_leaving_the_with_block_sends_nothing_after_an_explicit_commit_or_release(
     connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(grant)
@@ -109,7 +109,7 @@ def test_reservation_context_does_not_repeat_an_explicit_settlement(
     assert list_settled(node) == [("a", "commit", 5), ("b", "release", None)]
 
 
-def test_reservation_context_commits_zero_after_the_server_rejects_an_explicit_commit(
+def test_leaving_the_with_block_commits_zero_cost_after_the_server_rejects_an_explicit_commit(
     connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     def respond(reply: Reply, request: ReceivedRequest) -> None:
@@ -123,7 +123,8 @@ def test_reservation_context_commits_zero_after_the_server_rejects_an_explicit_c
         reservation.commit({"typo": 1})
     assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", {"tokens": 0})]
 
-    # The rejection cannot be raised without masking the block's exception, so it is logged.
+    # Here the `with` block raises, and the server then rejects the automatic commit. Raising that
+    # rejection would hide the ZeroDivisionError, so the client logs the commit instead.
     reservation = client.reservation("b")
     reservation.record({"typo": 1})
     with pytest.raises(ZeroDivisionError), reservation:
@@ -157,7 +158,9 @@ def test_reservation_is_committed_even_inside_a_cancelled_anyio_scope(
 
 
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_abandoned_generator_commits_its_recorded_cost(nodes: Nodes, is_closed: bool) -> None:
+def test_reservation_in_an_abandoned_async_generator_commits_its_recorded_cost(
+    nodes: Nodes, is_closed: bool
+) -> None:
     (node,) = nodes(grant)
     client = AsyncClient([node.endpoint], timeout_s=60)
 
@@ -207,8 +210,8 @@ def test_reservation_is_settled_exactly_once_whenever_its_task_is_cancelled(node
                 task = asyncio.create_task(call(str(steps)))
                 for _ in range(steps):
                     await asyncio.sleep(0)
-                    # Block the event loop briefly, so that each response arrives within a few loop
-                    # iterations.
+                    # Block the event loop briefly to give the node time to respond. The call then
+                    # needs only a few loop iterations, so the test can cancel it at every one.
                     responses.acquire(timeout=0.005)
                 if task.done():
                     return task.result()
@@ -264,7 +267,9 @@ def test_cancelling_reserve_releases_the_reservation_only_without_an_idempotency
     assert list_settled(node) == ([] if key else [("a", "release", None)])
 
 
-def test_commit_uses_the_recorded_cost_for_omitted_limits(nodes: Nodes) -> None:
+def test_commit_uses_the_previously_recorded_cost_for_limits_missing_from_its_argument(
+    nodes: Nodes,
+) -> None:
     (node,) = nodes(grant)
     with Client([node.endpoint], timeout_s=60) as client:
         reservation = client.reservation("a")
@@ -288,7 +293,7 @@ def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("steps", range(1, 5))
-def test_a_commit_survives_the_end_of_its_event_loop(
+def test_commit_is_delivered_even_if_its_event_loop_shuts_down_first(
     nodes: Nodes, tmp_path: Path, steps: int
 ) -> None:
     program = f"""
@@ -320,7 +325,9 @@ def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: 
     assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
 
 
-def test_close_commits_the_recorded_cost_of_an_open_reservation_context(nodes: Nodes) -> None:
+def test_closing_the_client_inside_the_with_block_of_a_reservation_commits_the_recorded_cost(
+    nodes: Nodes,
+) -> None:
     (node,) = nodes(grant)
     client = Client([node.endpoint], timeout_s=60)
     _, reservation = client.reserve("a", "llm", cost={"tokens": 9, "images": 1})
@@ -331,7 +338,7 @@ def test_close_commits_the_recorded_cost_of_an_open_reservation_context(nodes: N
     assert list_settled(node) == [("a", "commit", {"tokens": 2, "images": 0})]
 
 
-def test_reservation_context_resends_its_commit_after_an_outage_instead_of_raising(
+def test_leaving_the_with_block_during_an_outage_retries_the_commit_later_instead_of_raising(
     nodes: Nodes,
 ) -> None:
     has_recovered = threading.Event()
@@ -433,7 +440,7 @@ def test_full_request_queue_does_not_delay_a_commit(
             for _ in range(30):
                 flood.append(asyncio.create_task(getattr(client, call)("a", "api")))
                 await asyncio.sleep(0)
-            # The queue is full, so the fallback decides the last call.
+            # The request queue is full, so the client decides the last call locally and at once.
             await flood[-1]
             await client.reservation("a").commit(5)
             assert not flood[0].done()

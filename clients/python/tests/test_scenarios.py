@@ -1,4 +1,7 @@
-"""Runs the scenarios in ``tests/data/scenarios.json``, which all clients must pass."""
+"""Runs the call sequences in ``tests/data/scenarios.json``, and checks each call's result.
+
+The JavaScript and Rust clients run the same file, which keeps the three clients consistent.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def assert_matches(actual: Any, expected: Any) -> None:
 
 
 class Caller:
-    """Runs steps in order, and keeps their reservations."""
+    """Runs the steps of a scenario, and stores each reservation by name for use in later steps."""
 
     def __init__(self, client: Any, identifier: str, cluster: InstalledCluster, stop: Stop) -> None:
         self._client = client
@@ -101,8 +104,8 @@ class Caller:
 
     def _lose_leader(self, steps: list[dict[str, Any]], callers: int, rounds: int) -> None:
         leader = self._cluster.leader()
-        # Signal the leader directly, because a shell is so slow to start that the callers might
-        # finish first.
+        # Read the leader's pid, so that `os.kill` can kill it at once. The `stop` fixture runs a
+        # shell script, which starts so slowly that all calls might finish before the kill.
         pid = int((self._cluster.folder / f"{leader}/lib/tallykeep.pid").read_text())
         first_round = threading.Barrier(callers + 1, timeout=120)
 
@@ -131,7 +134,7 @@ def url(cluster: InstalledCluster) -> str:
 
 
 @pytest.mark.parametrize("name", FILE["scenarios"])
-def test_client_passes_the_shared_scenario(
+def test_rate_limit_billing_and_audit_calls_return_the_results_listed_in_scenarios_json(
     connect: Connect, cluster: InstalledCluster, url: str, stop: Stop, name: str
 ) -> None:
     Caller(connect(url, timeout_s=60), unique_name(), cluster, stop).run(FILE["scenarios"][name])

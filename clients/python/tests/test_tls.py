@@ -56,7 +56,7 @@ def test_tls_client_ignores_discovered_nodes_with_plain_http_urls(
     assert plain.connection_count == 0
 
 
-def test_forked_child_does_not_disturb_the_tls_connection_of_its_parent(
+def test_tls_connection_of_the_parent_stays_open_when_a_forked_child_closes_the_client(
     nodes: Nodes, certificates: Path, server_context: ssl.SSLContext, tmp_path: Path
 ) -> None:
     program = """
@@ -65,7 +65,8 @@ def test_forked_child_does_not_disturb_the_tls_connection_of_its_parent(
     def check():
         assert client.check("a", requests=1, window_ms=1).allowed
     check()
-    # Fork many times, because only some forks happen while an OpenSSL lock is held.
+    # A child could deadlock if it is forked while another thread holds an OpenSSL lock. That timing
+    # is rare, so fork many times.
     for _ in range(10):
         wait_for_children([fork_child(lambda: (check(), client.close()) and 0) for _ in range(3)])
     check()

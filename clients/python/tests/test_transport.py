@@ -212,7 +212,8 @@ def test_client_reconnects_after_the_node_closes_an_idle_connection(
     connect: Connect, nodes: Nodes
 ) -> None:
     def close(reply: Reply, request: ReceivedRequest) -> None:
-        # No "Connection: close" header is sent, so the client notices only on its next call.
+        # Close the connection without sending "Connection: close". The client then finds out only
+        # when it tries to reuse the connection for its next call.
         allow(reply, request)
         reply.close_connection = True
 
@@ -426,7 +427,9 @@ def test_reservation_commit_is_retried_across_nodes_until_one_responds(
     assert {(received.path, received.body) for received in requests} == {("/settle/batch", body)}
 
 
-def test_outage_does_not_mask_an_exception_in_a_reservation_context(connect: Connect) -> None:
+def test_exception_in_the_with_block_of_a_reservation_propagates_even_if_the_commit_fails(
+    connect: Connect,
+) -> None:
     reservation = connect([dead_endpoint()], timeout_s=0.1).reservation("r-1")
     with pytest.raises(ZeroDivisionError), reservation:
         _ = 1 / 0
@@ -548,12 +551,13 @@ def test_number_of_requests_in_flight_is_bounded(nodes: Nodes) -> None:
             await asyncio.gather(*calls)
 
     asyncio.run(run())
-    # The checks that had to wait were sent in one batch.
+    # The first four checks were sent one by one, which reached the limit of batches in flight. The
+    # other 46 had to wait, and were then sent together as a fifth batch.
     batches = [len(checks(request)) for request in node.requests if request.path != "/reset"]
     assert (len(batches), sum(batches)) == (5, 50)
 
 
-def test_checks_from_waiting_threads_are_batched(nodes: Nodes) -> None:
+def test_concurrent_checks_from_many_threads_are_batched(nodes: Nodes) -> None:
     unblock = threading.Event()
 
     def slow(reply: Reply, request: ReceivedRequest) -> None:
@@ -584,7 +588,7 @@ def test_non_tallykeep_server_raises_protocol_error_instead_of_falling_back(
             connect([endpoint], fallback="allow").check("a", **LIMIT)
 
 
-def test_a_response_may_be_chunked_or_end_with_its_connection(
+def test_client_reads_chunked_responses_and_responses_delimited_by_connection_close(
     connect: Connect, nodes: Nodes
 ) -> None:
     def chunked(reply: Reply, _: ReceivedRequest) -> None:

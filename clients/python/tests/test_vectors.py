@@ -37,7 +37,7 @@ VECTORS = json.loads((ROOT / "tests/data/vectors.json").read_text(), object_hook
 
 
 def cases(section: str) -> pytest.MarkDecorator:
-    """Runs a test with each case of a section."""
+    """Returns a decorator that runs a test once per case in this section of vectors.json."""
     section_cases = VECTORS[section]["cases"]
     ids = [case.get("name", str(index)) for index, case in enumerate(section_cases)]
     return pytest.mark.parametrize("case", section_cases, ids=ids)
@@ -56,7 +56,7 @@ def to_log_arguments(fields: dict[str, Any]) -> dict[str, Any]:
     return {**given, "details": rest.pop("details", None), "extra_fields": rest}
 
 
-def test_every_section_of_the_shared_vectors_is_tested() -> None:
+def test_every_section_of_vectors_json_has_a_test() -> None:
     entries = {"stored_entries", "shortened_entries"}
     assert set(VECTORS) == {
         "about",
@@ -70,7 +70,7 @@ def test_every_section_of_the_shared_vectors_is_tested() -> None:
 
 
 @cases("names")
-def test_identifier_normalization_matches_the_shared_vectors(case: Any) -> None:
+def test_identifiers_are_escaped_and_shortened_only_if_invalid_or_too_long(case: Any) -> None:
     assert (
         normalize_identifier(case["text"])
         == normalize_identifier(case["identifier"])
@@ -79,7 +79,7 @@ def test_identifier_normalization_matches_the_shared_vectors(case: Any) -> None:
 
 
 @cases("stored_entries")
-def test_stored_entries_match_the_shared_vectors(
+def test_invalid_audit_entry_fields_are_escaped_converted_or_truncated_when_stored(
     connect: Connect, cluster: InstalledCluster, case: Any
 ) -> None:
     client = connect(cluster.url, timeout_s=30)
@@ -92,25 +92,29 @@ def test_stored_entries_match_the_shared_vectors(
 
 
 @cases("shortened_entries")
-def test_entry_truncation_matches_the_shared_vectors(case: Any) -> None:
+def test_oversized_audit_entry_is_truncated_to_fit_the_size_limit(case: Any) -> None:
     sent = serialize_entry(**to_log_arguments(case["entry"]))
     assert len(sent) <= ENTRY_BYTES_MAX
     assert json.loads(sent) == case["sent"]
 
 
 @cases("networks")
-def test_network_of_matches_the_shared_vectors(case: Any) -> None:
+def test_network_of_maps_ipv6_addresses_to_their_64_bit_prefix_and_keeps_ipv4_addresses(
+    case: Any,
+) -> None:
     assert {network_of(address) for address in case["addresses"]} == {case["network"]}
 
 
 @cases("retry_after")
-def test_retry_after_parsing_matches_the_shared_vectors(case: Any) -> None:
+def test_retry_after_header_is_parsed_as_seconds_or_a_date_and_ignored_if_invalid(
+    case: Any,
+) -> None:
     wait_s = retry_after_s(case["header"], VECTORS["retry_after"]["now_ms"] / 1000)
     assert (None if wait_s is None else wait_s * 1000) == case["wait_ms"]
 
 
 @pytest.mark.parametrize("decider", ["cluster", "local", "allow", "deny"])
-def test_counted_costs_match_the_shared_vectors(
+def test_fractional_costs_are_rounded_up_and_invalid_costs_are_denied(
     connect: Connect, cluster: InstalledCluster, decider: str
 ) -> None:
     if decider == "cluster":
@@ -129,7 +133,7 @@ def test_counted_costs_match_the_shared_vectors(
 
 
 @cases("fallback")
-def test_fallback_decisions_match_the_shared_vectors(
+def test_checks_during_an_outage_return_the_counts_and_reset_times_listed_in_vectors_json(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, case: Any
 ) -> None:
     client = connect([dead_endpoint()])
@@ -142,7 +146,8 @@ def test_fallback_decisions_match_the_shared_vectors(
             continue
         wait_s, reset_ms = step["retry_after_s"], step["reset_ms"]
         if not decision.allowed:
-            # The fallback reports a retry time of at most a second, or none if waiting cannot help.
+            # vectors.json gives the time until the limit has capacity again. During an outage, the
+            # client caps that time at one second, and reports no wait if a retry cannot succeed.
             reset_ms = min(reset_ms, step["time_ms"] + (1_000 if wait_s else 0))
         expected = (step["remaining"], reset_ms, wait_s and 1)
         assert (decision.remaining, decision.reset_time_ms, decision.retry_after_s) == expected, (

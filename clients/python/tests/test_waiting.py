@@ -1,4 +1,7 @@
-"""Tests ``wait_s``, which retries denials. ``LONG_TESTS`` extends the fairness test to 30 s."""
+"""Tests the ``wait_s`` option, which retries a denied call until the limit has capacity again.
+
+Set ``LONG_TESTS`` to run the token bucket fairness test for 30 s instead of 4 s.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ CALLS: dict[str, Callable[..., Any]] = {
 
 
 def deny(*waits_ms: int | None) -> Callable[[Reply, ReceivedRequest], None]:
-    """Returns a handler that denies one request per given retry time, and allows the rest."""
+    """Returns a handler that denies the first requests, and allows all later ones.
+
+    ``waits_ms`` holds the retry delay for each denial.
+    """
     pending_waits_ms = list(waits_ms)
 
     def respond(reply: Reply, request: ReceivedRequest) -> None:

@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_round_trips_and_has_the_announced_length() {
+    fn a_backup_file_round_trips_and_has_the_size_computed_from_its_manifest() {
         let bytes = tar_file(&contents());
         assert_eq!(bytes.len() as u64, contents().tar_size());
         assert_eq!(Reader::open(&bytes[..]).unwrap().manifest(), &contents());
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_non_backup_file_or_newer_backup_format_is_not_reported_as_corruption() {
+    fn a_non_backup_file_is_rejected_as_not_a_backup_and_a_newer_format_as_unsupported() {
         let message = error_message(&[b'x'; 4096]);
         assert!(message.contains("not a tallykeep backup"), "{message}");
         let error =

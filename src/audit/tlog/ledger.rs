@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_expiry_cutoff_does_not_move_back_after_a_retention_increase_or_clock_rollback() {
+    fn expired_entries_stay_expired_after_a_retention_increase_or_clock_rollback() {
         let mut state = LedgerState::default();
         let retention = |retention_ms| Event::Retention {
             retention_ms,

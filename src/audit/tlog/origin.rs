@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoint_origins_that_are_malformed_or_misuse_the_ledger_name_are_rejected() {
+    fn a_checkpoint_origin_must_be_well_formed_and_use_shard_0_only_for_the_ledger() {
         let day = Origin::parse("prod/5f1c/2026-12-21/7").unwrap();
         assert_eq!(day.ledger_origin().to_string(), "prod/5f1c/ledger/0");
         assert!(day.is_node(&Origin::node_name("prod", 3)) && !day.is_node("prod/nodes.example"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_title_has_one_canonical_encoding() {
+    fn a_log_name_in_a_checkpoint_origin_is_accepted_only_in_canonical_percent_encoding() {
         for (name, title) in [
             ("a:é~", "a%3A%C3%A9%7E"),
             ("ledger", "%6Cedger"),

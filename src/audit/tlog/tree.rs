@@ -376,8 +376,9 @@ mod tests {
                 let added = usize::try_from(size - old).unwrap();
                 let reference_proof = expected.prove_consistency(added);
                 prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
-                // The wrong hash must not be a leaf hash, because a leaf hash is the correct root
-                // of a tree of size 1.
+                // Verification must fail for a wrong old root, a wrong new root, and a shortened
+                // proof. The first case cannot use `leaf` as the wrong root, because a leaf hash is
+                // the correct root of a tree of size 1.
                 prop_assert!(!verify_consistency((old, &root), (size, &root), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_computed_from_a_frontier_matches_the_root_of_the_full_merkle_tree() {
+    fn an_incrementally_computed_merkle_root_matches_the_root_of_the_full_tree() {
         let stored = tree_of(70_000);
         assert_eq!(
             [1, 2].map(|level| stored.level(level).len()),

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn line_output_preserves_the_bytes_of_each_entry() {
+    fn ndjson_query_output_prints_each_entry_byte_for_byte() {
         let texts = [r#"{"a" : 1.0e+2,"b":"\u0041"}"#, r#"{"n":9007199254740993}"#];
         let lines = Printer::Lines.format_page(&entries(&texts));
         assert_eq!(lines, format!("{}\n{}\n", texts[0], texts[1]));

@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_denied_limiters_list_sums_the_denials_of_all_nodes() {
+    fn the_ranking_of_most_denied_limiters_sums_the_denials_of_all_nodes() {
         let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
         let tops = vec![
             top(vec![denied("a", "u", 5, 4), denied("b", "u", 6, 6)]),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_denied_limiters_list_shows_soft_limits_separately() {
+    fn the_ranking_of_most_denied_limiters_shows_soft_limit_violations_in_separate_rows() {
         let soft = TopLimiter { would_deny: true, ..denied("a", "u", 2, 2) };
         let limiters = vec![soft, denied("a", "u", 1, 1)];
         let top = TopLimiters { node: Some(1), since_time: 0, limiters };
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_shown_with_its_contents() {
+    fn showing_an_object_prints_its_metadata_and_its_stored_keys_and_values() {
         let shown = r#"{"binding":"B","class":"RateLimiter","name":"w\u001b","id":"ab","keys":1,
             "bytes":65,"alarmTime":null,"maxBytes":100,"storage":[{"key":"ratelimit:w","value":{"count":1}}],
             "cursor":null}"#;

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tailed_request_is_printed_as_one_escaped_line() {
+    fn the_tail_command_prints_each_request_on_one_line_with_control_characters_escaped() {
         let json = r#"{"time":0,"node":2,"method":"POST","endpoint":"/check","binding":"B",
             "class":"RateLimiter","name":"w\u001b","id":null,"identifier":"u","status":429,
             "durationMs":1.5,"requestId":"r"}"#;

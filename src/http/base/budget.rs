@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_for_budget_is_limited_in_time_and_in_queued_requests_per_client() {
+    async fn a_request_fails_as_overloaded_if_it_waits_too_long_or_its_client_queues_too_many() {
         let budget = Budget::new("tests", 1);
         let _held = budget.acquire(client(1)).await.unwrap();
         assert_eq!(budget.acquire(client(2)).await.err().unwrap().code.as_str(), "overloaded");

@@ -168,8 +168,8 @@ mod tests {
         let piece = pieces.next().await.unwrap().unwrap();
         assert!(pieces.next().await.is_none());
         drop(pieces);
-        // One chunk of the response is still unsent, as with a slow HTTP/2 client, so its memory
-        // must stay reserved.
+        // `piece` stands for a chunk that a slow HTTP/2 client has not received yet. The response's
+        // memory must stay reserved until that chunk is dropped.
         assert!(memory.try_acquire(client, 1).is_err());
         drop(piece);
         assert!(memory.try_acquire(client, BUDGET_BYTES / 2).is_ok());

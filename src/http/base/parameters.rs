@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn export_filters_are_normalized_like_entry_fields() {
+    fn export_filter_values_have_control_characters_escaped_and_latin1_converted_to_utf8() {
         let text = "userId=mallory%0A&ip=M%FCller&type=a%5Cb&action=%7F";
         let ExportParameters { filter, .. } = parse_export(text).unwrap();
         assert!(filter.texts[&Field::UserId].contains(r"mallory\u000a"));
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_a_mistyped_filter_lists_the_filters() {
+    fn the_error_for_a_misspelled_filter_lists_the_valid_filter_names() {
         let error = parse_export("userid=acme").err().unwrap();
         assert!(error.message.contains("`userId`"), "{error}");
     }

@@ -190,7 +190,8 @@ async fn a_draining_server_still_serves_the_next_request_on_an_idle_connection()
     client.write_all(REQUEST).await.unwrap();
     let response = read_to_end(&mut client).await;
     assert!(response.contains("connection: close") && response.ends_with("now"), "{response}");
-    // The drain ends when the last connection closes.
+    // The server exits as soon as its last connection closes, without waiting for the long drain
+    // timeout.
     drop(client);
     running.server.await.unwrap();
 }
@@ -224,7 +225,7 @@ async fn an_aborted_response_body_never_looks_complete() {
 }
 
 #[tokio::test]
-async fn rejecting_a_request_before_reading_its_body_never_closes_the_connection_silently() {
+async fn rejecting_a_request_with_an_unread_body_keeps_the_connection_or_announces_the_close() {
     let running = start(10, LONG).await;
     for (path, status) in [("/nothing", "404 Not Found"), ("/now", "405 Method Not Allowed")] {
         let head = |headers: &str| format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n");

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn idempotency_keys_distinguish_different_scopes_and_different_request_contents() {
+    fn an_idempotency_key_is_scoped_to_its_target_and_fingerprints_the_url_and_body() {
         let one = Namespace::new("a-RateLimiter");
         let other = Namespace::new("b-RateLimiter");
         let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);

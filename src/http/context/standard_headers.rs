@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ratelimit_headers_list_every_enforced_limit() {
+    fn the_ratelimit_and_ratelimit_policy_headers_list_every_limit_except_soft_limits() {
         let limit_decision = |remaining, reset_time, retry_after: Option<u64>| api::LimitDecision {
             balance: None,
             allowed: retry_after.is_none(),

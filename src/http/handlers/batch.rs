@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_item_result_is_the_unbatched_response_with_a_status_field() {
+    fn each_batch_item_result_contains_an_http_status_and_the_response_body_for_that_item() {
         let limit_decision = LimitDecision {
             allowed: true,
             limit: 2,

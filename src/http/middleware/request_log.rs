@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_and_slow_requests_are_logged_with_their_context() {
+    fn failed_and_slow_requests_are_logged_with_endpoint_status_duration_and_request_id() {
         let request_log = RequestLog::new(Duration::from_millis(100));
         let fault = Cause { code: Code::Internal, fault: Some("the disk".to_owned()) };
         let busy = Cause { code: Code::Overloaded, fault: None };

@@ -268,7 +268,8 @@ mod tests {
             let series = format!(r#"endpoint="{endpoint}",status="503""#);
             assert!(metrics.contains(&series), "{series} is not in {metrics}");
         }
-        // The metrics registry is process-wide, so other tests may increment these counters too.
+        // Assert only that the counters increase, not their exact values. The metrics registry is
+        // process-wide, so other tests may increment them too.
         let begin = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
             traffic.begin(&request, &ROUTER.find(request.method(), path))

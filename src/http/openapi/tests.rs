@@ -1,4 +1,5 @@
-//! Tests that the OpenAPI document is complete, and that the tables in docs/reference/api.md are too.
+//! Tests that the OpenAPI document describes every operation. Also tests that docs/reference/api.md
+//! lists every route and error code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -136,7 +137,9 @@ async fn every_openapi_reference_resolves() {
     assert!(references > 50);
 }
 
-/// Each construct checked here breaks some client generator. `scripts/suite.sh generated` covers only Go and Java.
+/// Each schema construct that this test forbids breaks some OpenAPI client generator.
+/// `scripts/suite.sh generated` runs only the Go and Java generators, so it would not catch them
+/// all.
 #[tokio::test]
 async fn openapi_schemas_avoid_constructs_that_break_client_generators() {
     let document = document().await;

@@ -225,7 +225,7 @@ mod tests {
         #![proptest_config(crate::tests::seeded::config())]
 
         #[test]
-        fn feed_never_understates_the_timestamp_of_the_newest_entry_that_expired_unread(
+        fn the_gap_reported_to_a_feed_reader_covers_every_entry_that_expired_before_it_was_read(
             mut expired in prop::collection::vec((0..500u64, 0..500u64), 0..200),
             is_descending: bool,
             from in 0..500u64,

@@ -106,7 +106,8 @@ fn locate_bits(mut hash: u64, size: usize) -> impl Iterator<Item = (usize, u8)> 
 mod tests {
     use super::*;
 
-    /// Filters are stored on disk. If a later release set different bits, its queries would miss existing entries.
+    /// Value filters are Bloom filters that let queries skip entries, and they are stored on disk.
+    /// If a later release set different bits for a value, its queries would miss existing entries.
     #[test]
     fn value_filter_encoding_is_stable() {
         let body = r#"{"id":"a","details":{"a":[1e23,1e-7,5e-324,2.98023223876953125e-8],"s":"\u00e9\u007f\u001f\b\f\n\/\u2028","b":{"c":true}}}"#;

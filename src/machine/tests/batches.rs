@@ -1,6 +1,8 @@
-//! Generates random batches from the sessions of several nodes. Groups arrive twice, late and out of order, and the
-//! clock stalls, moves back and jumps. There are few limits, windows and names, so that operations often affect the
-//! same rows.
+//! Generates random batches of commands for the property tests.
+//!
+//! - Command groups come from the sessions of several nodes, and may arrive twice, late or out of order.
+//! - The clock may stall, move back or jump forward.
+//! - Limits, windows and names are drawn from small sets, so that operations often affect the same rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,14 +40,16 @@ enum GroupDraft {
     /// A command that is sent as it is, outside any session.
     Outside(Command),
     Operations {
-        /// 0 is the newest session, 1 the one before it. If that session does not exist, the next one is used.
+        /// Selects the session by counting back from the newest, which is 0. Counting back too far selects a session
+        /// that has not been opened yet.
         back: u64,
         number: SequenceDraft,
         /// How many of the session's newest command groups stay unacknowledged. `None` acknowledges nothing.
         unacked: Option<u64>,
         commands: Vec<CommandDraft>,
     },
-    /// A client operation outside a session, or a tick inside one. Both must be rejected.
+    /// A command in the wrong context, which must be rejected: a client operation without a session if `outside` is
+    /// set, or else a tick within a session.
     Misplaced { outside: bool },
 }
 
@@ -111,7 +115,7 @@ struct KeyDraft {
     ttl_ms: Option<u64>,
 }
 
-/// Checks of limiters below this number always have the same limit and window, and a cost of one.
+/// The number of limiters that have a constant configuration. Their checks always use [`fixed_limit`] and a cost of 1.
 const FIXED_LIMITERS: u8 = 2;
 pub(super) const TTL_MS: u64 = 60 * 60 * 1000;
 
@@ -270,7 +274,7 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
     ]
 }
 
-/// The type and the identifier of all operations on metered limits.
+/// The name that all operations on metered limits use, both as the policy type and as the customer's identifier.
 pub(super) const BILLED: &str = "billed";
 
 /// Generates operations on one billing account. Its daily billing periods are anchored to end within the test's first
@@ -286,7 +290,8 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         "a=3/25ms",
         "b=2/day,metered",
     ];
-    // Sometimes add a token bucket, to cover the case in which expired customer terms stay stored for longer.
+    // Sometimes add a token bucket limit. The state machine keeps a customer's expired overrides stored for longer if
+    // the policy has a token bucket, and that case must be covered too.
     let limits =
         (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
             let metered = Limit { metered: true, ..text.parse().unwrap() };
@@ -294,7 +299,8 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
                 let bucket = "rate=9/20ms,token-bucket".parse().unwrap();
                 Limits::new(vec![metered, bucket]).unwrap()
             } else {
-                // This bypasses the validation, which would reject such a short metered window.
+                // Convert with `into`, because the validation in `Limits::new` would reject the metered limit with a 25
+                // ms window.
                 metered.into()
             }
         });
@@ -544,7 +550,8 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
                     CheckLimits::Policy(_) => true,
                 });
             }
-            // Remove repeated identifiers, because the tests in `oracle` cover that case.
+            // Check each identifier only once per request. The tests in `oracle` cover requests that repeat an
+            // identifier.
             checks.dedup_by_key(|check| (check.object.id, check.identifier.clone()));
             if checks.is_empty() {
                 let object = limiter_named(2);
@@ -650,7 +657,7 @@ fn name(number: u8) -> String {
     format!("name-{number}")
 }
 
-/// The constant limit of a limiter below [`FIXED_LIMITERS`].
+/// Returns the constant limit of one of the first [`FIXED_LIMITERS`] limiters, or `None` for any other limiter.
 fn fixed_limit(limiter: u8) -> Option<Limit> {
     [Limit::new(2, 50), Limit::new(1, 10)].get(usize::from(limiter)).cloned()
 }
@@ -662,7 +669,7 @@ pub(super) struct Sender {
     /// How far the cluster's clock is ahead of the batches' times.
     pub(super) offset_ms: i64,
     sent: BTreeMap<(u64, u64), Arc<Vec<Command>>>,
-    /// The operations that were sent with a key and a fingerprint.
+    /// The operations that were first sent with each pair of idempotency key and fingerprint. Retries reuse them.
     requests: BTreeMap<(u8, u8), Vec<Operation>>,
     batches: u8,
     logged: u64,
@@ -671,7 +678,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Remembers the reservations that a batch has made, so that later ones can settle them.
+    /// Remembers the reservations that a batch has made, so that later batches can settle them.
     pub(super) fn record_reservations(&mut self, outcomes: &[GroupOutcome]) {
         for outcome in outcomes {
             let GroupOutcome::Done(outcomes) = outcome else { continue };

@@ -1,7 +1,8 @@
-//! Properties that a customer expects of a bill, independently of the documented rules.
+//! Property tests for common-sense expectations about bills, such as that equal usage results in an equal bill.
 //!
-//! [`super::oracle`] implements the documented rules, so it cannot notice a rule that is wrong. These tests share none of
-//! its model. Each compares what a customer can see before and after a request, or in two runs.
+//! [`super::oracle`] checks the state machine against the documented rules, so it cannot notice if a rule itself is
+//! wrong. These tests therefore do not use the oracle. They compare what a customer sees before and after a request, or
+//! in two separate runs.
 //!
 //! `.ci/full oracle` runs each of them for a million operations.
 
@@ -68,7 +69,8 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
             {
                 prop_assert_eq!(customer.count_credits(), credits, "{:?}", step);
             }
-            // Equal totals prove that no grant, reset or higher allowance has paid for earlier overage.
+            // Each day's usage and overage must change only as computed above. In particular, a grant, a reset or a
+            // higher allowance must not reduce earlier overage.
             expected.retain(|_, sums| *sums != (0, 0));
             prop_assert_eq!(customer.read_totals(), expected, "{:?}", step);
         }
@@ -78,7 +80,8 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
 
 #[test]
 fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
-    // All calls end within the five minutes for which an expired reservation can be committed.
+    // Keep the simulated API calls short, so that every commit succeeds. An expired reservation can be committed for
+    // only five minutes.
     let times_ms = (0..100_000u64, 0..100_000u64);
     let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
     let reserve = (0..60u64, select(&[1, 50_000, HOUR_MS][..]), on_expiry);
@@ -106,7 +109,8 @@ fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
             match ids[call] {
                 _ if !is_done => ids[call] = reserved.reserve(estimate, ttl_ms, on_expiry),
                 Some(id) => prop_assert!(reserved.commit(id, cost, None)),
-                // The estimate was denied, but the call must have the same cost in both runs.
+                // The reservation was denied. Charge the cost directly, so that both customers still have the same
+                // usage.
                 None => _ = reserved.perform(&Step::Charge { cost, ago_ms: None }, None),
             }
         }
@@ -175,7 +179,8 @@ fn changing_one_customer_setting_leaves_all_other_settings_unchanged() {
                 }
             }
             for (identifier, mut expected) in (0..).zip(expected) {
-                // As time passes, only customer terms with an expiry or a scheduled time may change.
+                // Apply the expected effects of time: expired settings disappear, and a scheduled plan takes effect
+                // when it is due.
                 let is_due = |time: &Value| time.as_u64().is_some_and(|ms| ms <= server.now_ms);
                 expected.retain(|_, value| !is_due(&value["expiresTime"]));
                 if expected.get("pendingPlan").is_some_and(|pending| is_due(&pending["time"])) {
@@ -273,7 +278,7 @@ enum Step {
     Override {
         allowance: u64,
     },
-    /// Sets or removes a customer term that does not affect the allowance.
+    /// Sets or removes a customer setting that does not affect the allowance, such as whether the customer is blocked.
     Set {
         term: &'static str,
         value: Option<Value>,
@@ -525,8 +530,8 @@ enum TermStep {
     Charge {
         identifier: u8,
     },
-    /// Sets a customer term to a value in the API's format, or removes the term. For an override, `term` is the name of
-    /// the limit. Times are relative to the current time.
+    /// Sets the customer setting named `term` to a JSON value, or removes that setting. For a limit override, `term` is
+    /// the name of the limit. Times in the value are relative to the current time.
     Set {
         identifier: u8,
         term: &'static str,

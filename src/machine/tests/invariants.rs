@@ -175,16 +175,19 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             from = extent.next_sequence();
         }
     }
-    // Allow the rows that record a feed's end and its expired entries, because they outlive all of the feed's shards.
+    // Each feed also has rows that record its last offset and its expired entries. Always allow those rows, because
+    // they remain after all audit shards of the feed have been deleted.
     let bytes = keys::last_extent_key(NamespaceId([0; 8])).len();
     let own = rows.table(Table::Index).map(|(key, _)| key.to_vec());
     keys.extend(own.filter(|key| key.starts_with(&[u8::MAX; 8]) && key.len() == bytes));
     keys
 }
 
-/// Asserts that each shard's Merkle tree covers every entry that was ever added, including expired entries. Each tree
-/// head in the audit ledger must match that tree. If the newest head is not recorded yet, an alarm must be pending to
-/// record it.
+/// Asserts that the Merkle tree of each audit shard is consistent:
+///
+/// - The tree covers every entry that was ever added, including expired entries.
+/// - Each tree head (size and root hash) in the audit ledger matches the tree.
+/// - If the current tree head is not in the ledger yet, an alarm is pending to record it.
 fn assert_trees(rows: &Memory, shards: &Shards) {
     let (from, to) = keys::entry_range(ledger::NUMBER);
     let mut heads = BTreeMap::new();
@@ -528,8 +531,8 @@ fn assert_tasks(rows: &Memory) {
         let is_swept = orphans.range(keys::terms_key(number, "")..=key.to_vec()).next().is_some();
         assert_ne!(is_swept, policies.iter().any(|policy| policy.record.number == number));
     }
-    // Ignore leftover removal tasks. After the clock is set back, a billing period can close twice, which leaves a
-    // harmless second task.
+    // Ignore extra `RemovePeriod` tasks. If the clock is set back, a billing period can close twice and schedule its
+    // removal twice, which is harmless.
     tasks.retain(|alarm| Task::parse(alarm).unwrap().0 != Task::RemovePeriod);
     assert_eq!(tasks, expected);
 }

@@ -1,8 +1,10 @@
 //! A reference model of the state machine. It is kept simple, so that it is unlikely to share the state machine's bugs.
 //!
-//! The model keeps whole histories where the state machine keeps counters and alarms, and shares no code with the state
-//! machine. It implements limits only as far as sessions, keys, quotas and ticks need them, plus the unnamed fixed
-//! window. [`super::oracle`] tests the guarantees of limits, including atomic checks and reservations.
+//! The model shares no logic with the state machine. It stores complete histories and recomputes results from them,
+//! whereas the state machine keeps running totals.
+//!
+//! The model focuses on sessions, idempotency keys, quotas and ticks, and supports only fixed-window limits.
+//! [`super::oracle`] tests the other algorithms, atomic checks and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +49,8 @@ pub(super) struct Model {
     shards: BTreeMap<ObjectId, ModelShard>,
     /// The last record of every idempotency key that was ever used, including expired keys.
     keys: BTreeMap<[u8; 16], KeyRecord>,
-    /// The capacity used by stored outcomes: the client, when the capacity is freed, and the number of outcomes.
+    /// The storage used by idempotency keys. Each tuple contains a client, the time at which the storage is freed, and
+    /// the number of stored outcomes.
     key_usage: Vec<([u8; 16], u64, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
@@ -111,7 +114,7 @@ impl History {
         self.counted.iter().fold(0, |count, requests| count.saturating_add_signed(*requests))
     }
 
-    /// Returns the time after which the requests no longer count under any window length.
+    /// Returns the time at which the counted requests expire, even if a later check specifies a longer window.
     fn ends_ms(&self) -> u64 {
         self.window_ms.map_or(0, |(_, ends_ms)| ends_ms)
     }
@@ -1039,7 +1042,8 @@ impl Model {
         let found = found.iter().map(|(key, value)| {
             let EntryRecord { at_ms, terms, body, .. } = EntryRecord::decode(value).unwrap();
             let mut body = body.to_vec();
-            // Mask the hash of a redacted entry, because the model has no salts to compute it.
+            // A redacted entry contains a salted hash of its original text. The model does not know the salt, so
+            // replace the hash with the model's placeholder.
             if body.ends_with(b"=\"}}") {
                 let end = body.len() - 3;
                 body[end - 44..end].fill(b'x');

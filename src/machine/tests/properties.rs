@@ -56,8 +56,9 @@ proptest! {
         }
     }
 
-    /// Ticks only clean up, so they must not change outcomes. The test excludes the known exceptions: imports,
-    /// redactions, expired sessions and quotas all depend on what ticks have removed.
+    /// Ticks only remove expired data, so they must not change the outcomes of requests. The test excludes imports,
+    /// redactions, expired sessions and quotas, because their outcomes do depend on whether expired data is still
+    /// stored.
     #[test]
     fn request_outcomes_are_the_same_with_and_without_cleanup_ticks(drafts in drafts(1_000)) {
         let mut ticked = Replica::new();
@@ -68,10 +69,13 @@ proptest! {
             batch.groups.retain(|group| {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
-                // Skip the operations whose outcomes legitimately depend on ticks. A tick refunds expired reservations,
-                // and fixes the allowance for late usage. It rewrites terms that refer to a previous plan, which can be
-                // deleted only afterwards. It also ends the terms and periods that make the deletion of a policy
-                // require a confirmation.
+                // Skip the operations whose outcomes legitimately depend on ticks:
+                // - Reservations, because a tick refunds them when they expire.
+                // - Backdated charges, because a tick finalizes the allowance of a past billing period.
+                // - Deleting a plan, because the plan is in use until a tick applies its customers' scheduled plan
+                //   changes.
+                // - Deleting a policy without confirmation, because the policy is in use until a tick removes its
+                //   expired customer terms and closes its billing periods.
                 !matches!(group.commands[..], [Command::Configure { .. }])
                     && !operations.any(|operation| {
                         matches!(
@@ -94,7 +98,8 @@ proptest! {
         }
     }
 
-    /// The invariants hold however the clock is moved, and a tick is due only if it has work to do.
+    /// Moves the clock forward and back at random between batches. Afterwards, a bounded number of ticks must finish
+    /// all work that is due, so that the leader would not tick forever.
     #[test]
     fn clock_changes_preserve_table_invariants(
         drafts in drafts(1_000),

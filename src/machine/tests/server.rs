@@ -20,8 +20,8 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 
 pub(super) type TestResult<T = ()> = Result<T, TestCaseError>;
 
-/// Runs random cases until the state machine has executed `operations`, or as many as `ORACLE_OPERATIONS` specifies.
-/// `test` returns the [`Server::operations`] of its case.
+/// Runs random cases until the state machine has executed the given number of operations. The environment variable
+/// `ORACLE_OPERATIONS` overrides that number. `test` returns the [`Server::operations`] of its case.
 pub(super) fn run_cases<S: Strategy>(
     operations: u64,
     cases: S,
@@ -47,7 +47,7 @@ pub(super) fn namespace() -> Namespace {
     Namespace::new("oracle")
 }
 
-/// Returns the limiter and the name of an identifier.
+/// Returns the limiter object and the identifier string for the test customer with this number.
 pub(super) fn locate(identifier: u8) -> (ObjectRef, String) {
     (namespace().object(&format!("{TYPE}:{identifier}")), identifier.to_string())
 }

@@ -245,7 +245,8 @@ mod tests {
         Tree::new(types.iter().map(|type_| (*type_).to_owned()))
     }
 
-    /// Returns the policy types and identifiers that match a descriptor of the domain `d`, such as `path=/a user=7`.
+    /// Looks up an Envoy descriptor, written like `path=/a user=7`, in the domain `d`. Returns the
+    /// policy type and the limiter identifier of each match.
     fn found(tree: &Tree, descriptor: &str) -> String {
         let entries = descriptor.split_whitespace().map(|entry| entry.split_once('=').unwrap());
         let entries: Vec<_> =
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_in_a_kuadrant_descriptor_applies() {
+    fn a_kuadrant_descriptor_that_names_several_limits_matches_the_policy_of_each() {
         let tree = tree(&["d/limit.a=1", "d/limit.b=1/user", "d/tokenlimit.c=1/user/model"]);
         for (descriptor, expected) in [
             ("limit.a=1 limit.b=1 user=7", "d/limit.a=1 all, d/limit.b=1/user 7"),
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identifier_that_no_descriptor_can_produce_is_rejected() {
+    fn an_identifier_is_rejected_for_a_policy_if_no_envoy_descriptor_would_map_to_it() {
         let tree = tree(&["d/ip", "d/ip=1", "d/path=%2Fa*", "d/path==%2Fb*/user", "d/path/user"]);
         let hash = to_identifier(&[b""]);
         for (type_, identifier, reason) in [

@@ -146,7 +146,8 @@ mod tests {
         }
     }
 
-    /// A query across daily shards needs the day to resume from, so a valid checksum is not enough.
+    /// A query across daily shards needs to know on which day to resume. A cursor without a day
+    /// must be rejected even if its checksum is valid.
     #[test]
     fn a_cursor_for_a_query_across_daily_shards_must_contain_a_day() {
         let scope = Scope::Namespace(NamespaceId([1; 8]));

@@ -208,7 +208,7 @@ mod tests {
         #![proptest_config(crate::seeded::config())]
 
         #[test]
-        fn details_searches_agree_with_a_json_parser(details in values(), other in values(), text in r#"[aé"\\:]{1,2}"#) {
+        fn searching_the_raw_text_of_an_entry_finds_the_same_values_as_parsing_its_json(details in values(), other in values(), text in r#"[aé"\\:]{1,2}"#) {
             let entry = json!({"a": other, "details": details});
             let body = entry.to_string();
             let strings = scalars(&entry, None);
@@ -226,7 +226,8 @@ mod tests {
         }
     }
 
-    /// Searches with a query filter, so that the filter's raw byte pre-check is tested too.
+    /// Returns whether a string value in `body` contains `text`. The search goes through `Filter`,
+    /// so it also tests the fast path that rejects an entry by its raw bytes.
     fn contains_text(body: &str, text: &str) -> bool {
         let filter = crate::Filter { contains: Some(text.to_owned()), ..Default::default() };
         filter.accepts_content(body.as_bytes(), &filter.build_needles(), &mut 0).unwrap()
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_details_filter_does_not_match_standard_entry_fields() {
+    fn a_filter_on_entry_details_does_not_match_the_top_level_id_type_or_user_id() {
         let body = r#"{"id":"a","type":"t","userId":"u","details":{"type":1},"tenant":{"id":2}}"#;
         let found =
             ["id", "type", "userId", "tenant.id", "details.type"].map(|path| find(body, path));

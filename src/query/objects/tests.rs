@@ -33,7 +33,9 @@ impl SnapshotSource for Store {
     }
 }
 
-/// A snapshot that panics if a query reads a limiter's cell without having requested it in advance.
+/// A snapshot that panics if a query reads a cell (a row of rate limit counters) that is not in
+/// `keys`. The real store also serves only the cells that were requested when the snapshot was
+/// taken.
 struct StrictSnapshot {
     rows: Memory,
     keys: BTreeSet<Vec<u8>>,
@@ -143,7 +145,8 @@ fn listing_returns_each_object_once_for_every_page_size() {
     }
 }
 
-/// A page checks a bounded number of objects, even if few of them have the prefix.
+/// Only one object matches the prefix, but there are more objects than one page may scan. The
+/// listing therefore takes two pages, one of which is empty.
 #[test]
 fn a_list_page_scans_a_bounded_number_of_objects() {
     let mut log = Log::default();
@@ -160,7 +163,6 @@ fn a_list_page_scans_a_bounded_number_of_objects() {
     assert_eq!((found.len(), pages_seen, empty), (1, 2, 1));
 }
 
-/// An object that stays is listed exactly once, even if others are added between the pages.
 #[test]
 fn object_listing_returns_each_object_once_despite_writes_between_pages() {
     let mut store = store();
@@ -244,7 +246,7 @@ fn showing_a_shard_returns_its_entries_in_log_order() {
 }
 
 #[test]
-fn the_default_identifier_is_derived_from_the_limiters_name() {
+fn limiter_status_derives_the_identifier_from_the_object_name_if_none_is_given() {
     let store = store();
     let identifier = |name: &str, given| {
         let found = status(&store, &namespace().object(name), given).unwrap();

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_index_update_is_sent_alone_only_if_no_entries_follow() {
+    async fn a_commit_index_update_is_piggybacked_on_the_next_append_if_entries_are_queued() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
         let mut coalesced = pin!(coalesce_commit_updates(Box::pin(input)));

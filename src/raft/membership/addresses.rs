@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dialing_tries_the_advertised_then_the_configured_then_the_raft_log_address() {
+    fn a_peer_is_dialed_at_its_self_reported_address_before_configured_or_stored_addresses() {
         let address =
             |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
         let address_book = AddressBook::new(BTreeMap::from([(1, address("configured"))]));

@@ -254,9 +254,10 @@ pub(crate) mod tests {
         }
     }
 
-    /// If such a directory counted as new, nodes whose volumes are mounted late would bootstrap an empty cluster.
+    /// `log/` and `state/` may be on volumes that are not mounted yet. If the data directory then
+    /// counted as new, the nodes would bootstrap an empty cluster.
     #[tokio::test]
-    async fn a_used_data_directory_without_log_and_state_is_rejected() {
+    async fn a_previously_used_data_directory_is_rejected_if_its_log_and_state_are_both_missing() {
         let dir = used_data_dir(1).await;
         for part in ["log", "state"] {
             fs::remove_dir_all(dir.path().join(part)).unwrap();
@@ -285,7 +286,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn an_unsupported_metadata_format_is_rejected_with_advice() {
+    async fn an_unsupported_metadata_format_is_rejected_as_written_by_another_build() {
         let dir = used_data_dir(1).await;
         let (log, state, snapshots) = open(dir.path());
         log.put_meta(Meta::Node, &[u8::MAX, 1]).unwrap();

@@ -479,7 +479,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// Returns the peers of node 1 in a cluster of three. Its log is in `dir`.
+    /// Creates the `Peers` tracker for node 1 of a three-node cluster. The node's Raft log is
+    /// stored in `dir`.
     fn peers(dir: &Path, clock: Arc<ManualClock>, dial: Arc<dyn Dial>) -> Peers {
         let nodes = (1..=3).map(|id| (id, NodeAddress::default())).collect();
         let log = LogStore::open(dir, Flushed::default(), 1 << 20).unwrap();
@@ -539,7 +540,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_clock_reading_advances_monotonically_until_it_expires() {
+    async fn the_time_reported_by_a_peer_is_extrapolated_with_the_monotonic_clock_until_too_old() {
         let clock = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), clock.clone(), Arc::new(Tcp));

@@ -64,8 +64,12 @@ mod tests {
     use crate::types::{Entry, LogId, Membership, NodeAddress};
     use crate::{StateMachine, initialize_restored};
 
-    /// One log entry: its Raft term, voter sets (none for a blank entry) and learners, and the node
-    /// ids expected to be removed afterwards.
+    /// A log entry to apply, and its expected result. The fields are:
+    ///
+    /// - the entry's Raft term
+    /// - the voter sets, which are empty for a blank entry
+    /// - the learners
+    /// - the node ids that must be recorded as removed afterwards
     type Step = (u64, &'static [&'static [u64]], &'static [u64], &'static [u64]);
 
     const STEPS: [Step; 11] = [

@@ -238,7 +238,8 @@ mod tests {
         history
     }
 
-    /// Builds the history of these entries as it is after a restart, with only the last hash.
+    /// Builds the history of a node that has applied these entries and then restarted. Such a node
+    /// remembers only the hash of the last entry.
     fn restarted(entries: &[(u64, u8)]) -> History {
         let history = history(entries);
         history.applied.lock().hashes.drain(..entries.len() - 1);

@@ -83,8 +83,11 @@ mod tests {
         machine.apply(stream::iter(entries)).await.unwrap();
     }
 
-    /// Creates a data directory whose log has entries of the terms `logged`. Its state has applied [`COMMITTED`] up to
-    /// `applied`, and its snapshot covers the entries up to `covered`.
+    /// Creates a data directory as a crash might leave it:
+    ///
+    /// - The Raft log has one entry for each Raft term listed in `logged`.
+    /// - The state machine has applied the first `applied` entries of [`COMMITTED`].
+    /// - The snapshot contains the first `covered` entries of [`COMMITTED`].
     async fn create_crashed_dir(dir: &Path, logged: &[u64], applied: usize, covered: usize) {
         let committed = entries(&COMMITTED);
         let (log, state, snapshots) = open(dir);
@@ -104,7 +107,8 @@ mod tests {
         }
     }
 
-    /// Starts on a data directory. Returns the log's last entry, the last purged entry, and the snapshot's last entry.
+    /// Runs a node's startup recovery on a data directory. Returns the ids of the last log entry,
+    /// the last purged entry, and the snapshot's last entry.
     async fn start(dir: &Path) -> [Option<LogId>; 3] {
         let (log, state, snapshots) = open(dir);
         let mut log = Log::new(Arc::new(log));
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn forced_recovery_with_an_outdated_state_fails_and_keeps_the_log() {
+    async fn forced_recovery_fails_and_keeps_the_raft_log_if_the_state_lacks_purged_entries() {
         let dir = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
         create_crashed_dir(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;

@@ -153,7 +153,7 @@ fn divergence_is_reported_only_if_a_majority_has_a_different_history() {
 }
 
 #[test]
-fn the_leader_finishes_a_membership_change_before_it_updates_an_address() {
+fn the_leader_finishes_a_pending_membership_change_before_it_updates_a_peer_address() {
     let mut node = Scenario::new();
     let check = MEMBERSHIP_TICKS as u32;
     node.observed.members.voters.push([1, 2].into());

@@ -181,7 +181,8 @@ mod tests {
             permits.recv().map_err(io::Error::other)
         })
         .unwrap();
-        // Rebind `permit` so that it is dropped before the syncer, which would otherwise wait for it when stopping.
+        // Rebind `permit` so that it is dropped before `syncer`. Dropping the syncer runs a final
+        // sync, which could block forever while this sender exists.
         let permit = permit;
 
         let (first, first_result) = sync_callback();

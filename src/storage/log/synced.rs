@@ -89,8 +89,8 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains("7 writes were synced, but only 6 remain"), "{error}");
         SyncMarker::open(dir.path(), 7).unwrap();
-        // A log that is ahead of the marker is valid, because the node may have stopped between a
-        // sync and the marker's update.
+        // The log may have more writes (9) than the sync marker records (7), because the node may
+        // have stopped after a sync but before it updated the marker.
         SyncMarker::open(dir.path(), 9).unwrap();
         assert!(SyncMarker::open(dir.path(), 8).is_err());
     }

@@ -128,12 +128,14 @@ fn an_append_is_readable_immediately_but_acknowledged_only_when_durable() {
     let dir = TempDir::new().unwrap();
     let (permit, permits) = channel::<()>();
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
-        // Receiving fails once the test has ended, which lets the log close.
+        // Block each sync until the test permits it. When the test ends and drops `permit`, `recv`
+        // returns an error. Ignore that error, so that the final sync can run.
         let _ = permits.recv();
         sync_wal(db)
     })
     .unwrap();
-    // Rebind `permit` so that it is dropped before the log, which would otherwise wait for it when closing.
+    // Rebind `permit` so that it is dropped before `log`. Closing the log runs a final sync, which
+    // would block forever while this sender exists.
     let permit = permit;
     let (first, first_synced) = sync_callback();
     log.append(entries(1..3), first).unwrap();
@@ -316,7 +318,7 @@ fn log_files_have_no_unused_preallocated_blocks() {
 }
 
 #[test]
-fn the_last_log_handle_can_be_dropped_on_the_sync_thread() {
+fn dropping_the_last_log_handle_on_the_sync_thread_does_not_deadlock() {
     let dir = TempDir::new().unwrap();
     let (running, ended) = channel::<()>();
     let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
@@ -335,7 +337,8 @@ fn the_last_log_handle_can_be_dropped_on_the_sync_thread() {
         }),
     )
     .unwrap();
-    // The callback of this purge queues a job for the background thread.
+    // After it is synced, this purge queues a job for the background thread. That must also work
+    // while the log is closing.
     log.purge_to(0, b"zero").unwrap();
     drop(log);
     dropped.send(()).unwrap();
@@ -379,7 +382,7 @@ fn entries_purged_before_a_flush_are_not_written_to_table_files() {
 }
 
 #[test]
-fn the_bytes_of_purged_entries_can_be_erased() {
+fn erasing_purged_entries_removes_their_bytes_from_every_file() {
     let dir = TempDir::new().unwrap();
     let log = LogStore::open(dir.path(), everything_flushed(), 1 << 20).unwrap();
     let secret = |index: u64| (index, [&[b'x'; 10_000][..], b"a secret"].concat());

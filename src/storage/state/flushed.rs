@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_raft_log_can_be_purged_only_up_to_the_index_flushed_to_the_state() {
+    fn the_raft_log_can_be_purged_only_up_to_the_index_that_the_state_store_has_flushed() {
         let flushed = Flushed::default();
         assert!(flushed.check_purge(0).is_err());
         flushed.clone().advance_to(7);

@@ -42,7 +42,8 @@ fn commit(state: &StateStore, index: u64) {
     state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
 }
 
-/// Asserts that the state is exactly the state after some entry, and returns the index of that entry.
+/// Asserts that both tables contain exactly what [`commit`] wrote up to the Raft log index in
+/// `position`. Returns that index.
 fn assert_consistent(state: &impl View, position: &StatePosition) -> Option<u64> {
     let count = state.get(Table::Cell, b"count").unwrap();
     let entries = state.scan(Table::Entry, b"", b"9999", usize::MAX).unwrap();
@@ -72,8 +73,8 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     files::copy_as_if_crashed(dir)
 }
 
-/// The table file is corrupted before any snapshot includes it, so no earlier snapshot checksum can
-/// reveal the corruption.
+/// The table file is corrupted before the first snapshot is built. A checksum computed while
+/// building the snapshot would match the corrupt bytes, so it could not reveal the corruption.
 #[test]
 fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver() {
     use crate::VerifyingReader;
@@ -105,7 +106,8 @@ fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver()
     read(sent.path()).unwrap_err();
     assert!(state.corruption_monitor().fault().unwrap().detail().contains("checksum mismatch"));
 
-    // The receiver rejects the table even if the manifest has the checksum of the corrupt bytes, as a backup's would.
+    // The receiver must reject the file both with its original checksum and with a checksum of the
+    // corrupt bytes. The second case occurs if a backup is made from an already corrupt file.
     for crc32c in [table.crc32c, files::size_and_crc(&dir.join(&table.name)).unwrap().1] {
         let snapshots = Snapshots::open(target_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
@@ -131,7 +133,8 @@ fn a_flipped_bit_in_a_manifest_record_type_is_reported_as_corruption() {
     let name = fs::read_to_string(instance.join("CURRENT")).unwrap();
     let path = instance.join(name.trim_end());
     let intact = fs::read(&path).unwrap();
-    // Locate the type of the second record. A header has 7 bytes, and ends with a length and the type.
+    // Find the type byte of the second record in RocksDB's MANIFEST file. Each record has a 7-byte
+    // header: checksum (4 bytes), length (2) and type (1).
     let at = 7 + usize::from(u16::from_le_bytes([intact[4], intact[5]])) + 6;
     for bit in 0..8 {
         let mut bytes = intact.clone();
@@ -259,7 +262,7 @@ fn overfull_memtables_are_flushed_atomically() {
 }
 
 #[test]
-fn a_state_flushed_without_its_cached_rows_is_rejected() {
+fn opening_the_state_store_fails_if_its_last_flush_missed_dirty_cached_rows() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -271,7 +274,7 @@ fn a_state_flushed_without_its_cached_rows_is_rejected() {
     let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("the state is incomplete"), "{error}");
-    // Once the state is complete again, it is accepted.
+    // A regular flush also writes the cached rows, so the store can be opened again.
     state.flush().unwrap();
     let after = open(copy_after_crash(&state, dir.path()).path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(2));
@@ -348,7 +351,7 @@ fn a_snapshot_is_unaffected_by_later_writes_and_compaction() {
         (4..=50).for_each(|index| commit(&state, index));
         reader.join().unwrap();
     });
-    // Freeing disk space does not change the snapshot either.
+    // Deleting the rows and compacting their table must not change the snapshot either.
     let all = Write::DeleteRange { table: Table::Entry, from: b"0".into(), to: b"9".into() };
     state.commit(effects([all]), 51, b"".to_vec(), None).unwrap();
     state.shared().read().db().compact(Table::Entry, b"0", b"9");
@@ -400,7 +403,8 @@ fn deleted_shards_free_their_disk_space() {
     assert!(after < before / 10, "{after} of {before} bytes are left");
     assert_eq!(state.scan(Table::Entry, &[], &[0xFF], usize::MAX).unwrap().len(), 100);
 
-    // The part of a shard that has expired is deleted row by row, and compacted only on request.
+    // When only part of a shard expires, its rows are deleted individually rather than as a range.
+    // Their space is not freed until `compact_deleted` is called.
     let delete = |key: u64| Write::Delete { table: Table::Entry, key: key.to_be_bytes().to_vec() };
     state.commit(effects((1900..1990).map(delete)), 3, b"".to_vec(), None).unwrap();
     state.compact_deleted().unwrap();
@@ -408,7 +412,7 @@ fn deleted_shards_free_their_disk_space() {
 }
 
 #[test]
-fn the_state_hash_depends_only_on_the_rows() {
+fn stores_with_equal_rows_have_the_same_state_hash_regardless_of_write_order() {
     let one = TempDir::new().unwrap();
     let two = TempDir::new().unwrap();
     let one = open(one.path());
@@ -638,7 +642,7 @@ fn opening_a_state_store_that_is_in_use_fails_without_removing_files() {
 }
 
 #[test]
-fn overwritten_and_deleted_rows_can_be_erased() {
+fn erasing_a_key_range_removes_overwritten_values_from_every_file() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let write = |index, value: &str| {
@@ -735,7 +739,9 @@ fn overfilling_the_cache_never_brings_back_an_old_row_value() {
     };
     let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
     state.commit(effects([put]), 1, Vec::new(), None).unwrap();
-    // These rows were read before the commit. The first ones fill the cache, so that the new version is evicted.
+    // Simulate a prefetch that read its rows before the commit above. Its first rows fill the cache
+    // and evict the new value of key 0. Its last row is the old value of key 0, which must not be
+    // cached.
     let rows = (1..20_000).map(|number| (key(number), None));
     let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
     assert!(!state.shared().cache_cells(&db, evictions, rows).unwrap());
@@ -810,8 +816,9 @@ fn a_scan_merges_flushed_and_unflushed_rows() {
     }
 }
 
-/// The priority must be relative to the process's. Only root may raise a priority, so a fixed value
-/// could stop a node run under `nice` from starting.
+/// The threads' nice value must be an offset from the process's nice value. With a fixed value, a
+/// node started under `nice` might have to raise the threads' priority. Only root may do that, so
+/// the node would fail to start.
 #[test]
 #[cfg(target_os = "linux")]
 fn rocksdb_threads_have_a_lower_priority_than_the_process() {

@@ -254,7 +254,8 @@ mod tests {
     use super::*;
 
     const MAX: usize = 1_000;
-    /// The size of a cache for `MAX` cells whose key and value have 8 bytes each.
+    /// The size in bytes of a cache that fits `MAX` rows, each with an 8-byte key and an 8-byte
+    /// value.
     const BYTES: usize = MAX * (CELL_BYTES + 16);
 
     fn key(number: usize) -> Vec<u8> {

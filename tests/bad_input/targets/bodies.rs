@@ -80,7 +80,9 @@ pub fn log(body: &[u8]) -> Verdict {
     let entry = match with_memory_limit(body, TEXT, || fuzzing::parse_log_body(body)) {
         Ok(entry) => entry,
         Err(error) => {
-            // Only an invalid type or action is rejected, so an attacker cannot keep an entry out of the log.
+            // A well-formed JSON object may be rejected only for an invalid `type` or `action`.
+            // Otherwise an attacker who controls another field could keep the entry out of the
+            // audit log.
             if let Ok(Value::Object(object)) = serde_json::from_slice(body) {
                 let is_valid = |name: &str| object.get(name).and_then(Value::as_str) > Some("");
                 assert!(!is_valid("type") || !is_valid("action"), "{error}");
@@ -115,7 +117,8 @@ pub fn log(body: &[u8]) -> Verdict {
 
 /// Parses the body of `/query`. If it is valid, runs the query and reads all pages.
 pub fn query(body: &[u8]) -> Verdict {
-    // `/count` and `/feed` have the same filters, so they share the corpus.
+    // Also parse the input as a `/count` and a `/feed` body. They accept the same filters as
+    // `/query`, so they need no fuzz targets of their own.
     match with_memory_limit(body, TEXT, || fuzzing::parse_count(body)) {
         Ok((filter, grouping, cursor)) => {
             super::assert_within_bounds(&filter);
@@ -137,7 +140,8 @@ pub fn query(body: &[u8]) -> Verdict {
     super::assert_within_bounds(filter);
     assert!(*limit <= QUERY_LIMIT_MAX);
 
-    // The pattern names every field, so a new filter cannot be left out of the round trip.
+    // Destructure without `..`, so that adding a field to `Filter` causes a compile error until
+    // this round-trip check covers it.
     let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = filter;
     let mut written = json!({
         "order": match order { Order::Asc => "asc", Order::Desc => "desc" },

@@ -125,7 +125,8 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     }
 }
 
-/// Asserts that the cursor of a count is parsed, or rejected with `bad_cursor`.
+/// Asserts that `text` either parses as a cursor for a `/count` request, or is rejected with
+/// `bad_cursor`.
 pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let parse = || Cursor::parse(text, &scope, filter, Some(grouping));
@@ -148,9 +149,13 @@ fn assert_other_cursors(text: &str) {
 
 /// Runs a query from a forged cursor. The first three bytes select the scope and filter, the page size, and the mode.
 ///
-/// In mode 0, the remaining bytes are the cursor's text. Otherwise they are a position, for which a cursor with a correct
-/// checksum is built: `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`. In every mode, they are also parsed as a feed
-/// cursor and as a usage cursor.
+/// The mode decides how the remaining bytes are used:
+///
+/// - In mode 0, they are the cursor's text.
+/// - In other modes, they are a log position, from which a cursor with a correct checksum is built.
+///   The layout, with sizes in bytes, is `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`.
+///
+/// The same bytes are also passed to the parsers of feed cursors and usage cursors.
 pub fn cursor(input: &[u8]) -> Verdict {
     let [selector, entries, mode, rest @ ..] = input else { return Verdict::Rejected };
     assert_other_cursors(&with_checksum(rest));
@@ -186,7 +191,8 @@ pub fn cursor(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The parts of a cursor, as encoded in its text.
+/// The decoded contents of a cursor: a hash that identifies the query, and the position (day,
+/// shard, boundary) at which it resumes.
 type Parts = ([u8; 8], (Option<u32>, u64, u64));
 
 /// Returns a cursor with a correct checksum, which continues the query at `position`.

@@ -9,7 +9,8 @@ use tallykeep_storage::Manifest;
 use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
-/// Decodes and validates a manifest as nodes send it. On disk it has the same encoding, with a checksum.
+/// Decodes and validates a snapshot manifest in its wire format. This also covers manifests on
+/// disk, which only add a checksum to that format.
 pub fn manifest(input: &[u8]) -> Verdict {
     let read = with_memory_limit(input, VALUE, || {
         let manifest = codec::decode::<Manifest>(input)?;

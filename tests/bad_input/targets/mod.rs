@@ -1,8 +1,11 @@
 //! The fuzz targets: a function for each decoder, which takes arbitrary bytes and panics if an assertion fails.
 //!
-//! `fuzz/` runs them under libFuzzer, and `tests/bad_input` runs them over the corpus and its mutations. A target
-//! checks more than the absence of panics. Accepted input is within its bounds and survives a round trip. Rejected
-//! input returns a client error. Neither needs memory out of proportion to the input.
+//! `fuzz/` runs the targets under libFuzzer, and `tests/bad_input` runs them over the corpus and
+//! its mutations. Besides the absence of panics, the targets check that:
+//!
+//! - Accepted input is within its bounds and survives a round trip.
+//! - Rejected input returns a client error.
+//! - Decoding does not use memory out of proportion to the input's size.
 
 mod allocation;
 mod archives;
@@ -78,8 +81,9 @@ fn assert_client_error(error: &Error, input: &[u8]) -> Verdict {
     Verdict::Rejected
 }
 
-/// Asserts that `recode`, which decodes and encodes a value, leaves its own output unchanged. Nodes that forward a
-/// value to each other then forward the same bytes.
+/// Asserts that `input` is either rejected or has a stable encoding. `recode` decodes a value and
+/// encodes it again. Calling it on its own output must return the same bytes, so that a value does
+/// not change as nodes forward it.
 fn assert_stable_encoding(
     input: &[u8],
     recode: impl Fn(&[u8]) -> std::io::Result<Vec<u8>>,

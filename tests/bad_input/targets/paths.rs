@@ -16,7 +16,8 @@ static BINDINGS: LazyLock<Bindings> = LazyLock::new(|| Bindings::default_for("sc
 /// Resolves a path such as `/do/{binding}/name/{name}/check`. Invalid UTF-8 never reaches the router, so it is skipped.
 pub fn object(path: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(path) else { return Verdict::Rejected };
-    // Build the route table, which happens only once, outside the allocation measurement.
+    // The first call builds the route table. Make that call here, so that its allocations do not
+    // count towards the memory limit below.
     let _ = fuzzing::resolve_object("/", &BINDINGS, Class::RateLimiter);
     let found = with_memory_limit(path, TEXT, || {
         fuzzing::resolve_object(text, &BINDINGS, Class::RateLimiter)
@@ -57,7 +58,8 @@ pub fn parameters(text: &[u8]) -> Verdict {
         };
     super::assert_within_bounds(&filter);
 
-    // The pattern names every field, so a new filter cannot be left out of the round trip.
+    // Destructure without `..`, so that adding a field to `Filter` causes a compile error until
+    // this round-trip check covers it.
     let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = &filter;
     let mut rebuilt = match format.as_str() {
         "Json" => "format=json",

@@ -8,8 +8,9 @@ use super::{Verdict, assert_stable_encoding, is_invalid_data};
 /// The bit of the kind byte that marks the input as a reply.
 const REPLY: u8 = 0x80;
 
-/// Decodes a peer message. The input is `kind (1) ‖ payload`, as in a frame. If the kind includes [`REPLY`], the
-/// payload is the reply to that kind. Kind 0 is the handshake.
+/// Decodes a peer message. The first byte of the input is the message kind, and the rest is the
+/// payload. If the [`REPLY`] bit is set in the first byte, the payload is decoded as a reply
+/// instead of a request. Kind 0 is the handshake.
 pub fn message(input: &[u8]) -> Verdict {
     let Some((kind, payload)) = input.split_first() else { return Verdict::Rejected };
     let (kind, is_reply) = (kind & !REPLY, kind & REPLY != 0);

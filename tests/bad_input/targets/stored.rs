@@ -20,7 +20,8 @@ use tallykeep_primitives::codec::{Format, Record};
 
 use super::{Verdict, assert_stable_encoding, is_invalid_data};
 
-/// Decodes a stored value. The input is `kind (1) ‖ value`.
+/// Decodes a stored value. The first byte of the input selects the record type, and the rest is the
+/// encoded value.
 pub fn value(input: &[u8]) -> Verdict {
     let Some((kind, value)) = input.split_first() else { return Verdict::Rejected };
     match kind {
@@ -76,7 +77,8 @@ fn entry(value: &[u8]) -> Verdict {
     }
 }
 
-/// Decodes the state machine's registers by loading a state machine, because their type is private.
+/// Decodes the state machine's global fields (its registers). Their type is private, so this
+/// function stores the bytes and loads a `Machine` from the store.
 fn registers(value: &[u8]) -> Verdict {
     let mut store = Memory::default();
     store.put(Table::Register, keys::MACHINE.to_vec(), value.to_vec());

@@ -11,7 +11,7 @@ use crate::support::{Api, Response, TestCluster, check_body};
 const MINUTE_MS: u64 = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_enforces_the_limit_and_returns_the_documented_response() {
+async fn check_enforces_one_shared_rate_limit_across_all_nodes() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     all_nodes_count_against_the_same_window(&api).await;
@@ -91,7 +91,8 @@ async fn concurrent_checks_admit_exactly_the_limit(api: &Api) {
     assert_eq!(denied, 150);
 }
 
-/// The next check on any node sees what another node has acknowledged.
+/// Once one node has acknowledged a reset or a higher limit, the next check on any node must
+/// reflect that change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_node_returns_a_stale_denial_after_a_reset_or_a_raised_limit() {
     let cluster = TestCluster::start().await;

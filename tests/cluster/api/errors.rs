@@ -19,7 +19,7 @@ const BODY_BYTES_MAX: usize = 1024 * 1024;
 const DETAILS_BYTES_MAX: usize = 256 * 1024;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_requests_get_a_reason_and_change_nothing() {
+async fn invalid_requests_get_a_descriptive_error_and_leave_the_state_unchanged() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     // Create one entry and one limiter, which must be unchanged at the end.
@@ -188,7 +188,8 @@ async fn invalid_resets_are_rejected(api: &Api, node: u64) {
     }
 }
 
-/// Text that end users may control is never rejected, so it is tested in `untrusted_text.rs` instead.
+/// Covers structural errors only. Unusual text in an entry's fields is sanitized rather than
+/// rejected, which `untrusted_text.rs` tests.
 async fn invalid_entries_are_rejected(api: &Api, node: u64) {
     let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
     for (body, code, part) in [
@@ -266,7 +267,8 @@ async fn oversized_bodies_are_rejected(api: &Api, node: u64) {
         let detail = response.problem(413, "body_too_large");
         assert!(detail.contains("1048576"), "{detail}");
     }
-    // A chunked body has no `Content-Length`, so the node must read it before it can respond.
+    // A chunked body has no `Content-Length`, so the node must detect the excess size while it
+    // reads the body.
     let chunks = (0..40).map(|_| Ok::<_, std::io::Error>(vec![b' '; 64 * 1024]));
     let chunked = Body::wrap_stream(futures_util::stream::iter(chunks));
     let request = api.request(Method::POST, node, "/log").body(chunked);
@@ -274,8 +276,9 @@ async fn oversized_bodies_are_rejected(api: &Api, node: u64) {
     oversized_body_is_rejected_before_it_is_sent(api, node).await;
 }
 
-/// A client that announces an oversized body with `Expect: 100-continue` gets a 413. It may already have started to
-/// send, so the connection cannot be reused: the response indicates this, and the connection is closed.
+/// A client that announces an oversized body with `Expect: 100-continue` gets a 413. The client may
+/// already have started to send the body, so the connection cannot be reused. The node must send
+/// `Connection: close` and close the connection.
 async fn oversized_body_is_rejected_before_it_is_sent(api: &Api, node: u64) {
     let address = api.url(node).trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.expect("a connection");

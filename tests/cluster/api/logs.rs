@@ -1,4 +1,4 @@
-//! Tests `POST /log`: entries are kept byte for byte, in the order of their ids.
+//! Tests that `POST /log` and `POST /log/batch` store audit entries unaltered.
 
 use std::io::Write;
 
@@ -60,7 +60,8 @@ async fn an_entry_is_acknowledged_and_found_as_documented(api: &Api) {
     assert_eq!(text, format!(r#"{{"entries":[{entry}],"count":1}}"#));
 }
 
-/// Log shippers send arrays, NDJSON and gzip. They only check the status, so one invalid entry rejects the whole
+/// Log shippers such as Fluent Bit send JSON arrays or NDJSON, optionally with gzip. They only
+/// check the HTTP status and would miss per-entry errors, so one invalid entry must fail the whole
 /// request.
 async fn log_shipper_batches_are_accepted_or_rejected_as_a_whole(api: &Api) {
     let gzip = |body: &str| {

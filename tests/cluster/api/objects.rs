@@ -1,4 +1,5 @@
-//! Tests `/do/{binding}/name|id/…`: every path to an object leads to the same object.
+//! Tests the Durable Object routes under `/do/`. An object can be addressed by name, by id or
+//! through a top-level route such as `/check`, and all three must reach the same state.
 
 use hmac::{Hmac, KeyInit, Mac};
 use serde_json::json;
@@ -8,7 +9,7 @@ use crate::support::{Api, CLUSTER, Setup, TestCluster, iso, now_ms};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// A namespace that computes object ids as workerd does.
+/// Computes Durable Object ids with the algorithm of workerd, Cloudflare's Workers runtime.
 struct Namespace([u8; 32]);
 
 impl Namespace {
@@ -31,7 +32,8 @@ impl Namespace {
         self.id_of(self.mac(name.as_bytes()))
     }
 
-    /// Returns an id that belongs to no name, like `newUniqueId()`, but with `fill` in place of its random bytes.
+    /// Returns a valid id that is not derived from a name, as Cloudflare's `newUniqueId()` does.
+    /// Uses the byte `fill` instead of random bytes.
     fn unnamed_id(&self, fill: u8) -> String {
         self.id_of([fill; 16])
     }
@@ -116,7 +118,6 @@ async fn ids_without_a_name_work(api: &Api, limiters: &Namespace) {
     assert_eq!(check(api, 1, &other, "u").await, 1);
 }
 
-/// The node reads its bindings from a `wrangler.toml`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bindings_of_different_worker_scripts_have_separate_object_namespaces() {
     let wrangler = tempfile::NamedTempFile::new().expect("a temporary file");
@@ -171,7 +172,8 @@ async fn daily_log_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_r
     let shards = Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     let entry = r#"{"type":"t","action":"a"}"#;
 
-    // The shard of another day, and a shard whose name is not a date, each contain only their own entries.
+    // Each object name has its own audit log (a shard), whether or not the name is a date. A query
+    // must return only the entries of that log.
     for (name, node) in [("2024-01-15", 1), ("not a date", 2)] {
         let encoded = name.replace(' ', "%20");
         let by_name = format!("/do/AUDIT_LOGGER/name/{encoded}");
@@ -189,7 +191,8 @@ async fn daily_log_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_r
     let empty = api.query_at(3, "/do/AUDIT_LOGGER/name/2024-01-16/query", &json!({})).await;
     assert_eq!(empty, json!({"entries": [], "count": 0}));
 
-    // Test today's shard. Around midnight the entries may belong to different days, in which case the loop repeats.
+    // Test today's log. If midnight passes during an attempt, the entries go to the logs of
+    // different days, and the loop tries again.
     loop {
         let today = iso(now_ms())[..10].to_owned();
         let by_id = format!("/do/AUDIT_LOGGER/id/{}", shards.id_from_name(&today));

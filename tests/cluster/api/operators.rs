@@ -45,7 +45,7 @@ async fn every_node_reports_its_health_and_the_cluster_state() {
         hashes.push(report["stateHash"].clone());
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    // A write must change both hashes of the node's state.
+    // A write must change both the `stateHash` in `/admin/cluster` and the hash in `/admin/hash`.
     let content = api.get(1, "/admin/hash").await.json();
     api.check(3, "u", 5, 600_000).await.assert_allowed(5, 3);
     cluster.assert_equal_state().await;

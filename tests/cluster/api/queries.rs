@@ -1,4 +1,5 @@
-//! Tests `POST /query` on every node. The tests of `tallykeep-query` compare filters, pages and cursors with a model.
+//! Tests that `POST /query` can be paginated across nodes. The unit tests of `tallykeep-query`
+//! cover filters and cursors in detail.
 
 use serde_json::{Value, json};
 

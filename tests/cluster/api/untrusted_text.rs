@@ -6,7 +6,7 @@ use crate::support::TestCluster;
 use crate::vectors;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_stores_untrusted_text_as_the_test_vectors_specify() {
+async fn audit_entry_with_malformed_or_oversized_text_is_sanitized_instead_of_rejected() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let log_and_read_back = async |sent: &Value| {
@@ -31,7 +31,8 @@ async fn log_stores_untrusted_text_as_the_test_vectors_specify() {
             assert_eq!(log_and_read_back(&entry).await["userId"], name, "{case}");
         }
     }
-    // The log accepts entries that a client library has shortened.
+    // Client libraries truncate oversized entries before sending them. The server must accept the
+    // truncated entries.
     for case in vectors::cases("shortened_entries") {
         log_and_read_back(&case["sent"]).await;
     }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::support::{Api, Response, TestCluster, check_body};
 
-/// Sends a request with these headers instead of the client's own.
+/// Sends a request to node 1. `headers` override the default headers with the same names.
 async fn send(
     api: &Api,
     method: Method,
@@ -53,8 +53,8 @@ async fn cross_origin_requests_and_unknown_hosts_are_rejected() {
             send(api, method, path, &dns_rebinding, body).await.problem(403, "host_not_allowed");
         assert!(detail.contains("evil.example") && detail.contains("allowed_hosts"), "{detail}");
     }
-    // Without a browser's headers, only JSON is accepted: browsers send it to another site only
-    // after a preflight request.
+    // Even without an `Origin` header, admin routes require the JSON content type. That blocks
+    // forged requests, because a browser sends cross-site JSON only after a CORS preflight.
     for headers in [&[("content-type", "text/plain")], &[("content-type", "")]] {
         send(api, Method::POST, "/admin/members", headers, &remove).await.problem(415, "not_json");
     }

@@ -26,7 +26,8 @@ use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
 enum Detection {
     /// The altered node logs this error when it verifies its audit logs at startup.
     AtStartup(&'static str),
-    /// The nodes find that their histories differ at the next write to the audit log.
+    /// The next write to the audit log has a different result on the altered node, which the nodes
+    /// notice when they compare their history hashes.
     HistoryComparison,
 }
 
@@ -279,7 +280,7 @@ impl Log {
         put(Table::Object, keys::object(&self.object), codec::encode(&self.record))
     }
 
-    /// Removes the log's record and its alarm.
+    /// Returns the writes that delete the log's object record and its expiry timer (alarm).
     fn remove(&self) -> Vec<Write> {
         let object = keys::object(&self.object);
         let alarm = keys::alarm(Alarm::Shard, self.shard().first_ms, &object);
@@ -307,7 +308,7 @@ impl Log {
         vec![put(table, self.key(sequence), value)]
     }
 
-    /// Changes the amount in an entry, and its checksum.
+    /// Changes the `amount` field of an entry from 100 to 900, and recomputes the entry's checksum.
     fn rewrite(&mut self, at: usize) {
         let entry = self.entry(at);
         let body = std::str::from_utf8(entry.body).unwrap().replace("100", "900");
@@ -337,7 +338,8 @@ impl Log {
     }
 }
 
-/// Returns the cluster's incarnation id, which each signed checkpoint includes in its origin line.
+/// Returns the cluster's incarnation id, which distinguishes it from other clusters with the same
+/// name. The id is read from the first line of a signed checkpoint.
 async fn incarnation(cluster: &TestCluster) -> String {
     let checkpoint = cluster.api().get(1, "/ledger/tlog/checkpoint").await.text();
     let origin = checkpoint.lines().next().and_then(Origin::parse);
@@ -415,7 +417,8 @@ async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
     };
 
     let altered = cluster.follower().await;
-    // Either kind of detection stops the node, so the two kinds are tested in separate rounds.
+    // Test the two kinds of `Detection` in separate rounds. Each kind stops the node, which would
+    // prevent the other kind from being reported.
     let (by_histories, at_startup): (Vec<_>, Vec<_>) = ALTERATIONS
         .iter()
         .partition(|alteration| matches!(alteration.detection, Detection::HistoryComparison));
@@ -476,7 +479,8 @@ async fn audit_log_tampering_is_detected_without_a_client_request() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is corrupt");
-    // Another node may compare the logs first.
+    // Another node may notice the difference before the altered node does, and then logs this
+    // error.
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
@@ -507,7 +511,7 @@ async fn audit_log_tampering_is_detected_without_a_client_request() {
 
 /// A record with an unknown version makes the verification fail, but must not be treated as corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
+async fn stored_record_in_a_newer_format_is_not_treated_as_corruption() {
     let (name, failure) = ("payments", "cannot verify an audit log");
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
     cluster.expect(failure);
@@ -543,15 +547,16 @@ async fn wait_verified(api: &Api, id: u64, entries: u64) {
     .await;
 }
 
-/// An attacker who controls one node can impersonate the leader and send a snapshot. Two altered nodes simulate that.
+/// An attacker who controls one node can impersonate the leader and send a forged snapshot. The
+/// test simulates this by altering nodes 1 and 2, one of which then sends a snapshot to node 3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     let name = "payments";
     let alter = |log: &mut Log| {
         log.rewrite(17);
         let mut writes = log.rebuild();
-        // Add a decoy log with the same internal number but another name. Nodes verify and sign the decoy first, which
-        // must not hide the tampering.
+        // Add a decoy: a log with another name that points to the same altered entries. Node 3
+        // verifies and signs the decoy first, and must still detect that the real log has changed.
         log.object.id = ObjectId([0; 16]);
         log.shard_mut().title = "decoy".to_owned();
         let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &keys::object(&log.object));
@@ -564,8 +569,9 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     cluster.expect("this node's data is corrupt");
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
-    // A node verifies and signs all logs at startup, which must finish before the test creates its log. After a
-    // restart, the ledger has entries to verify, so the metric shows the progress.
+    // A node verifies and signs all audit logs at startup. That must finish before the test creates
+    // its log, so that the log stays unsigned. Restart each node to make this step observable: the
+    // ledger then has entries, which the verification metric counts.
     for id in cluster.ids() {
         cluster.terminate(id).await;
         cluster.restart(id);

@@ -1,4 +1,5 @@
-//! With an archive, no entry expires before it is archived, and the archive keeps no redacted text.
+//! Tests the archive, which stores audit entries outside the cluster. Entries must be archived
+//! before they expire, and redaction must also erase their text from the archive.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +20,8 @@ use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The text of each finished file below a directory. It is empty if the file cannot be decompressed.
+/// Returns the decompressed text of each `.gz` file below a directory. A corrupt file yields an
+/// empty string.
 fn read_archive(directory: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()) {
@@ -88,7 +90,8 @@ async fn redact(api: &Api, id: &str, at_ms: u64) {
     run_command(api, &line).await;
 }
 
-/// Redacts by filters, and checks the exit code and parts of the output.
+/// Runs `tallykeep redact` with `filters`. Asserts that it exits with `code` and prints every
+/// string in `expected`.
 async fn assert_redaction(cluster: &TestCluster, filters: &str, code: i32, expected: &[&str]) {
     let (actual_code, stdout, stderr) =
         cluster.command(&format!("redact --reason r {filters}")).await;
@@ -147,7 +150,8 @@ impl Archive {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
     let archive = Archive::new();
-    // The user name is incompressible, so that a search can find it in compressed files.
+    // The user name is random, so compression leaves it intact and the test can search the raw
+    // files for it.
     let user = "gX8vQpL2mZr7TkWd";
     let backups = archive.0.path().join("backups");
     let mut cluster = TestCluster::prepare(archive.setup(3, "retention = \"2s\""));
@@ -278,7 +282,9 @@ async fn missing_and_corrupt_archive_files_are_rewritten_before_entries_expire()
         read_archive(&directory).values().all(|text| !text.is_empty() && !text.contains("public-"))
     );
 
-    // Erasure continues past a legal hold and an unreadable file, and a second run completes it.
+    // Redaction skips an entry under a legal hold and an unreadable file, but erases the other
+    // entries. Once the hold is released and the file is repaired, the skipped entries can be
+    // redacted too.
     let truncated = files_containing(&directory, "secret-cut").remove(0);
     let bytes = fs::read(&truncated).unwrap();
     fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
@@ -328,7 +334,8 @@ async fn redaction_erases_text_from_archive_files_before_and_after_a_restore() {
     archive.verify(old.api()).await;
     old.terminate(1).await;
 
-    // A cluster that is restored with `--drill` has the same state on all nodes, and never modifies the archive.
+    // A cluster that is restored with `--drill` (a restore rehearsal) must not modify the
+    // production archive, even when it redacts an entry.
     let (before, mut drill) = (read_archive(&directory), TestCluster::prepare(Setup::default()));
     for node in drill.ids() {
         let (code, stdout, stderr) = restore(&mut drill, node, backup.as_ref(), &["--drill"]).await;

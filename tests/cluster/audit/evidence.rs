@@ -132,7 +132,8 @@ async fn audit_log_can_be_verified_from_its_signed_checkpoint_and_merkle_tiles()
     let tiles = fetch_tiles(api, 3, "big", &["0/000", "0/001.p/44", "1/000.p/1"]).await;
     assert_eq!(Tree::new(tiles, size).root().unwrap(), root);
 
-    // Recompute the Merkle root from the downloaded leaves. It must equal the signed root.
+    // Recompute the Merkle root from the downloaded leaves. The result must equal the root in the
+    // signed checkpoint.
     let (mut leaves, mut index) = (Frontier::default(), 0);
     for path in ["entries/000", "entries/001.p/44"] {
         let entries = fetch_file(api, 2, "big", &format!("tile/{path}")).await;
@@ -202,7 +203,8 @@ async fn audit_ledger_records_the_size_and_root_hash_of_an_expired_log() {
         assert_eq!(found, count, "{action}: {all:?}");
     }
 
-    // The ledger is a log like the others, and can be verified like them.
+    // The ledger has its own signed checkpoint and Merkle tiles, so an auditor can verify it in the
+    // same way as an audit log.
     let policy = api.get(1, "/ledger/tlog/policy").await.text();
     let signed = api.get(2, "/ledger/tlog/checkpoint").await.text();
     let signed = SignedCheckpoint::parse(&signed).unwrap();
@@ -363,7 +365,9 @@ async fn wiped_node_signs_checkpoints_with_a_new_key() {
     assert_eq!(announced.iter().filter(|event| event["action"] == "node_key").count(), 4);
 }
 
-/// While free disk space is below the reserve, neither a wiped node nor a new member can announce its signing key.
+/// Announcing a signing key is a write, which is rejected while free disk space is below the
+/// reserve. The test uses a huge reserve to keep the keys of a wiped node and a new member
+/// unannounced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn signing_key_not_yet_announced_to_the_cluster_causes_no_key_mismatch_warning() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;

@@ -1,4 +1,5 @@
-//! The feed delivers every entry exactly once and in commit order, or returns an error.
+//! Tests `POST /feed`, which streams the entries of all audit logs. A reader must get every entry
+//! exactly once and in commit order, or an error if that is no longer possible.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +20,7 @@ use crate::support::{Api, Process, Response, Setup, TestCluster, iso, now_ms, ru
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const ADMIN_LOG: &str = "tallykeep.system";
 
-/// The path for entries of a named log.
+/// Returns the URL path for appending entries to the audit log with this name.
 fn log_path(log: &str) -> String {
     format!("/do/AUDIT_LOGGER/name/{log}/log")
 }
@@ -140,8 +141,9 @@ async fn feed_cursor_is_rejected_if_unread_entries_have_expired() {
     import(api, ["held1", "held2"].map(|id| (id.to_owned(), held_ms))).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
     send_admin_request(api, Method::PUT, "legal-holds/case", hold).await;
-    // Interleave two logs, so that each has more extents (runs of consecutive entries in the feed) than one expiry step
-    // can remove.
+    // Make the expiry take several steps. One step removes a limited number of extents (runs of
+    // consecutive feed entries from one log), and alternating between two logs creates one extent
+    // per entry.
     let ids = (0..REMOVE_EXTENTS_MAX + 2).map(|number| format!("{number:04}"));
     import(api, ids.flat_map(|id| [(id.clone(), old_ms), (id, older_ms)])).await;
     let (_, after) = read_to_end(api, json!({})).await;
@@ -188,7 +190,7 @@ async fn feed_cursor_from_before_a_restore_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn feed_cursor_past_entries_lost_in_a_rollback_is_rejected() {
+async fn feed_cursor_is_rejected_if_a_disk_rollback_lost_entries_that_were_already_read() {
     let mut cluster = TestCluster::start_as(Setup::single("")).await;
     log(cluster.api(), "a", "kept").await;
     let (_, before) = read_to_end(cluster.api(), json!({})).await;
@@ -257,7 +259,8 @@ async fn feed_long_poll_returns_only_entries_that_the_token_may_read() {
     assert_eq!(last.await.unwrap().json()["count"], 0);
 }
 
-/// Logs entries to a path until `stop`, at one node after the other. Returns the ids of those that were acknowledged.
+/// Posts entries to `path` on the nodes in round-robin order until `stop` is set. Returns the ids
+/// of the acknowledged entries.
 async fn log_until_stopped(
     api: Api,
     path: String,
@@ -276,7 +279,7 @@ async fn log_until_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resumed_query_follow_ends_a_partial_line_in_its_output_file() {
+async fn resumed_query_follow_command_appends_a_newline_if_its_output_file_ends_mid_line() {
     let dir = tempfile::tempdir().unwrap();
     let (position, output) = (dir.path().join("position"), dir.path().join("output"));
     let cluster = TestCluster::start_as(Setup::single("")).await;

@@ -10,7 +10,8 @@ use tempfile::TempDir;
 use crate::support::{Api, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// The generated history goes back this many days, all within the retention of 30 days.
+/// The generated entries are at most this many days old, so none exceeds the default retention of
+/// 30 days.
 const DAYS: u64 = 28;
 const FORMATS: [&str; 3] = ["json", "csv", "ndjson"];
 
@@ -67,8 +68,9 @@ fn line(id: &str, at_ms: u64, rest: &str) -> String {
     format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"t","action":"a"{rest}}}"#) + "\n"
 }
 
-/// Generates `count` unsorted entries over `DAYS` days, some with equal timestamps. Their ids are hexadecimal strings
-/// or UUIDs, and their values are ones that encoders and parsers tend to alter.
+/// Generates `count` unsorted entries over `DAYS` days, some with equal timestamps. The entries
+/// contain values that JSON and CSV libraries tend to alter, such as large integers and escape
+/// sequences.
 fn generate_history(count: u64) -> String {
     let base = days_ago_ms(DAYS) / DAY_MS * DAY_MS + DAY_MS;
     let lines = (0..count).map(|i| {
@@ -167,8 +169,11 @@ async fn export_and_import_round_trip_preserves_entries_exactly() {
     }
 }
 
-/// Asserts that the imported entries are those of the file, that queries find them by their fields, and
-/// that live entries come after them.
+/// Asserts that:
+///
+/// - the export contains every line of `history` unchanged;
+/// - the export is sorted newest first;
+/// - a query by `userId` finds the imported entries.
 async fn assert_history_is_preserved(api: &Api, history: &str) {
     let exported = String::from_utf8(export(api, 2, "ndjson").await).expect("UTF-8");
     let lines: BTreeSet<&str> = exported.lines().collect();
@@ -234,7 +239,8 @@ async fn assert_invalid_rows_are_reported(cluster: &TestCluster, dir: &TempDir) 
     );
     let (code, _, stderr) = import(cluster, &write(dir, "bad.csv", csv), &[]).await;
     assert_eq!(code, Some(1));
-    // The first row has a line break in a cell, so these messages must count CSV rows rather than lines.
+    // The first record has a line break in a cell. The reported row numbers are line numbers, so
+    // the second record is row 4.
     for row in ["row 2: id: expected", "row 4: its details are not JSON", "row 5: action must"] {
         assert!(stderr.contains(row), "{stderr}");
     }

@@ -8,7 +8,8 @@ use crate::audit::evidence::contains;
 use crate::operations::backup::{backup, restore_nodes};
 use crate::support::{Api, Setup, TestCluster, now_ms, wait_until};
 
-/// The user name is incompressible, so that a search can find it in compressed files.
+/// The user name is random, so compression leaves it intact and the test can search the raw files
+/// for it.
 const USER: &str = "gX8vQpL2mZr7TkWd";
 const TENANT: &str = "/do/AUDIT_LOGGER/name/tenant";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -36,7 +37,7 @@ async fn import(api: &Api, id: &str, at_ms: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redaction_by_user_covers_all_logs_and_is_recorded_as_one_action() {
+async fn redaction_by_user_id_erases_the_matching_entries_from_all_audit_logs() {
     let mut cluster = TestCluster::prepare(crate::operations::tokens::with_tokens());
     for id in cluster.ids() {
         cluster.reconfigure(id, "[auth]", "[auth]\nrecord_reads = true");

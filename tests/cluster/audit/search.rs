@@ -96,7 +96,7 @@ async fn query_export_count_and_redaction_select_the_same_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_are_counted_by_time_and_by_field() {
+async fn count_endpoint_groups_entries_by_time_interval_and_by_field_value() {
     let (cluster, day_ms) = start_with_entries().await;
     let (api, next_ms) = (cluster.api(), day_ms + DAY_MS);
     for (body, expected) in [
@@ -123,7 +123,8 @@ async fn entries_are_counted_by_time_and_by_field() {
         "VALUE COUNT login 3 order 1 other 1"
     );
 
-    // These values need two pages, and the first value appears on both.
+    // Group by values so large that the counts need two pages. The value of the letter `a` appears
+    // on both pages, so the CLI must add up its two counts.
     for letter in "abcdefghijkla".chars() {
         let details = json!({"text": letter.to_string().repeat(200_000)});
         api.log(1, json!({"type": "long", "action": "a", "details": details}).to_string()).await;

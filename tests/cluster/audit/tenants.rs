@@ -149,7 +149,8 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let both = json!({"tenant": ["acme", "Acme"]}).to_string();
     acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
 
-    // A tenant's own tokens can fetch everything that is needed to verify a receipt.
+    // A tenant's tokens can fetch both an entry's receipt (its inclusion proof) and the trust
+    // policy that verifies the receipt.
     let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
     let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
     let token = cluster.command_ok(create).await;
@@ -159,7 +160,8 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let verify = ["verify", "--trust-policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
 
-    // With a witness, verification also needs the ledger, which requires the `verify` scope.
+    // In a cluster with an outside witness, verifying a receipt also requires the ledger. A
+    // tenant's token can download the ledger only if it has the `verify` scope.
     reader.get(1, "/ledger/tlog/bundle").await.problem(403, "tenant_not_allowed");
     let token = cluster.command_ok(&create.replace("reader", "auditor --scope=verify")).await;
     let (auditor, ledger) = (operator.with_token(Some(token.trim())), cluster.dir().join("ledger"));
@@ -181,7 +183,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     other.command_ok(&format!("import {}", csv.display())).await;
     assert_eq!(actions(other.api(), json!({"tenant": "acme"})).await, all);
 
-    // A redacted entry belongs to no tenant.
+    // Redaction also erases an entry's `tenant` field, so the tenant can no longer see the entry.
     let redact = json!({"tenant": "acme", "reason": "offboarding"}).to_string();
     assert_eq!(operator.post(1, "/admin/redactions", redact).await.status, 200);
     assert_eq!(actions(&acme, json!({})).await, [""; 0]);
@@ -190,7 +192,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_tenant_name_is_rejected_or_leaves_the_entry_without_a_tenant() {
+async fn invalid_tenant_name_is_never_assigned_to_an_entry_or_a_token() {
     let cluster = start().await;
     let api = cluster.api();
     let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
@@ -217,7 +219,8 @@ async fn invalid_tenant_name_is_rejected_or_leaves_the_entry_without_a_tenant() 
         assert_eq!(api.post(1, "/admin/tokens", token.to_string()).await.status, 400, "{token}");
     }
 
-    // Reimported entries have no tenant either, even if sanitizing has turned the stored value into a valid name.
+    // The server stored the invalid tenant names in sanitized form, which may look valid. Exporting
+    // and reimporting those entries must not assign them to a tenant.
     let exported = api.get(1, "/export?format=ndjson").await.text();
     for (number, line) in exported.lines().enumerate() {
         let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);

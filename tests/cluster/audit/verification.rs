@@ -1,4 +1,5 @@
-//! What `tallykeep verify` reports for the files of real nodes. The verifier's own tests cover forgeries.
+//! Runs `tallykeep verify` on receipts (proofs of one entry) and bundles (verifiable exports of a
+//! log) from real nodes. The verifier's unit tests cover forged files.
 
 use std::fs;
 use std::time::Duration;
@@ -47,7 +48,7 @@ async fn wait_ledger_event(api: &Api, action: &str, size: u64) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receipts_and_bundles_verify_against_the_root_hashes_in_the_audit_ledger() {
+async fn inclusion_proofs_and_exported_logs_verify_against_the_root_hashes_in_the_audit_ledger() {
     let cluster = TestCluster::start_as(Setup::with("[ledger]\ninterval = \"1s\"")).await;
     let (api, ledger) = (cluster.api(), "/ledger/tlog/bundle");
     // Any writer can name an ordinary log `ledger`, so the verifier must not confuse that log with the cluster's
@@ -89,7 +90,7 @@ async fn verify_reports_the_import_time_of_an_imported_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn verify_accepts_a_bundle_whose_oldest_entries_have_expired() {
+async fn verify_accepts_an_exported_log_whose_oldest_entries_have_expired() {
     let cluster = TestCluster::start_as(Setup::single("retention = \"4s\"")).await;
     let (api, log) = (cluster.api(), "/do/AUDIT_LOGGER/name/tenant");
     let bundle = format!("{log}/tlog/bundle");

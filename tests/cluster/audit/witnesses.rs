@@ -1,4 +1,6 @@
-//! External witnesses cosign the ledger. `tests/e2e/evidence` tests against a third-party witness implementation.
+//! Tests witnesses: external services that cosign the ledger's checkpoints, so that the cluster
+//! cannot rewrite its history unnoticed. These tests use a fake witness, and `tests/e2e/evidence`
+//! uses a third-party implementation.
 
 use std::sync::{Arc, Mutex};
 
@@ -38,7 +40,7 @@ struct WitnessState {
     last: (u64, Hash),
 }
 
-/// A witness for any log, which stops when it is dropped.
+/// A fake witness server that cosigns checkpoints. It stops when it is dropped.
 pub struct TestWitness {
     /// The TOML table that adds this witness to a node's configuration.
     pub settings: String,
@@ -67,7 +69,8 @@ impl TestWitness {
         self.state.lock().unwrap().mode = mode;
     }
 
-    /// Waits until a node's metrics have a request to this witness with this outcome.
+    /// Waits until a node's metrics have counted a request to this witness that ended with
+    /// `outcome`.
     async fn wait_outcome(&self, api: &Api, id: u64, outcome: &str) {
         let labels = format!("{{outcome=\"{outcome}\",witness=\"{}\"}}", self.name);
         wait_until(&format!("node {id} counts {labels}"), async || {
@@ -208,7 +211,8 @@ async fn unresponsive_outside_witness_does_not_block_client_requests() {
     witness.set(Mode::Honest);
     wait_witnessed(&api, 1, &policy).await;
 
-    // Simulate a rollback of the node: the witness has seen a larger ledger, but the node's state shows no gap.
+    // Make the witness claim that it has cosigned a larger ledger than the node has. The node must
+    // conclude that its own data was rolled back.
     cluster.kill(1);
     witness.state.lock().unwrap().last.0 += 1000;
     cluster.start_node(1).await;
@@ -222,7 +226,8 @@ async fn unresponsive_outside_witness_does_not_block_client_requests() {
     .await;
 }
 
-/// The timestamp of a cosignature shows an auditor up to which time the ledger is complete.
+/// An auditor assumes that a cosigned checkpoint covers the entries logged before the cosignature's
+/// timestamp. The node must therefore bring the ledger up to date before it contacts the witness.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_cosigned_after_a_witness_outage_covers_entries_logged_meanwhile() {
     let witness = TestWitness::start(1).await;

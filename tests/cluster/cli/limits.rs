@@ -42,7 +42,8 @@ pub async fn check_and_reset_accept_an_object_name(cluster: &TestCluster) {
     let object = ["--binding", "RATE_LIMITER", "--object", "a/b %2F?é"];
     let check = [&["check", "u"], &limit[..], &object].concat();
     assert!(run_ok(cluster, &check).await.contains("\"remaining\":4,"));
-    // A direct request shows that the command addressed this object.
+    // Send a second check over HTTP. It must see the first check's count, which proves that the
+    // command encoded the object name correctly.
     let path = "/do/RATE_LIMITER/name/a%2Fb%20%252F%3F%C3%A9/check";
     let body = r#"{"identifier":"u","config":{"requests":5,"windowMs":3600000}}"#;
     cluster.api().post(2, path, body).await.assert_allowed(5, 3);
@@ -53,7 +54,8 @@ pub async fn check_and_reset_accept_an_object_name(cluster: &TestCluster) {
     assert!(run_ok(cluster, &plain).await.contains("\"remaining\":4,"), "a separate count");
 }
 
-/// The first node applies the check, but its response is lost.
+/// The first node applies the check, but its response is lost. The command retries on another node,
+/// which must not count the check again.
 pub async fn a_retry_at_another_node_counts_once(cluster: &TestCluster) {
     let lossy = stubs::lossy(cluster.api().url(1)).await;
     let check = ["check", "lost", "--limit", "5/1h", "--json"];
@@ -64,7 +66,8 @@ pub async fn a_retry_at_another_node_counts_once(cluster: &TestCluster) {
     assert!(response.contains("\"remaining\":4,"), "{response}");
     assert!(run_ok(cluster, &check).await.contains("\"remaining\":3,"), "counted once");
 
-    // If there is no other node, the error names the idempotency key for a retry.
+    // With no other node to try, the command fails and prints its idempotency key, so that the user
+    // can retry safely.
     let check = [&check[..], &["--timeout", "1s"]].concat();
     let (code, response, stderr) = run_against_urls(&[lossy.url()], &check).await;
     assert_eq!((code, response.as_str()), (Some(3), ""));
@@ -72,7 +75,8 @@ pub async fn a_retry_at_another_node_counts_once(cluster: &TestCluster) {
     let key = rest.split_once(' ').expect("a key").0;
     let retry = [&check[..], &["--idempotency-key", key]].concat();
     let (code, _, stderr) = run_against_urls(&urls[1..], &retry).await;
-    // The command sent its generated key with a TTL parameter. The retry matches that key even without the parameter.
+    // The first attempt appended `;ttl=…` to its idempotency key. The retry omits that suffix, but
+    // must still be recognized as the same request.
     assert_eq!(code, Some(0), "{stderr}");
     assert!(run_ok(cluster, &check).await.contains("\"remaining\":1,"), "counted once");
 }

@@ -10,7 +10,8 @@ use tempfile::TempDir;
 use super::{run_against_urls, run_ok, stubs, tallykeep};
 use crate::support::{TestCluster, now_ms, run_from};
 
-/// The number of lines in the batch file. Logging it and querying it each take more than two requests.
+/// The number of lines in the batch file. It is large enough that both `log --batch` and
+/// `query --all` need several requests.
 const LINES: usize = 2500;
 
 pub async fn log_stores_an_entry_verbatim(cluster: &TestCluster) {
@@ -153,7 +154,8 @@ pub async fn batch_with_an_idempotency_key_is_logged_once(cluster: &TestCluster,
         "--json",
     ];
     fs::write(&file, lines(1500)).expect("a file");
-    // A run that gets no response does not know whether its lines were logged.
+    // Drop the responses of the first run. The command cannot know whether its lines were logged,
+    // so it must tell the user to run it again.
     let lossy = stubs::lossy(cluster.api().url(1)).await;
     let (code, _, stderr) =
         run_against_urls(&[lossy.url()], &[&log[..], &["--timeout", "1s"]].concat()).await;

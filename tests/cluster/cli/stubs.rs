@@ -66,7 +66,7 @@ async fn read_request(client: &mut TcpStream) -> Vec<u8> {
     }
 }
 
-/// Forwards requests to a node, but no responses to the client.
+/// Starts a proxy that forwards each request to `node`, and drops the response.
 pub async fn lossy(node: &str) -> Stub {
     let node = node.strip_prefix("http://").expect("a URL").to_owned();
     Stub::serve(move |mut client, dropped_responses| {

@@ -142,8 +142,9 @@ async fn late_usage_is_billed_to_the_billing_period_in_which_it_occurred() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
-    // End the last billing period yesterday at 02:00 UTC. Honolulu has an earlier date at that time, so the test shows
-    // which time zone is used.
+    // End the previous billing period yesterday at 02:00 UTC, which is still the day before in
+    // Honolulu. The reported dates therefore reveal whether the server uses UTC or the customer's
+    // time zone.
     let anchor_ms = (now_ms / DAY_MS - 1) * DAY_MS + DAY_MS / 12;
     let terms = json!({"billingPeriod": {"anchorTime": anchor_ms, "timeZone": "Pacific/Honolulu"}});
     assert_eq!(post(api, "/terms", terms).await.status, 200);
@@ -169,8 +170,8 @@ async fn late_usage_is_billed_to_the_billing_period_in_which_it_occurred() {
     assert_eq!(closed["days"], json!({date(1): 150, date(2): 70}));
     assert_eq!(periods(api, 1, "status=open").await[0]["total"], 5);
 
-    // Removing the limit override must keep the customer's billing period. Removing the billing period resets the
-    // allowance, so it requires confirmation.
+    // Removing the limit override must not affect the customer's custom billing period. Removing
+    // that billing period resets the customer's used tokens to zero, so it requires confirmation.
     assert_eq!(post(api, "/terms", json!({"removeOverrides": ["hour"]})).await.status, 200);
     let mut removal = json!({"remove": ["billingPeriod"]});
     post(api, "/terms", removal.clone()).await.problem(409, "confirmation_required");
@@ -261,7 +262,7 @@ async fn refund_and_revoke_commands_print_the_affected_amounts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_marks_open_billing_periods_as_incomplete() {
+async fn restoring_a_backup_marks_the_usage_of_open_billing_periods_as_incomplete() {
     let mut old = TestCluster::start_as(Setup::single("")).await;
     let now_ms = now_ms(old.api()).await;
     old.api().put(1, "/admin/policies/api", &policy(100, now_ms)).await;
@@ -277,7 +278,8 @@ async fn restore_marks_open_billing_periods_as_incomplete() {
     new.start_node(1).await;
 
     for (api, total, is_incomplete) in [(old.api(), 100, false), (new.api(), 60, true)] {
-        // Change the customer's billing anchor, which closes the open billing period.
+        // Move the start of the customer's billing cycle (`anchorTime`), which closes the open
+        // billing period.
         let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}, "confirm": true});
         assert_eq!(post(api, "/terms", terms).await.status, 200);
         let closed = periods(api, 1, "status=closed").await;

@@ -56,7 +56,8 @@ async fn a_response_is_replayed_on_every_node(api: &Api) {
         }
     }
     api.check(2, "again", 9, HOUR_MS).await.assert_allowed(9, 6);
-    // One entry was sent to the named shard and one to the root route. A query at the root finds both.
+    // Despite the retries, there are only two entries: one sent to `/log`, and one sent to the log
+    // named `2024-01-15`.
     assert_eq!(count_entries(api, 3, "again").await, 2);
 
     let reset = r#"{"identifier":"again"}"#;
@@ -130,7 +131,8 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
         };
         assert_eq!(result, expected, "{index}");
     }
-    // Single checks and batched checks share their limiters, with or without a type.
+    // A batched check and a single check for the same identifier must use the same counter, whether
+    // or not they have a `type`.
     api.check(1, "ordered", 201, HOUR_MS).await.assert_allowed(201, 0);
     let typed = json!({"checks": [{"identifier": "i", "type": "wix",
         "config": {"requests": 2, "windowMs": HOUR_MS}}]});
@@ -188,7 +190,6 @@ async fn retried_batch_replays_only_its_successful_items(api: &Api) {
     assert_eq!(count_entries(api, 1, "batch").await, 2);
 }
 
-/// The state machine enforces the retention and the capacity that `[idempotency]` configures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotency_key_store_enforces_its_configured_retention_and_capacity() {
     let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");

@@ -1,4 +1,5 @@
-//! Tests policies, which are stored limits that apply to checks without an inline limit.
+//! Tests policies. A policy is a set of rate limits that is stored on the server for a `type`. It
+//! applies to checks of that type that do not specify their own limit in `config`.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -79,10 +80,10 @@ async fn batch_and_reserve_responses_list_the_applied_policies() {
     assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
 
-/// Clients cache the listed policies, so a missing policy would leave a client with no limit to enforce during an
-/// outage.
+/// Clients cache the policies listed in these responses, and enforce them locally during an outage.
+/// If a lagging follower omitted a new policy, the client would have no limit to enforce.
 #[tokio::test]
-async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
+async fn batch_and_reserve_responses_from_a_follower_include_a_newly_stored_policy() {
     let cluster = TestCluster::start().await;
     let (api, leader, follower) = (cluster.api(), cluster.leader().await, cluster.follower().await);
     for round in 0..40 {
@@ -160,7 +161,8 @@ async fn policy_takes_effect_on_every_node_immediately() {
     );
     assert!(results["results"][1]["detail"].as_str().expect("a detail").contains("\"gamma\""));
 
-    // The path selects the object. The `type` in the body only selects the policy.
+    // On a `/do/` route, the URL selects the limiter object, so the `type` in the body only selects
+    // the policy.
     let path = "/do/RATE_LIMITER/name/anything/check";
     api.post(3, path, policy_check_body("o", "wix")).await.assert_allowed(6, 5);
     api.post(3, path, policy_check_body("o", "gamma")).await.problem(400, "no_policy");
@@ -257,7 +259,8 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     for id in cluster.ids() {
         cluster.restart(id);
     }
-    // Waiting for readiness is enough, because a request waits until the configured policies are applied.
+    // A ready node may not have stored the configured policies yet, but it delays requests until it
+    // has. The checks below therefore need no retries.
     cluster.wait_ready().await;
     for id in cluster.api().ids() {
         cluster
@@ -328,7 +331,7 @@ async fn limiter_counts_survive_temporary_overrides_and_rejected_policy_changes(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listing_of_per_customer_terms_is_paginated() {
+async fn list_of_customers_with_individual_settings_is_paginated() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "api", 5, 60_000).await;
@@ -353,7 +356,8 @@ async fn listing_of_per_customer_terms_is_paginated() {
     api.get(1, &format!("{path}?limit=10001")).await.problem(400, "invalid_parameter");
 }
 
-/// Concurrent changes must form one chain, in which each change replaces the value that its predecessor stored.
+/// Even for concurrent changes, the `before` value of each audit entry must be the policy that the
+/// preceding change stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_audit_log_records_the_previous_value_of_each_policy_change() {
     let cluster = TestCluster::start().await;

@@ -36,7 +36,8 @@ fn results(response: &Response) -> Vec<Value> {
     response.json()["results"].as_array().expect("results").clone()
 }
 
-/// Describes each result by its status, followed by its reservation's state or its problem's code.
+/// Summarizes each result as its HTTP status plus the reservation state or the error code, such as
+/// `200 open`.
 fn summarize(results: &[Value]) -> Vec<String> {
     let describe = |result: &Value| match result["state"].as_str().or(result["code"].as_str()) {
         Some(label) => format!("{} {label}", result["status"]),
@@ -251,7 +252,7 @@ async fn checks_are_counted_together_or_not_at_all(api: &Api) {
 }
 
 #[tokio::test]
-async fn retried_reservation_fails_after_release_or_expiry() {
+async fn retried_reserve_request_is_rejected_once_its_reservation_was_released_or_has_expired() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let send = |key: &'static str| {
@@ -308,8 +309,8 @@ async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_toke
     let release = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "release"});
     let commit = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "commit"});
 
-    // The follower may not have applied the reservations yet. An invalid item must not cause the items after it to be
-    // authorized against the wrong reservation.
+    // Settle on a follower, which may not have applied the reservations yet. The first item is
+    // invalid, to check that skipping it does not shift the permission checks of the later items.
     let settled = settle_all(&same_tenant, follower, &json!([{}, release(2)])).await;
     assert_eq!(summarize(&settled), ["400 invalid_field", "200 released"]);
     let other = reserve(&other_tenant, leader, &typed("b", 1)).await;
@@ -337,7 +338,8 @@ async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_toke
         replayed["replayed"] = json!(true);
         assert_eq!(retried[index], replayed);
     }
-    // The denied item is evaluated again, and only the two open reservations count against it.
+    // The last item was denied at first, so the retry evaluates it again instead of replaying it.
+    // It now fits, because another reservation has been released.
     assert_eq!((retried[4].get("replayed"), &retried[4]["remaining"]), (None, &json!(2)));
     let settled = settle_all(&owner, follower, &json!([commit(0), release(2), release(3)])).await;
     assert_eq!(summarize(&settled), ["200 committed", "200 released", "200 released"]);

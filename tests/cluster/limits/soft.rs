@@ -1,4 +1,5 @@
-//! Tests how soft limits appear in responses, to Envoy, and in operator commands.
+//! Tests soft limits, which admit excess requests but mark them with `wouldDeny`. The tests cover
+//! HTTP responses, Envoy's rate limit protocol and the CLI.
 
 use serde_json::json;
 
@@ -107,8 +108,9 @@ async fn envoy_responses_omit_soft_limits() {
         let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
         cluster.api().post(1, path, frame).await.body
     };
-    // A request that can never be allowed gets a reset time of 3,600 s. `tail --would-deny` omits this request, because
-    // it is actually denied.
+    // The hard limit of 0 denies this request permanently, which Envoy sees as a reset time of
+    // 3,600 s. `tail --would-deny` must omit the request, because it lists only requests that were
+    // admitted.
     let denied = should_rate_limit("closed").await;
     assert!(denied.ends_with(&field(4, [0x08, 0x90, 0x1c])), "{denied:?}");
     // Build the expected protobuf bytes. Each Envoy status starts with the code OK, the limit if there is one, and the

@@ -11,7 +11,7 @@ const POLICY: &str = "/admin/policies/api";
 const ACME: &str = "/terms?type=api&identifier=acme";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_to_plans_and_customer_terms_take_effect_on_every_node_immediately() {
+async fn changes_to_plans_and_per_customer_settings_take_effect_on_every_node_immediately() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     api.put(1, POLICY, &json!({"limits": {"requests": 1, "windowMs": 600_000}})).await;
@@ -22,7 +22,8 @@ async fn changes_to_plans_and_customer_terms_take_effect_on_every_node_immediate
     api.put(2, &format!("{POLICY}/plans/a%2Fb"), &plan(9)).await;
     post(api, "/terms", json!({"plan": "a/b"})).await;
     for node in api.ids() {
-        // After the plan changes, a node must not reuse its earlier denial.
+        // Get a denial, and then raise the plan's limit through a different node. The node that
+        // denied the check must now allow it.
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
         let other = node % 3 + 1;
         check(other).await.assert_denied_by_policy(node);
@@ -112,7 +113,7 @@ async fn billing_token_can_change_only_the_plan_and_billing_period_of_a_customer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_plans_and_customer_terms_are_rejected_without_effect() {
+async fn invalid_plans_and_per_customer_settings_are_rejected_without_effect() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let path = format!("{POLICY}/plans/pro");
@@ -155,7 +156,7 @@ async fn invalid_plans_and_customer_terms_are_rejected_without_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partial_updates_do_not_silently_drop_customer_entitlements() {
+async fn update_that_omits_a_billing_setting_keeps_it_or_requires_confirmation() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let metered = "images=9/year,metered tokens=0/year,metered,alert-remaining=0";
@@ -176,7 +177,8 @@ async fn partial_updates_do_not_silently_drop_customer_entitlements() {
     api.post(1, &commit, r#"{"cost":500}"#).await.problem(400, "invalid_field");
     assert_eq!(api.post(1, &commit, r#"{"cost":{"tokens":500}}"#).await.status, 200);
 
-    // This edit removes the plan's token allowance, so all further checks are denied. They must still raise one alert.
+    // This edit removes the plan's token allowance, so all further checks are denied. The denied
+    // checks consume nothing, but must still raise exactly one `low_balance` alert.
     cluster.command_ok("plans put api pro images=20 --yes").await;
     for _ in 0..2 {
         assert_eq!(check(api, 1).await.status, 429);

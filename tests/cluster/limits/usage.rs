@@ -175,7 +175,9 @@ async fn usage_can_be_filtered_by_identifier_and_by_percent_used() {
     }
 }
 
-/// Once a limit is exhausted, a node responds from its local state. That shortcut must not bypass metering.
+/// A node answers checks against an exhausted limit from its local state, without a Raft write. It
+/// must not take that shortcut for a soft limit, because the excess requests are admitted and must
+/// be billed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_beyond_an_exhausted_soft_limit_is_metered() {
     let cluster = TestCluster::start_single().await;

@@ -18,7 +18,8 @@ const WORKERS: usize = 8;
 /// The number of requests that must be acknowledged between two steps of a test.
 const REQUESTS_PER_STEP: u64 = 200;
 const HOUR_MS: u64 = 3_600_000;
-/// This many large entries make a backup too big for the buffers between a node and its client.
+/// The number of large entries that makes a backup exceed the socket buffers. A download that is
+/// not read then stays in progress.
 const LARGE_ENTRIES: usize = 64;
 const LARGE_BYTES: usize = 250_000;
 
@@ -79,7 +80,8 @@ fn list_paths(directory: &Path) -> Option<Vec<PathBuf>> {
     Some(paths)
 }
 
-/// Waits until a node has removed all RocksDB checkpoints except its Raft snapshot.
+/// Waits until a node has deleted the temporary RocksDB checkpoints that it creates in `incoming`
+/// for backups.
 async fn wait_until_checkpoints_removed(cluster: &TestCluster, node: u64) {
     let incoming = cluster.data(node).join("incoming");
     wait_until(&format!("node {node} has removed its checkpoints"), async || {
@@ -148,7 +150,8 @@ async fn restored_cluster_has_the_state_of_the_original() {
     assert_eq!(found["entries"][0]["id"], id, "{found}");
     let later = api.log(1, json!({"type": "kept", "action": "b"}).to_string()).await;
     assert!(later > id, "{later} after {id}");
-    // The new cluster survives a restart and a lost disk like any other.
+    // The restored cluster must keep its data when all nodes restart and one of them loses its
+    // disk.
     new.kill_all();
     new.wipe(2);
     new.start_all().await;
@@ -178,8 +181,8 @@ async fn backup_under_load_contains_all_previously_acknowledged_writes() {
     record.verify(old.api(), follower, false).await;
     old.kill_all();
 
-    // Verify the later backup first, because verifying a backup makes the test forget which later requests were
-    // acknowledged.
+    // Verify the later backup first. `as_of` discards the acknowledgements after the given time, so
+    // it can only move backwards.
     for (started_at, file) in backups.into_iter().rev() {
         record.as_of(started_at);
         let mut new = TestCluster::prepare(Setup::with("snapshot_log_bytes = 65536"));
@@ -190,7 +193,7 @@ async fn backup_under_load_contains_all_previously_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_rejects_corrupt_backups_and_unsuitable_nodes_without_side_effects() {
+async fn rejected_restore_reports_the_reason_and_leaves_the_data_directory_unchanged() {
     let files = TempDir::new().expect("a directory");
     let old = TestCluster::start_single().await;
     old.api().log(1, json!({"type": "kept", "action": "a"}).to_string()).await;
@@ -224,7 +227,8 @@ async fn restore_rejects_corrupt_backups_and_unsuitable_nodes_without_side_effec
     assert!(stdout.contains("at entry "), "{stdout}");
     assert_eq!(list_paths(files.path()), Some(vec![bad.clone(), good.clone()]));
 
-    // A restore drill (`--drill`) must share nothing with the original cluster, which may still be running.
+    // A restore rehearsal (`--drill`) is rejected if the configuration has an archive, a backup
+    // location or witnesses, because the original cluster may still be using them.
     let config = new.config(1).display().to_string();
     let drill = ["restore", good.to_str().expect("a path"), "--drill", "--config", &config];
     for (variable, value, table) in [
@@ -258,7 +262,6 @@ async fn restore_rejects_corrupt_backups_and_unsuitable_nodes_without_side_effec
     fs::write(new.data(1).join("RESTORING"), "").expect("a marker");
     new.assert_start_fails(1, "restore the backup again").await;
     restore_nodes(&mut new, &[1], &good).await;
-    // A single node forms a cluster of one.
     new.start_node(1).await;
     assert_eq!(new.api().query(1, &json!({"type": "kept"})).await["count"], 1);
 }
@@ -273,8 +276,9 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     old.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 8);
     backup(&old, 1, &two).await;
 
-    // A member of a running cluster cannot rejoin from a backup, because it has lost its later votes and entries. It
-    // exits, and can rejoin with an empty disk.
+    // A node cannot rejoin its running cluster from a backup, because the backup lacks the node's
+    // later Raft votes and log entries. The node refuses to start, but can rejoin with an empty
+    // disk.
     old.kill(3);
     old.wipe(3);
     restore_nodes(&mut old, &[3], &two).await;
@@ -319,7 +323,8 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
     new.assert_start_fails(1, "A drill must list only its own nodes").await;
 
-    // A node that is restored again has lost its later votes and entries, so it catches up before it votes.
+    // Restoring node 1 a second time discards its Raft votes and log entries since the first
+    // restore. It must therefore catch up with the leader before it may vote.
     new.wipe(1);
     restore_nodes(&mut new, &[1], &two).await;
     new.start_node(1).await;
@@ -336,7 +341,7 @@ async fn aborted_backup_download_leaves_no_rocksdb_checkpoint_on_disk() {
     let setup = Setup { nodes: 1, ..Setup::with_production_log_size() };
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
-    // The text only has to resist compression, so the seed never varies.
+    // Generate random text, so that compression cannot shrink the backup much. Any seed will do.
     let mut rng = StdRng::seed_from_u64(0);
     for number in 0..LARGE_ENTRIES {
         let noise: String = (0..LARGE_BYTES).map(|_| rng.random_range('a'..='z')).collect();
@@ -356,7 +361,8 @@ async fn aborted_backup_download_leaves_no_rocksdb_checkpoint_on_disk() {
     let first = start_download().await;
     let incoming = cluster.data(1).join("incoming");
     assert_eq!(list_paths(&incoming).map(|left| left.len()), Some(1));
-    // A client may use only one of the node's two backup slots, so that the other remains free for other clients.
+    // A second concurrent download by the same client is rejected. A node serves at most two
+    // backups at a time, and keeps the second slot for other clients.
     let response = api.get(1, "/admin/backup").await;
     response.problem(503, "overloaded");
     drop(first);

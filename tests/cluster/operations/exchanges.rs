@@ -1,4 +1,5 @@
-//! Recorded requests and responses, which show that another build reads the same data in the same way.
+//! Helpers for compatibility tests. They record requests and responses with one build, and check
+//! that another build returns the same responses for the same data.
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -7,7 +8,8 @@ use serde_json::{Value, json};
 use crate::support::{Api, Response, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Fields whose values depend on the time of the request, or change in a restore.
+/// Response fields whose values are not compared, because they depend on the time of the request or
+/// change in a restore.
 const VOLATILE: [&str; 6] =
     ["retryAfter", "retryAfterMs", "resetTime", "requestId", "cursor", "incomplete"];
 
@@ -81,10 +83,11 @@ fn includes(actual: &Value, recorded: &Value) -> bool {
     }
 }
 
-/// Stores a token, counts, credits and audit entries under `name`, and returns exchanges that read them.
+/// Stores sample data under `name`: a token, limiter counts, credits and audit entries. Returns
+/// requests that read this data, together with their current responses.
 pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
-    // Store the audit entries first, because their redaction truncates the Raft log, and the other writes must remain
-    // in that log.
+    // The samples should include writes that are still in the Raft log. `store_entries` redacts an
+    // entry, which truncates that log, so it must run first.
     let mut requests = store_entries(api, node, name).await;
     requests.extend(store_counts(api, node, name).await);
     let token = json!({"name": name, "scopes": ["check"]});

@@ -44,7 +44,8 @@ fn new_sample_path(release: &Path, file: &str) -> PathBuf {
     path
 }
 
-/// Writes `dir/NAME` to the sample `NAME.tar.gz` of `release`, without RocksDB's logs, which describe this machine.
+/// Archives `dir/NAME` as `NAME.tar.gz` in the directory `release`. Omits RocksDB's `LOG` files,
+/// because they contain details of this machine.
 pub(super) fn pack(release: &Path, dir: &Path, name: &str) {
     let mut tar = Command::new("tar");
     tar.current_dir(dir).args(["--sparse", "--owner=0", "--group=0", "--exclude=LOG*", "-czf"]);
@@ -59,8 +60,8 @@ pub(super) fn unpack(sample: &Path, dir: &Path) {
     assert!(tar.status().unwrap().success());
 }
 
-/// Returns the modification time and the contents of `path` and of everything below it. The time of a directory also
-/// reveals a file that was created and removed again.
+/// Returns the modification time and the contents of `path` and of everything below it. Directories
+/// are included, because their modification times reveal files that were created and deleted again.
 fn read_tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let modified = path.metadata().unwrap().modified().unwrap();
     let bytes = if path.is_dir() { Vec::new() } else { fs::read(path).unwrap() };
@@ -80,7 +81,7 @@ async fn assert_rejected(dir: &Path, arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_an_earlier_build_is_rejected_untouched() {
+async fn data_directory_in_an_unsupported_old_format_is_rejected_and_left_unchanged() {
     for build in ["0.1.0", "0.2.0"] {
         let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
         unpack(&Path::new(RELEASES).join(build).join("rejected/data.tar.gz"), cluster.dir());
@@ -99,7 +100,7 @@ async fn a_data_directory_of_an_earlier_build_is_rejected_untouched() {
 }
 
 #[tokio::test]
-async fn a_backup_of_an_earlier_build_is_rejected_untouched() {
+async fn backup_in_an_unsupported_old_format_is_rejected_without_changing_any_file() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let (dir, config) = (cluster.dir().to_owned(), cluster.config(1).display().to_string());
     let path = |name: &str| dir.join(name).display().to_string();
@@ -140,7 +141,7 @@ async fn verify(release: &Path, files: &[PathBuf]) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn the_receipts_bundles_and_archives_of_every_release_still_verify() {
+async fn audit_proofs_and_archives_from_every_release_still_pass_verification() {
     for release in find_releases("policy") {
         verify(&release, &[release.join("receipt")]).await.unwrap();
         let bundles = ["log.bundle", "ledger.bundle"].map(|file| release.join(file));
@@ -157,7 +158,8 @@ fn single_node() -> Setup {
     Setup { nodes: 1, tokens: true, ..Setup::default() }
 }
 
-/// Starts the node with the wall clock of the samples, so that nothing has expired, and repeats their requests.
+/// Starts the node and asserts that it returns the responses recorded for `release`. The node's
+/// clock is set back to the time of the recording, so that no data has expired.
 async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
     let responses = fs::read(release.join("responses.json")).unwrap();
     let Responses { at_ms, exchanges } = serde_json::from_slice(&responses).unwrap();
@@ -205,7 +207,8 @@ async fn write_samples_to(release: &Path) {
     let responses_path = new_sample_path(release, "responses.json");
     let mut cluster = TestCluster::start_as(single_node()).await;
     let (api, dir) = (cluster.api().clone(), cluster.dir().to_owned());
-    // The first set of samples ends up in table files, while most of the second set is only in the Raft log.
+    // Store two sets of samples to cover both on-disk formats. The first set ends up in RocksDB's
+    // SST files, while most of the second set is only in the Raft log.
     let mut exchanges = store_samples(&api, 1, "first").await;
     exchanges.extend(store_samples(&api, 1, "second").await);
     exchanges.push(Exchange::get("/admin/legal-holds").record(&api, 1).await);

@@ -21,7 +21,8 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
         cluster.restart(id);
         api.wait_status(id, "/healthz", 200).await;
         cluster.wait_logged(id, "waiting for all nodes").await;
-        // The request waits for its whole deadline. No cluster may form meanwhile.
+        // No leader may be elected while node 2 is missing, so each check waits until its deadline
+        // and then fails.
         for id in &[3, 1][..=position] {
             let check = api.check(*id, "early", 1, 1000).await;
             check.problem(503, "no_leader");
@@ -30,7 +31,8 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
             assert!(report["leader"].is_null(), "{report}");
         }
     }
-    // An interrupted start leaves no half-formed cluster behind.
+    // Kill and restart node 1 while it waits for node 2. That must not prevent the cluster from
+    // forming.
     cluster.kill(1);
     cluster.restart(1);
     cluster.start_node(2).await;
@@ -68,7 +70,6 @@ async fn a_rolling_restart_fails_no_request() {
     cluster.assert_equal_state().await;
 }
 
-/// The whole cluster is stopped and started again: it still has all data, and continues.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_was_stopped_keeps_its_data() {
     let mut cluster = TestCluster::start().await;
@@ -99,9 +100,11 @@ async fn assert_stops_promptly(cluster: &mut TestCluster, id: u64) {
     assert!(elapsed < Duration::from_secs(5), "node {id} took {elapsed:?} to stop");
 }
 
-/// Asserts that no request failed. A client of a stopped node may find that no process listens or,
-/// at most once for each stop, that its connection was cleanly closed. Then it continues at another
-/// node.
+/// Asserts that the only failures are those that a graceful shutdown of the `stopped` nodes may
+/// cause:
+///
+/// - a refused connection;
+/// - a cleanly closed connection, at most once per client and shutdown.
 fn assert_no_request_failed(record: &Record, stopped: &[u64]) {
     let is_expected = |failure: &Failure| {
         stopped.contains(&failure.node)
@@ -114,8 +117,8 @@ fn assert_no_request_failed(record: &Record, stopped: &[u64]) {
     assert!(closed <= WORKERS * stopped.len(), "{closed} connections were closed");
 }
 
-/// The process may exit while another thread is still closing a database. That is safe, because all data is already on
-/// disk.
+/// The process may exit while another thread is still closing a RocksDB database. That must neither
+/// crash the process nor block its exit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_exits_cleanly_when_files_close_slowly() {
     let shim = Shim::compile("support/shims/slow_close.c");
@@ -137,7 +140,8 @@ async fn node_serves_without_permission_to_set_thread_priorities() {
     cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
 }
 
-/// `systemctl reload` sends SIGHUP, whether or not there are certificates to be loaded.
+/// `systemctl reload` sends SIGHUP to reload the certificates. A node without TLS must handle the
+/// signal too, because SIGHUP terminates a process by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_tls_certificates_keeps_running_after_sighup() {
     let mut cluster = TestCluster::start_single().await;

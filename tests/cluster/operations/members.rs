@@ -9,7 +9,8 @@ use crate::support::{Load, Setup, TestCluster, run, wait_until};
 const WORKERS: usize = 8;
 /// The number of requests that must be acknowledged between two steps of a test.
 const REQUESTS_PER_STEP: u64 = 200;
-/// This is the smallest valid value. It makes a new node receive a snapshot before any log entries.
+/// The smallest valid snapshot threshold. The Raft log is then truncated so often that a new node
+/// must catch up from a snapshot.
 const FREQUENT_SNAPSHOTS: &str = "snapshot_log_bytes = 65536";
 
 fn with_spares(spares: u64) -> Setup {
@@ -264,7 +265,8 @@ async fn recover_rebuilds_a_cluster_from_the_only_surviving_node() {
     second.verify(&api, 4, false).await;
 }
 
-/// The first node's log begins with a membership in which it is the only voter. It must not elect itself on that basis.
+/// Node 1 started as a single-node cluster, so its Raft log begins with a membership in which it is
+/// the only voter. When it rejoins, it must not use that outdated membership to elect itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
     let mut cluster =
@@ -299,7 +301,8 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
         cluster.wait_ready_one(1).await;
         cluster.assert_equal_state().await;
         let report = cluster.report(1).await.expect("a report");
-        // Accept a new Raft term if another node leads, because a slow machine can cause an election.
+        // Node 1 must not have made itself the leader in a new Raft term. A new term with another
+        // leader is fine, because a slow machine can cause an election.
         assert!(report["term"] == term || report["leader"] != 1, "node 1 elected itself: {report}");
     }
 
@@ -318,7 +321,8 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
     cluster.assert_equal_state().await;
 }
 
-/// A node that was removed while it was down still has the old membership, so commands must not trust its list.
+/// The removed node still believes that it is a member, so `members list` must prefer the
+/// membership that the other nodes report.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_removed_while_it_was_down_cannot_rejoin_the_cluster() {
     let mut cluster = TestCluster::start().await;
@@ -357,8 +361,8 @@ async fn node_removed_while_it_was_down_cannot_rejoin_the_cluster() {
     cluster.wait_logged(3, "this node has been removed from its cluster").await;
 }
 
-/// A membership change that leaves no running majority is written to the log, and takes effect when enough nodes
-/// return.
+/// With `--unsafe-without-quorum`, the leader appends the membership change to its Raft log but
+/// cannot commit it. The change takes effect once the stopped node returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_command_reports_a_change_without_a_quorum_as_unconfirmed() {
     let mut cluster = TestCluster::start().await;

@@ -30,7 +30,7 @@ fn sum(samples: &BTreeMap<String, f64>, name: &str, labels: &[&str]) -> f64 {
 }
 
 #[tokio::test]
-async fn each_node_reports_its_own_metrics() {
+async fn metrics_of_a_node_report_its_request_counts_and_its_raft_role() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     let api = cluster.api();

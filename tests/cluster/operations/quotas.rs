@@ -1,5 +1,6 @@
-//! Quotas limit the size of an object and the number of objects in a binding. Existing data stays usable at the quota.
-//! Space becomes available through resets, expired windows, retention or a larger quota.
+//! Tests storage quotas, which limit the size of one object (a limiter or an audit log) and the
+//! number of objects in a binding. At the quota, new data is rejected and existing data stays
+//! usable.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,8 @@ use crate::support::{Api, Setup, TestCluster, check_body, run, wait_until};
 const HOUR_MS: u64 = 3_600_000;
 /// The smallest valid quota.
 const BYTES_MAX: u64 = 65_536;
-/// The overhead that each key counts against the quota, in addition to its identifier or entry.
+/// The fixed overhead per stored key. A key uses this many bytes of the quota, plus the size of its
+/// identifier or audit entry.
 const KEY_BYTES: u64 = 64;
 const SHARED: &str = "/do/RATE_LIMITER/name/shared";
 
@@ -47,7 +49,8 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
     assert_eq!(response.status, 200, "{}", response.text());
 }
 
-/// A full limiter rejects a new identifier, and the API, the metrics, the log and the commands report it.
+/// Also checks that the exhausted quota is visible in the admin API, the metrics, the node's log
+/// and the CLI.
 #[tokio::test]
 async fn limiter_at_its_storage_quota_rejects_new_identifiers() {
     let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;
@@ -92,7 +95,7 @@ async fn limiter_at_its_storage_quota_rejects_new_identifiers() {
 
 /// The quota applies to both single checks and batches.
 #[tokio::test]
-async fn binding_rejects_new_objects_until_its_quota_is_raised() {
+async fn new_limiters_are_rejected_at_the_object_count_quota_until_it_is_raised() {
     let cluster = TestCluster::start_as(Setup::with(&small_quotas())).await;
     let api = cluster.api();
     let check = async |node: u64, name: &str| api.check(node, name, 9, HOUR_MS).await;
@@ -136,7 +139,8 @@ async fn audit_log_at_its_storage_quota_rejects_new_entries_but_stays_readable()
     assert_eq!(found["count"], accepted);
     let exported = api.get_json(1, &format!("{PATH}/export")).await;
     assert_eq!(exported["count"], accepted);
-    // Log shippers send an array, and get one status for all entries.
+    // A plain JSON array, as log shippers send it, gets one status for all entries. The status is
+    // 503 if only some entries fit, and 507 if none do.
     let array = json!(vec![entry.clone(); 20]).to_string();
     let send = async || api.post(1, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
     let detail = send().await.problem(503, "unknown_outcome");
@@ -144,7 +148,8 @@ async fn audit_log_at_its_storage_quota_rejects_new_entries_but_stays_readable()
     send().await.problem(507, "object_full");
 }
 
-/// No quota blocks operators, because their actions must be recorded.
+/// The admin audit log is exempt from quotas. Every admin action must be recorded there, so a full
+/// log would lock operators out.
 #[tokio::test]
 async fn admin_actions_are_recorded_even_when_the_audit_quota_is_reached() {
     let bytes = format!("object_max_bytes = {BYTES_MAX}");
@@ -166,8 +171,8 @@ async fn admin_actions_are_recorded_even_when_the_audit_quota_is_reached() {
     assert!(record["keys"].as_u64() > Some(390), "{record}");
 }
 
-/// `tallykeep import` stops at the first entry that does not fit, and reports it. It can resume with a larger quota,
-/// because it has not imported any later, smaller entry out of order.
+/// Entries must be imported in time order. The import must therefore stop at the first entry that
+/// does not fit: if it stored a later, smaller entry, the skipped entry could never be imported.
 #[tokio::test]
 async fn import_stops_at_the_quota_and_resumes_after_it_is_raised() {
     let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;

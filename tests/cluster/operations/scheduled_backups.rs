@@ -46,7 +46,8 @@ fn backups(directory: &Path) -> Vec<Backup> {
     backups.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns the shared files that a backup refers to, or none if rotation has already deleted the backup.
+/// Returns the data files in `files/` that a backup refers to. Several backups can share such a
+/// file. Returns an empty set if the backup has already been deleted.
 fn shared_files(backup: &Backup) -> BTreeSet<PathBuf> {
     let Ok(file) = fs::File::open(&backup.path) else { return BTreeSet::new() };
     let (contents, _) = tallykeep_api_types::cluster::backup::verify(file).unwrap();
@@ -95,7 +96,8 @@ async fn lost_cluster_is_restored_from_the_newest_intact_scheduled_backup() {
     let files = TempDir::new().unwrap();
     let directory = files.path().join("shared");
     let mut shared = setup(3, &directory, 0);
-    // Back up every two seconds, because on a busy machine the nodes need more than a second to take turns.
+    // Back up every two seconds. The nodes must agree on which of them writes each backup, which
+    // can take more than a second on a busy machine.
     shared.settings = shared.settings.replace("1s\"", "2s\"");
     let mut old = TestCluster::start_as(shared).await;
     let first = wait_for(&directory, "there is a backup", |all| !all.is_empty()).await.remove(0);
@@ -190,7 +192,8 @@ async fn new_cluster_preserves_the_backups_of_a_lost_cluster() {
     let files = TempDir::new().unwrap();
     let directory = files.path();
     let mut cluster = TestCluster::start_as(setup(1, directory, 0)).await;
-    // Advance the log beyond any index that the new, empty cluster will reach.
+    // Give the old cluster's backups a higher Raft index than the new cluster will reach, so that
+    // they sort last in `backups()`.
     while applied(&cluster, 1).await < 500 {
         for _ in 0..100 {
             cluster.api().log(1, json!({"type": "t", "action": "a"}).to_string()).await;
@@ -212,8 +215,8 @@ async fn new_cluster_preserves_the_backups_of_a_lost_cluster() {
     assert!(lost.iter().all(|backup| backup.path.exists()), "{:#?}", backups(directory));
     assert!(lost.iter().flat_map(shared_files).all(|copy| copy.exists()));
 
-    // The directory now has backups of two clusters. The restore command lists the newest of each, and the backup check
-    // reads both.
+    // The directory now has backups of two clusters. `restore` refuses to choose between them, and
+    // lists the newest backup of each. `restore --check` verifies both of those backups.
     let newest = lost.last().unwrap().path.to_str().unwrap();
     cluster.wipe(1);
     assert_restore_rejected(&mut cluster, 1, directory, &format!("Z  {newest}")).await;
@@ -276,8 +279,8 @@ async fn failing_scheduled_backups_never_delete_the_newest_intact_backup() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn backups_on_a_separate_disk_are_not_deleted_to_free_space() {
-    // Find a file system other than the one that contains the node's data. At most one of these candidates can contain
-    // it.
+    // Put the backups on a different file system than the node's data. The two candidates are on
+    // different file systems, so at least one of them qualifies.
     let device = |dir: &Path| dir.metadata().unwrap().dev();
     let mut dirs = ["/dev/shm", env!("CARGO_TARGET_TMPDIR")].map(Path::new).into_iter();
     let other = dirs.find(|dir| device(dir) != device(&std::env::temp_dir())).unwrap();

@@ -64,7 +64,9 @@ async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &
     cluster.wait_ready_one(id).await;
 }
 
-/// Only node 2 configures a retention at the first start. Node 3 later restarts with a shorter one.
+/// Only node 2 configures a retention (7 years) at the first start, so the cluster adopts that
+/// value. Node 3 later becomes the leader with 1 day in its configuration file, and must not delete
+/// any entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_applies_the_cluster_retention_instead_of_its_local_configuration() {
     let mut cluster = TestCluster::prepare(Setup::with("# retention"));
@@ -173,7 +175,7 @@ async fn shortening_the_retention_previews_deletions_and_requires_confirmation()
 }
 
 #[tokio::test]
-async fn admin_operations_succeed_while_low_disk_space_blocks_checks() {
+async fn admin_operations_succeed_while_low_disk_space_blocks_client_writes() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let low = format!("storage.disk_reserve_bytes = {}", free / 4 * 11);
     let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
@@ -184,7 +186,8 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_checks() {
     })
     .await;
     let api = cluster.api();
-    // Entries still expire, so it must be possible to place a legal hold, and to release one that has filled the disk.
+    // Legal holds must remain manageable on a full disk. An operator may need to place a hold
+    // before entries expire, or to release a hold to free space.
     api.put(1, "/admin/legal-holds/case", &json!({"reason": "a subpoena"})).await;
     let release = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
     assert_eq!(Response::fetch(release).await.unwrap().json()["existed"], true);
@@ -200,8 +203,8 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_checks() {
     assert!(code == Some(4) && stderr.contains("[insufficient_storage]"), "{code:?}: {stderr}");
 }
 
-/// The node's configuration names a different archive directory than the cluster's settings. The cluster's directory is
-/// missing at first.
+/// The node's configuration file names a different archive directory than the cluster's settings.
+/// Even while the cluster's directory is missing, the node must not fall back to its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     let dir = tempfile::tempdir().unwrap();
@@ -248,7 +251,8 @@ async fn partly_expired_daily_log_does_not_overwrite_its_archive_file() {
     assert!(!files_containing(directory.path(), "morning").is_empty());
 }
 
-/// A configuration file without a retention changes nothing, and one with a longer retention suspends expiry.
+/// The restored cluster uses the backup's retention of 100 days. If the new configuration file
+/// specifies a longer retention, no entries expire until an operator resolves the difference.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_has_the_settings_of_its_backup() {
     let dir = tempfile::tempdir().unwrap();

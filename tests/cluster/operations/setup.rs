@@ -55,7 +55,8 @@ impl Host {
         format!("127.0.0.1:{}", self.ports.numbers()[0])
     }
 
-    /// Starts `init …` or `join …`.
+    /// Starts a `tallykeep init` or `tallykeep join` command with this machine's ports and
+    /// directories.
     fn start(&self, command: &str) -> Process {
         self.start_with("127.0.0.1", command, &[])
     }
@@ -94,7 +95,8 @@ impl Host {
             .with_token(Some(token.trim()))
     }
 
-    /// Waits until this node has these members, and all of them vote.
+    /// Waits until this node reports that the cluster's members are exactly `ids`, and that all of
+    /// them are voters.
     async fn wait_for_voters(&self, ids: &[u64]) {
         wait_until("the members are as expected", async || {
             let cluster = self
@@ -112,7 +114,8 @@ impl Host {
         .await;
     }
 
-    /// Saves the current trust policy, as an auditor would. Returns its path.
+    /// Saves the cluster's trust policy (the public keys that verify its audit logs), as an auditor
+    /// would. Returns the file's path.
     async fn save_trust_policy(&self) -> PathBuf {
         let response = self.api().get(1, "/ledger/tlog/policy").await;
         fs::write(self.path("policy"), response.text()).unwrap();
@@ -130,7 +133,8 @@ impl Host {
         if code == Some(0) { Ok(report) } else { Err(stderr) }
     }
 
-    /// Waits until the ledger verifies against `policy` and contains `count` endorsements of these nodes' keys.
+    /// Waits until the ledger verifies against `policy` and contains `count` endorsements for
+    /// `nodes`. In an endorsement, keys that are already trusted sign the new set of signing keys.
     async fn wait_for_endorsements(&self, policy: &Path, nodes: &str, count: usize) {
         wait_until("the new keys are endorsed", async || {
             let report = self.verify_ledger(policy).await?;
@@ -185,7 +189,8 @@ impl Drop for Host {
 
 /// Asserts that only the owner has access to `path`, and to everything below it.
 fn assert_private(path: &Path) {
-    // The running node may have deleted the file since it was listed.
+    // Treat a missing file as private, because the running node may have deleted it since it was
+    // listed.
     let mode = path.metadata().map_or(0, |it| it.permissions().mode());
     assert_eq!(mode & 0o077, 0, "{}", path.display());
     fs::read_dir(path).into_iter().flatten().flatten().for_each(|it| assert_private(&it.path()));
@@ -280,12 +285,13 @@ async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_no
     fs::remove_dir_all(oldest.path("lib/data")).unwrap();
     let _node = oldest.serve();
     wait_for_entry(oldest).await;
-    // The ledger still verifies, although only one of the original signing keys remains.
+    // The wiped node has a new signing key, so only one of the three original keys remains. The
+    // chain of endorsements must still let the ledger verify against the original trust policy.
     oldest.wait_for_endorsements(&policy, "2, 3, 5", 2).await;
 }
 
 #[tokio::test]
-async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
+async fn init_behind_nat_listens_on_all_interfaces_and_points_local_commands_at_localhost() {
     let host = Host::new();
     // Use an address that is reserved for documentation, so that the node cannot be reached through its public address.
     let (code, printed, stderr) = host.start_with("203.0.113.7", "init", &[]).output().await;
@@ -310,7 +316,7 @@ async fn a_node_that_the_cluster_cannot_reach_does_not_join() {
 }
 
 #[test]
-fn commands_default_to_the_local_node_and_report_an_invalid_configuration() {
+fn commands_without_an_endpoint_read_it_from_the_local_node_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     assert!(local_node(&path).is_none());
@@ -353,7 +359,8 @@ async fn joining_requires_a_valid_token() {
     let admin = admin.split_whitespace().find(|word| word.starts_with("tk_")).unwrap();
     let operator = fs::read_to_string(first.path("etc/operator.token")).unwrap();
     let expired = token(&first.join_command("--expires-in 1ms").await);
-    // Send the expired token first, because a node records its first rejection immediately and later ones once a
+    // Send the expired token first, because the test later looks for this rejection in the admin
+    // audit log. A node records its first rejection immediately, but delays later ones by up to a
     // minute.
     let expired_secret = expired.split_once('.').unwrap().0.to_owned();
     let rejected = api.with_token(Some(&expired_secret)).post(1, "/admin/join", "{}").await;
@@ -427,8 +434,9 @@ async fn interrupted_join_can_be_retried() {
     let (first, commands) = Host::first().await;
     let mut voters = vec![1];
     let mut hosts = Vec::new();
-    // The join first fails either before or after writing the configuration. Its retry is killed once the node is
-    // running.
+    // Make `join` fail by creating a directory where it needs a file. The first obstacle stops it
+    // before it writes the configuration, and the second one afterwards. The second attempt is
+    // killed once the node is running, and the third must succeed.
     for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.log", true)] {
         let (host, mut command) = (Host::new(), commands[hosts.len()].clone());
         fs::create_dir_all(host.path(obstacle)).unwrap();
@@ -533,7 +541,8 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
         assert_eq!(new.read_toml("etc/node.toml")[name], old.read_toml("etc/node.toml")[name]);
     }
     assert!(!new.path("etc/recovery.toml").exists());
-    // The old join token passes the CA check, but is rejected because it was issued before the restore.
+    // The restored cluster has the same CA, so the CA fingerprint in the old join token still
+    // matches. The token must be rejected anyway, because it was issued before the restore.
     Host::new()
         .assert_rejected(&join.replace(&old.http(), &new.http()), "predates a restore")
         .await;
@@ -567,8 +576,9 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
     spare.assert_rejected(&foreign, "--any-recovery-key").await;
     let foreign = format!("{foreign} --any-recovery-key");
 
-    // A restore drill must not affect production, so it ignores the configured backup, archive and witness URLs, and
-    // cannot be endorsed with the recovery key.
+    // A restore rehearsal (`--drill`) must not write to production services. It rejects a backup
+    // URL in the environment, and drops the backup, archive and witness settings of the recovery
+    // file.
     let variable = [("TALLYKEEP__BACKUPS__URL", "s3://b".as_ref())];
     assert_fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
     assert!(!spare.path("lib/tallykeep.pid").exists(), "no node may have started");
@@ -580,7 +590,9 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
         assert!(!settings.contains_key(name), "{settings}");
     }
 
-    // The auditor's trust policy accepts the restored cluster once the original recovery key has endorsed it.
+    // The restored cluster has new signing keys, so its ledger fails verification against the
+    // auditor's old trust policy. It passes once the new keys are endorsed (signed) with the
+    // original recovery key.
     let endorse = |owner: &Host, option: &str| {
         let file = owner.path("etc/recovery.toml");
         new.run_as_operator(
@@ -636,7 +648,8 @@ async fn write_samples_to(release: &Path) {
     fs::copy(host.save_trust_policy().await, dir.join("policy")).unwrap();
     host.run_as_operator(&format!("backup {}/backup.tar", dir.display())).succeeds().await;
     let mut file = host.read_toml("etc/recovery.toml");
-    // A restored node would otherwise write its backups outside its own test's directory.
+    // Remove the backup location from the sample. Otherwise a node restored from the sample would
+    // write backups outside its test's directory.
     file["settings"].as_table_mut().unwrap().remove("backups");
     fs::write(dir.join("recovery.toml"), file.to_string()).unwrap();
     pack(release, host.root.path(), "recovery");

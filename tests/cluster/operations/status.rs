@@ -1,5 +1,5 @@
-//! Tests that `tallykeep status` detects real faults. Its rules have unit tests, and `resilience/clock.rs` covers clock
-//! faults.
+//! Tests that `tallykeep status` detects faults in real clusters. Unit tests cover the individual
+//! diagnostic rules, and `resilience/clock.rs` covers clock faults.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -15,7 +15,8 @@ use crate::support::{Ports, Setup, Shim, TestCluster, make_certificates, run_wit
 /// Disables the disk reserve, so that low space on the test machine causes at most a warning.
 const NO_RESERVE: &str = "storage = { disk_reserve_bytes = 0 }";
 
-/// Supplies a dummy token, because `--wait-ready` prints only readiness without one. These clusters accept any token.
+/// Returns an environment with a dummy token, because `status --wait-ready` prints its full report
+/// only if it has a token. Authentication is disabled in these clusters, so any value works.
 fn any_token() -> [(&'static str, &'static OsStr); 1] {
     [("TALLYKEEP_TOKEN", OsStr::new("any"))]
 }
@@ -41,7 +42,7 @@ async fn wait_for_status_with(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_reports_faults_of_all_members_from_one_endpoint() {
+async fn status_reports_faults_of_other_members_when_given_only_one_endpoint() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
     let api = cluster.api().clone();
     let first = ["--endpoint", api.url(1)];
@@ -202,7 +203,7 @@ async fn status_reports_expiring_and_expired_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_warns_about_a_witness_until_it_cosigns() {
+async fn status_warns_while_an_outside_witness_refuses_to_cosign_the_audit_ledger() {
     let witness = TestWitness::start(1).await;
     witness.set(Mode::Rejecting(StatusCode::NOT_FOUND));
     let settings = format!("{NO_RESERVE}\n{}", witness.settings);

@@ -63,7 +63,8 @@ impl Tail {
     }
 }
 
-/// A request appears only in the tail streams of the node that handled it, once in each stream whose filter matches.
+/// Opens three streams with different filters on each node. Each stream must report exactly the
+/// matching requests of that node.
 #[tokio::test]
 async fn tail_reports_only_the_requests_that_its_node_handles() {
     let cluster = TestCluster::start().await;
@@ -148,7 +149,8 @@ async fn tail_streams_are_limited_in_number_and_close_on_shutdown() {
     while last.chunk().await.expect("a clean end").is_some() {}
 }
 
-/// A client that does not read its stream delays no response, and learns how many events it has missed.
+/// A client that stops reading its stream must not block other requests. The node drops events
+/// instead, and tells the client how many were dropped.
 #[tokio::test]
 async fn slow_tail_client_is_notified_of_dropped_events() {
     const WORKERS: u64 = 32;
@@ -262,7 +264,8 @@ async fn tail_command_follows_all_nodes_and_reconnects_after_a_restart() {
     }
     cluster.terminate(3).await;
     cluster.start_node(3).await;
-    // The remaining requests go to the restarted node. The command reconnects to it some time after its start.
+    // Keep sending requests to the restarted node until the command has reconnected, printed its 60
+    // events, and exited.
     while command.exit_status().is_none() {
         api.post(3, "/check", typed_check_body("late", "followed", 0)).await;
     }

@@ -48,7 +48,7 @@ async fn serials(cluster: &TestCluster, id: u64) -> Result<Vec<String>, String> 
 /// A wiped node receives no data while it presents another cluster's certificate. It receives a snapshot after loading
 /// the correct certificate on SIGHUP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
+async fn wiped_node_receives_a_snapshot_only_after_it_loads_a_certificate_from_the_cluster_ca() {
     let mut cluster = TestCluster::start_as(secure_with("snapshot_log_bytes = 65536")).await;
     let wiped = cluster.follower().await;
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != wiped).collect();
@@ -70,7 +70,8 @@ async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
         }
     };
     install_certificates(&foreign_certs);
-    // The node trusts both CAs, so it is its peers that reject the connection. Its certificate for clients stays valid.
+    // Make the node trust both CAs, so that the handshake fails only because its peers reject its
+    // certificate. Leave its HTTP certificate unchanged, so that the test can still query it.
     let bundle = ["certs", "strangers"].map(|directory| {
         fs::read_to_string(cluster.dir().join(directory).join("ca.crt")).expect("a CA")
     });
@@ -142,7 +143,8 @@ async fn certificates_are_renewed_under_load_without_a_failed_request() {
     load.progress(100).await;
     let record = load.stop().await;
     assert!(record.failures.is_empty(), "{:?}", record.failures);
-    // New connections between nodes use the new certificates.
+    // Restart each node to force new peer connections, which must work with the renewed
+    // certificates.
     for id in &ids {
         cluster.kill(*id);
         cluster.restart(*id);
@@ -152,7 +154,8 @@ async fn certificates_are_renewed_under_load_without_a_failed_request() {
     cluster.assert_equal_state().await;
 }
 
-/// Connects to peers with or without a certificate, and accepts any certificate of theirs.
+/// Connects to a node's peer port over TLS, with an optional client certificate. It does not verify
+/// the node's certificate.
 struct TestDialer {
     config: Arc<ClientConfig>,
 }
@@ -231,7 +234,8 @@ fn issue(
 ) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
     let key = fs::read_to_string(directory.join("ca.key")).expect("the CA's key");
     let ca = KeyPair::from_pem(&key).expect("a key");
-    // The CA's name and key are enough, because an issued certificate contains nothing else from the CA's certificate.
+    // Rebuild the issuer from the CA's name and key. Signing needs no other field of the CA's
+    // certificate.
     let mut authority = CertificateParams::default();
     authority.distinguished_name = DistinguishedName::new();
     authority.distinguished_name.push(DnType::OrganizationName, CLUSTER);
@@ -249,7 +253,8 @@ fn issue(
     (certificate.der().clone(), key)
 }
 
-/// Sends the requests of a peer to node 2, as node 1, and returns the responses.
+/// Impersonates node 1, and sends a status request and four kinds of Raft requests to node 2.
+/// Returns the responses.
 async fn send_peer_requests(
     dial: Arc<dyn Dial>,
     address: &str,
@@ -263,7 +268,8 @@ async fn send_peer_requests(
         let addresses = Arc::new(move || vec![address.clone()]);
         let (silence_timeout, monitor) = (Duration::from_secs(2), TaskMonitor::default());
         let link = Link::new(dial.clone(), identity, 2, addresses, silence_timeout, &monitor);
-        // Send an empty address, so that node 2 keeps the address that it has for node 1.
+        // A status request announces the sender's address. Leave it empty, so that node 2 does not
+        // overwrite the address of the real node 1.
         let request = StatusRequest::new(NodeAddress::default());
         responses.push(link.call(Call::new("ANY", kind), &request).await);
     }
@@ -315,12 +321,15 @@ async fn peer_connections_require_a_valid_node_certificate() {
             send_peer_requests(dial.clone(), &address, Some(Incarnation::random())).await;
         for response in send_peer_requests(dial, &address, None).await.into_iter().chain(outdated) {
             let error = response.expect_err(case);
-            // This error shows that the request was not accepted.
+            // `Unreachable` means that the connection was rejected, so the node never processed the
+            // request.
             assert!(matches!(error, CallError::Unreachable(_)), "{case}: {error}");
         }
     }
     assert!(cluster.log(2).contains("rejected a peer"));
-    // The rejected peers must not trigger the `outdated_node` warning, because only authenticated peers are trusted.
+    // A peer with a different incarnation id (as from before a restore) triggers the
+    // `outdated_node` warning, but only if its certificate is valid. Otherwise anyone could cause
+    // false alarms.
     assert!(!cluster.api().has_finding(2, "outdated_node").await);
     let node = TestDialer::with(Some(issue(&certs, &own, unmodified)));
     assert!(

@@ -59,7 +59,8 @@ async fn token_is_limited_to_its_scopes_bindings_and_name_prefixes() {
     for path in ["/healthz", "/readyz"] {
         assert_eq!(anonymous.get(1, path).await.status, 200);
     }
-    // Readiness probes, such as a container's health check, need no token either.
+    // `status --wait-ready` needs no token either, so that it can serve as a container's health
+    // check.
     let wait = ["status", "--wait-ready", "5s", "--endpoint", operator.url(1)];
     let (code, _, stderr) = run(&wait).output().await;
     assert_eq!(code, Some(0), "{stderr}");
@@ -232,7 +233,7 @@ async fn top_level_routes_select_the_binding_from_a_query_parameter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_with_name_prefixes_cannot_access_other_names() {
+async fn token_restricted_to_a_name_prefix_cannot_access_limiters_outside_that_prefix() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = &cluster.api().clone();
     let tenant = async |name: &str| {
@@ -247,7 +248,8 @@ async fn token_with_name_prefixes_cannot_access_other_names() {
         async |api: &Api, path: &str, body: Value| send(api, Method::POST, 1, path, &body).await;
     let [check_a, check_b] = ["a", "b"].map(|type_| json!({"identifier": "u", "type": type_}));
 
-    // Both tokens send the same idempotency key and body, but each is authorized for a different item.
+    // Send the same batch and idempotency key with both tokens. Each token may access a different
+    // item, so the second token must not get a replay of the first token's response.
     for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
         let batch = json!({"checks": [check_a, check_b]}).to_string();
         let response = api.post_with_key(1, "/check/batch", "k", batch).await.json();
@@ -295,7 +297,8 @@ async fn token_with_name_prefixes_cannot_access_other_names() {
     let form = form.headers(headers.into_iter().collect());
     Response::fetch(form).await.unwrap().problem(403, "cross_origin");
 
-    // Each rejection is attributed to its token, even if the token is revoked or the node stops immediately afterwards.
+    // The admin audit log must count each rejected request under its token. That includes requests
+    // with a revoked token, and rejections just before a shutdown.
     let (revoked, secret) = create(operator, 1, json!({"name": "gone", "scopes": ["log"]})).await;
     assert_eq!(operator.delete(1, &format!("{PATH}/{revoked}")).await.status, 200);
     create(operator, 1, json!({"name": "idle", "scopes": ["log"]})).await;
@@ -331,7 +334,7 @@ async fn token_with_name_prefixes_cannot_access_other_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_needs_access_to_every_binding_that_shares_the_requested_namespace() {
+async fn token_cannot_be_restricted_to_one_of_two_bindings_that_share_the_same_objects() {
     let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     let bindings = r#"durable_objects.bindings = [
@@ -373,7 +376,8 @@ async fn invalid_token_definitions_are_rejected() {
         (json!({"name": "a", "scopes": ["check"], "scope": 1}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_field"),
-        // These tokens have a restriction that would make one of their scopes unusable.
+        // Each of these tokens is restricted to name prefixes or bindings that its scope cannot
+        // work with, such as the `log` scope with a rate limiter binding.
         (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_field"),
@@ -495,7 +499,8 @@ async fn token_is_throttled_to_its_request_rate() {
     assert!(counted >= Some(rejected as f64), "{counted:?}");
 }
 
-/// A node that loses its peers still accepts existing tokens. After restarting alone, it accepts only the operator's.
+/// A node that loses its peers keeps accepting the tokens that it knows. If it then restarts, it
+/// accepts only the operator token from its configuration file until there is a leader again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaderless_node_authenticates_known_tokens_but_rejects_writes() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
@@ -569,7 +574,8 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
     assert_eq!(found[0]["details"]["what"], duplicate, "{found:?}");
     assert_eq!(operator.admin_log(1, &json!({"action": "policies.get"})).await.len(), 0);
 
-    // A flood of invalid tokens at one node produces one entry immediately, and then one per minute.
+    // Failed logins are aggregated, so that invalid tokens cannot flood the admin audit log. A node
+    // writes one entry immediately, and then at most one per minute.
     let unknown = operator.with_token(Some("tk_0011223344556677_00"));
     for _ in 0..200 {
         assert_eq!(unknown.get(1, "/check").await.status, 401);
@@ -610,7 +616,8 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
         let (status, _) = cluster.terminate(node).await;
         assert!(status.success());
     }
-    // As a control, the search finds a string that is known to be stored.
+    // As a control, check that searching the data directory does find the token's name. Otherwise
+    // the search for secrets below would prove nothing.
     assert!(contains(&cluster.data(1), "recorded-name"));
     for secret in [secret.as_str(), cluster.operator()] {
         let digits = secret.rsplit_once('_').expect("a secret").1;
@@ -736,7 +743,8 @@ async fn node_with_tls_but_no_tokens_does_not_listen_publicly() {
     assert!(stderr.contains("without tokens") && stderr.contains("[auth]"), "{stderr}");
 }
 
-/// A revoked token's streams end on every node. The streams of others continue.
+/// Revoking a token ends its `/admin/tail` streams on every node. Streams that use other tokens
+/// stay open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tail_stream_ends_when_its_token_is_revoked() {
     let cluster = TestCluster::start_as(with_tokens()).await;
@@ -777,8 +785,8 @@ async fn tail_stream_ends_when_its_token_is_revoked() {
     }
 }
 
-/// The `verify` scope gives access to the ledger but not to entries. With `record_reads`, reads of entries are
-/// recorded.
+/// Also checks the `record_reads` setting: reads of audit entries are recorded in the admin audit
+/// log, but reads of the ledger are not.
 #[tokio::test]
 async fn token_with_the_verify_scope_can_read_the_audit_ledger_but_not_log_entries() {
     let mut cluster = TestCluster::prepare(with_tokens());

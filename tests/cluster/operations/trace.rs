@@ -137,7 +137,7 @@ async fn log_lines_and_admin_audit_entries_contain_the_request_id() {
     }
 }
 
-/// A collector that stores the spans that it receives.
+/// A fake OpenTelemetry collector that stores the spans that it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Value>>>);
 
@@ -178,7 +178,7 @@ impl Collector {
         spans.iter().filter(|span| span[field] == value).cloned().collect()
     }
 
-    /// Waits for the one span of a request.
+    /// Waits for the span with this request id, and asserts that there is only one.
     async fn request(&self, id: &str) -> Value {
         wait_until(&format!("there is a span of {id}"), async || {
             let spans = self.0.lock().expect("an unpoisoned lock");
@@ -226,7 +226,8 @@ async fn spans_of_sampled_requests_reach_a_collector() {
         let names: Vec<_> =
             children.iter().map(|child| child["name"].as_str().expect("a name")).collect();
         assert_eq!(names, ["queue", "commit"]);
-        // The span names the leader, whichever node received the request.
+        // The `commit` span has the leader's id as an attribute, even if a follower received the
+        // request.
         let leader_id =
             attribute(&children[1], "tallykeep.leader_id").expect("a leader").to_owned();
         assert_eq!(leader_id, leader.to_string());

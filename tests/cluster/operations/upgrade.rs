@@ -1,5 +1,8 @@
-//! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
-//! rejects all others, as that build would.
+//! Tests rolling upgrades. Each Raft command has a version, and the cluster enables a new version
+//! only when all nodes support it.
+//!
+//! Most tests simulate an older build with the `version_max` setting, which makes a node reject
+//! commands of later versions.
 
 use std::env;
 use std::sync::Arc;
@@ -77,7 +80,7 @@ async fn node_too_old_for_the_cluster_version_is_rejected() {
     let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::with(NEW) }).await;
     wait_for_version(&cluster, 2).await;
 
-    // An old node with data does not start.
+    // An old build refuses to start on data that has already been upgraded to version 2.
     cluster.terminate(3).await;
     cluster.reconfigure(3, NEW, OLD);
     let config = cluster.config(3).to_string_lossy().into_owned();
@@ -85,7 +88,8 @@ async fn node_too_old_for_the_cluster_version_is_rejected() {
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("has version 2") && stderr.contains("up to 1"), "{stderr}");
 
-    // An old node without data is rejected, and the others continue.
+    // With an empty disk, the old build starts, but the leader does not let it join. The other
+    // nodes keep serving.
     cluster.wipe(3);
     cluster.restart(3);
     wait_until("a leader rejects the old node", async || {
@@ -111,7 +115,8 @@ async fn node_too_old_for_the_cluster_version_is_rejected() {
     assert!(stderr.contains("node_too_old"), "{stderr}");
 }
 
-/// Upgrades to the build with `tests/e2e/upgrade/next.patch`, rolls back, and upgrades again, all under load.
+/// Upgrades to a simulated next release, rolls back, and upgrades again, all under load. The next
+/// release is this source tree with `tests/e2e/upgrade/next.patch` applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the second build that tests/e2e/upgrade/run.sh makes"]
 async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
@@ -129,7 +134,9 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
 
     let api = cluster.api().clone();
     let mut exchanges = store_samples(&api, 1, "before").await;
-    // Each build sends the other a snapshot. This precedes the load, because an empty node rejects requests.
+    // Test snapshots in both directions: wipe node 1 whenever it switches builds, so that it needs
+    // a snapshot from the other build. Do this before the load starts, because a wiped node rejects
+    // requests.
     for program in [&new, &old] {
         for id in cluster.ids() {
             cluster.terminate(id).await;
@@ -166,7 +173,8 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     }
     wait_for_version(&cluster, u64::from(VERSION_MAX) + 1).await;
     for id in cluster.ids() {
-        // The command counts its calls, so this also shows that no rejected call was applied.
+        // `/admin/next` returns how often it has been applied. The count starts at 1, which shows
+        // that none of the earlier, rejected calls was applied.
         assert_eq!(api.post(id, "/admin/next", "").await.json(), id);
     }
     load.progress(REQUESTS_PER_STEP).await;
@@ -178,7 +186,8 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     record.verify(&api, 1, true).await;
     cluster.assert_equal_state().await;
 
-    // The old build now rejects the data, and must not mistake it for corruption.
+    // After the upgrade, the old build must refuse to start. It must not treat the newer data as
+    // corrupt and quarantine it.
     cluster.terminate(3).await;
     cluster.assert_start_fails(3, "upgrade this node").await;
     cluster.start_node(3).await;
@@ -186,8 +195,9 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     cluster.assert_equal_state().await;
 }
 
-/// Proposes a command of version 2 to a new single-node cluster that supports versions up to `version_max`. No HTTP
-/// request needs that version yet, so the node runs in this process.
+/// Proposes a Raft command of version 2 to a new single-node cluster that supports versions up to
+/// `version_max`. No HTTP route produces such a command yet, so this runs the node in-process and
+/// proposes the command directly.
 async fn propose_new_command(version_max: u8) -> Result<Outcome> {
     let dir = tempfile::tempdir().unwrap();
     let address = NodeAddress { http: "127.0.0.1:1".to_owned(), peer: "127.0.0.1:2".to_owned() };
@@ -235,6 +245,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_command_of_a_newer_version_is_rejected_until_the_cluster_supports_it() {
     assert_eq!(propose_new_command(1).await.unwrap_err().code, Code::NotYetSupported);
-    // This outcome comes from the state machine, so the command has reached the log.
+    // With version 2 enabled, the command passes the version check. `Misplaced` proves that,
+    // because only the state machine returns it, after the command has been committed.
     assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Rejected(Rejection::Misplaced));
 }

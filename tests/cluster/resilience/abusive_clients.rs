@@ -46,7 +46,8 @@ fn address(api: &Api) -> SocketAddr {
     api.url(1).trim_start_matches("http://").parse().expect("an address")
 }
 
-/// A connection of the greedy client, which receives a few kilobytes at a time.
+/// Opens a connection from the greedy client's address. Its receive buffer is tiny, so unread
+/// responses pile up on the node.
 async fn connect(target: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(4096).expect("a small buffer");
@@ -107,7 +108,8 @@ async fn measure_peak<T>(
     }
 }
 
-/// Sends many requests at once and disconnects. Each of them occupies a thread until its work is done.
+/// Sends 200 concurrent requests, and disconnects without reading the responses. Without a
+/// concurrency limit, each abandoned request would keep a thread of the node busy.
 async fn send_and_disconnect(
     target: SocketAddr,
     method: &'static str,
@@ -163,7 +165,8 @@ async fn query_without_reading(target: SocketAddr) -> Vec<TcpStream> {
     connections
 }
 
-/// How many entries a client gets in a page that is limited by its bytes.
+/// Returns the number of entries in the largest query page that the node gives this client, or 0 if
+/// the node responds with 503.
 async fn count_page_entries(api: &Api) -> Result<u64, String> {
     let response = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
     match response.status {
@@ -174,7 +177,7 @@ async fn count_page_entries(api: &Api) -> Result<u64, String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unread_responses_are_limited_to_their_share_of_memory() {
+async fn client_that_never_reads_its_responses_cannot_exhaust_the_memory_of_a_node() {
     let cluster = start_with_large_entries().await;
     let (api, target) = (cluster.api(), address(cluster.api()));
     assert_requests_succeed(api).await;
@@ -239,7 +242,8 @@ async fn unfinished_request_bodies_use_bounded_memory() {
     assert!(growth_mib < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{growth_mib} MiB more");
 }
 
-/// Starts exports and reads only their statuses.
+/// Starts many exports and never reads their bodies, so that they stay in progress. Returns the
+/// connections of the exports that the node accepted.
 async fn export_slowly(target: SocketAddr) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for _ in 0..2 * EXPORTS_MAX {
@@ -251,9 +255,10 @@ async fn export_slowly(target: SocketAddr) -> Vec<TcpStream> {
     connections
 }
 
-/// The URL's parameters add four long fields to each event, so a small request expands to large entries.
+/// The node copies the URL's four long parameters into every entry of the batch, so a small request
+/// expands to a large amount of data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batch_that_expands_beyond_the_size_limits_is_rejected() {
+async fn log_batch_is_rejected_if_fields_from_url_parameters_make_it_too_large() {
     let cluster = TestCluster::start().await;
     let (api, follower) = (cluster.api(), cluster.follower().await);
     let long = "%22".repeat(NAME_BYTES_MAX);
@@ -265,7 +270,8 @@ async fn batch_that_expands_beyond_the_size_limits_is_rejected() {
     };
     // This 150 kB request would expand to 200 MB of entries.
     batch("{}\n".repeat(EVENTS_MAX)).await.problem(503, "overloaded");
-    // These events would form a command that is too large to forward to the leader.
+    // This batch would expand to a Raft command that is too large for the follower to forward to
+    // the leader.
     let event = format!("{{{}}}", vec![r#""":0"#; 209].join(","));
     let events = vec![event; BATCH_ITEMS_MAX].join(",");
     batch(format!(r#"{{"entries":[{events}]}}"#)).await.problem(413, "body_too_large");
@@ -282,8 +288,8 @@ async fn one_client_cannot_exhaust_the_storage_for_idempotency_keys() {
     let check = |name: &str| -> Value {
         serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
     };
-    // Only admitted checks are stored for replay, so these batches of mostly denied checks must fit in the client's
-    // quota.
+    // Each batch has one admitted and 998 denied checks. Only admitted checks are stored under the
+    // idempotency key, so the batches use just 20 of the client's 2,000 stored responses.
     for number in 0..20 {
         let name = format!("denied-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
@@ -309,7 +315,8 @@ async fn one_client_cannot_exhaust_the_storage_for_idempotency_keys() {
         RESPONSES_MAX / 2 - 80,
         "a client may use half of the capacity, in whole batches"
     );
-    // Checks and log entries have separate quotas, so the client can still send checks with a key.
+    // Stored responses to checks and to log requests have separate quotas, so the greedy client can
+    // still send checks with an idempotency key.
     let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
     let response =
         greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;

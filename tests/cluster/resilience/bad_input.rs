@@ -1,4 +1,5 @@
-//! Real nodes that receive arbitrary bytes on both ports: they keep running, respond correctly, and use bounded memory.
+//! Sends random and mutated bytes to the HTTP and peer ports of real nodes. The nodes must keep
+//! serving correctly, and their memory must stay bounded.
 
 #[path = "../../bad_input/mutation.rs"]
 mod mutation;
@@ -70,7 +71,7 @@ async fn exchange_all(addresses: &[String], inputs: Vec<Vec<u8>>) -> Vec<(Vec<u8
     responses
 }
 
-/// The addresses of all nodes for clients or for peers, from a node's configuration.
+/// Returns one address of each node from node 1's configuration. `port` is `"http"` or `"peer"`.
 fn addresses(cluster: &mut TestCluster, port: &str) -> Vec<String> {
     let text = fs::read_to_string(cluster.config(1)).expect("a configuration");
     let settings: toml::Table = text.parse().expect("TOML");
@@ -256,8 +257,8 @@ async fn node_replies_to_every_malformed_peer_request() {
             tallykeep_peer::WELCOME.decode(&welcome).expect("a response to a handshake");
         assert!(welcome.is_ok(), "{welcome:?}");
 
-        // Send every kind of peer request except `REJOIN` and `RESIGNED`. The leader would not reply to `RESIGNED`
-        // until it resigns.
+        // Send every kind of peer request except `REJOIN` and `RESIGNED`. `RESIGNED` is a long poll
+        // that the leader answers only when it steps down, so the test would hang.
         let others = [REJOIN.kind(), RESIGNED.kind()];
         let kinds: Vec<u8> = (0..=255).filter(|kind| !others.contains(kind)).collect();
         for (number, kind) in (0..).zip(&kinds) {

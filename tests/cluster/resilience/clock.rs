@@ -1,4 +1,7 @@
 //! Tests that a wrong wall clock on all nodes alerts operators and causes no data loss.
+//!
+//! The cluster keeps its own replicated clock, which decides when rate limit windows and audit
+//! entries expire.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -61,8 +64,9 @@ impl ShiftedCluster {
         .await;
     }
 
-    /// Asserts how far each node's wall clock is ahead of the cluster's clock, and how much of a clock jump awaits an
-    /// operator's confirmation.
+    /// Asserts that each node's wall clock is about `offset_ms` ahead of the cluster's clock. Also
+    /// asserts that a jump of about `unconfirmed_ms` in the cluster's clock awaits an operator's
+    /// confirmation.
     async fn assert_clocks(&self, offset_ms: f64, unconfirmed_ms: f64) {
         for id in self.api.ids() {
             let clock = self.api.get(id, "/admin/clock").await.json();
@@ -137,7 +141,8 @@ async fn wall_clock_jump_deletes_nothing_until_an_operator_confirms_it() {
     assert_eq!(fixture.actions("", json!({})).await, ["before"]);
     fixture.assert_clocks(JUMP_MS as f64, 0.0).await;
 
-    // The operator accepts the new time. Limits reset immediately, but deletion needs a separate confirmation.
+    // `clock set` moves the cluster's clock to the new wall time. Rate limit windows then expire
+    // immediately, but old audit entries are deleted only after `clock confirm`.
     fixture.cluster.command_ok("clock set").await;
     fixture.api.check(1, "hourly", 1, HOUR_MS).await.assert_allowed(1, 0);
     let (code, _, output) = fixture.cluster.command("clock confirm now").await;
@@ -170,7 +175,8 @@ async fn cluster_started_with_a_future_clock_can_be_set_back_without_data_loss()
     fixture.wait_tick().await;
     fixture.wait_status_contains("deletion is paused").await;
 
-    // Corrected wall clocks and a restart do not move the cluster's clock back, and deletion still waits.
+    // Restart with correct wall clocks. The cluster's clock stays 40 days ahead, and the deletion
+    // of old entries remains paused.
     fixture.restart_all(0).await;
     fixture.wait_tick().await;
     fixture.assert_clocks(-(JUMP_MS as f64), JUMP_MS as f64).await;
@@ -201,7 +207,8 @@ async fn cluster_started_with_a_future_clock_can_be_set_back_without_data_loss()
     let recorded = fixture.api.query_at(1, recorded, &json!({"action": "clock.post"})).await;
     assert!(recorded.to_string().contains("/admin/clock/set"), "{recorded}");
 
-    // A node verifies its audit logs at startup. Any inconsistency is logged as an error, which fails the test.
+    // Restart a node to make it verify its audit logs. If the clock changes have left them
+    // inconsistent, the node logs an error, which fails the test.
     fixture.restart(1);
     wait_until("the logs are verified", async || {
         let text =

@@ -106,7 +106,9 @@ pub async fn wait_rebuilt(cluster: &mut TestCluster, node: u64) {
     cluster.wait_ready().await;
 }
 
-/// The healthy node alone is not a majority, so the corrupt node must keep voting until the wiped node has caught up.
+/// One node is wiped and the leader's data is corrupt, which leaves only one healthy node. To
+/// preserve a majority, the corrupt node must keep voting, and may rebuild itself only after the
+/// wiped node has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_node_gets_a_snapshot_from_another_node_if_the_leader_snapshot_is_corrupt() {
     let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
@@ -222,7 +224,8 @@ async fn recover_command_rejects_a_node_with_undetected_corruption() {
     assert!(code == Some(1) && stderr.contains("use another node"), "{stderr}");
 }
 
-/// Simulates a failure of shared storage by writing the `CORRUPT` marker that a failed read leaves on each node.
+/// After a failed read, a node writes a `CORRUPT` marker file. The test writes that marker on all
+/// nodes but leaves their data intact, as a brief outage of shared storage would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_recovers_from_a_transient_io_error_on_all_nodes() {
     let mut cluster = start_with_entries(Setup::default()).await;
@@ -271,7 +274,8 @@ async fn node_with_quarantined_data_does_not_bootstrap_a_new_cluster() {
     .await;
 }
 
-/// A backup's checksums are computed while it is sent, so they would not reveal that the source was corrupt.
+/// The node must detect the corruption when it takes the backup. The backup's checksums would be
+/// computed from the corrupt bytes, so the backup would look intact later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_fails_if_a_table_file_is_corrupt() {
     let mut cluster = start_with_entries(Setup { nodes: 1, ..Setup::default() }).await;
@@ -279,7 +283,8 @@ async fn backup_fails_if_a_table_file_is_corrupt() {
     assert_eq!(cluster.api().get(1, "/admin/backup").await.status, 200);
     let table = find_largest_file(&cluster.data(1).join("state"), ".sst");
     flip_bit(&table);
-    // A dangling symlink prevents the node from creating the marker, as a read-only disk would.
+    // A dangling symlink prevents the node from creating its `CORRUPT` marker file, as a read-only
+    // disk would.
     let marker = cluster.data(1).join("CORRUPT");
     std::os::unix::fs::symlink("no/such/folder", &marker).unwrap();
     wait_until("the backup is aborted", async || {
@@ -293,7 +298,8 @@ async fn backup_fails_if_a_table_file_is_corrupt() {
     remove(&marker);
     wait_response(&cluster, 1, "/readyz", 503, &["is corrupt", "may be the only copy"]).await;
 
-    // The marker survives a restart, even if the file is repaired. An operator must remove it.
+    // Repair the table file and restart. The node still refuses to serve until an operator removes
+    // the `CORRUPT` marker.
     cluster.kill(1);
     flip_bit(&table);
     cluster.restart(1);
@@ -315,8 +321,9 @@ fn read_files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     files
 }
 
-/// Runs `tallykeep salvage` against node 1. Returns the exit code, the combined stdout and stderr, and the contents of
-/// the exported files by log name.
+/// Runs `tallykeep salvage`, which exports the audit entries that are in the data directory `copy`
+/// but missing from the cluster. Returns the exit code, the combined stdout and stderr, and the
+/// contents of the exported files by log name.
 async fn salvage(cluster: &TestCluster, copy: &Path) -> (i32, String, BTreeMap<String, String>) {
     let before = read_files(copy);
     let url = cluster.api().url(1);
@@ -331,7 +338,7 @@ async fn salvage(cluster: &TestCluster, copy: &Path) -> (i32, String, BTreeMap<S
     (code.unwrap(), printed + &stderr, files.collect())
 }
 
-/// The lines of the entries of the type `expected`, in the order of their ids.
+/// Returns the NDJSON lines of all entries with the type `kept`, sorted by id.
 fn kept_entries<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
     let lines = texts.into_iter().flat_map(|text| text.lines());
     let mut lines: Vec<_> = lines.filter(|line| line.contains(r#""type":"kept""#)).collect();
@@ -339,7 +346,9 @@ fn kept_entries<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str>
     lines
 }
 
-/// `tests/simulation/scenarios/histories.rs` covers other ways in which histories can diverge.
+/// Nodes 1 and 2 commit an entry. Node 2's disk is then rolled back, and nodes 2 and 3 continue
+/// without that entry, so node 1 has diverged. `tests/simulation/scenarios/histories.rs` covers
+/// other causes of divergence.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
     let mut cluster = TestCluster::start().await;
@@ -382,7 +391,8 @@ async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
     cluster.assert_equal_state().await;
 }
 
-/// A truncated `MANIFEST` can still be valid, but does not list the newest tables.
+/// RocksDB may accept a truncated `MANIFEST` that no longer lists the newest table files. Salvage
+/// must not miss the entries in those files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn salvage_exports_all_entries_despite_a_truncated_manifest() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
@@ -435,7 +445,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     cluster.kill(1);
     copy(&data, &later);
 
-    // Roll the cluster back to before those entries, and redact an entry whose text is still in the later copy.
+    // Roll the cluster back so that it loses those four entries. Also redact the `secret` entry:
+    // its text is still in the `later` copy, but salvage must not export it.
     copy(&earlier, &data);
     cluster.restart(1);
     cluster.wait_ready().await;
@@ -459,7 +470,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, files) = salvage(&cluster, &own).await;
     assert!(code == 0 && files.is_empty(), "{printed}");
 
-    // In a new cluster with a retention of one second, all entries of the copy count as expired.
+    // Salvage exports nothing for a new cluster with a retention of one second, because every entry
+    // in the `later` copy is older than that.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.reconfigure(1, "id = 1\ndata", "retention = \"1s\"\nid = 1\ndata");
@@ -480,7 +492,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, files) = salvage(&cluster, &later).await;
     assert!(code == 0 && files["tenant"].contains(&named), "{printed}");
 
-    // With the default retention, a new cluster receives every entry that is still readable in a corrupt copy.
+    // For an empty cluster with the default retention, salvage exports every entry that is still
+    // readable after the `later` copy is corrupted.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.reconfigure(1, "retention = \"1s\"\n", "");
@@ -496,8 +509,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let salvaged = kept_entries(files.values());
-    // Entries of the corrupt table file are recovered from the Raft log, but only up to the Raft log's own corrupt
-    // record.
+    // Salvage recovers the entries of the corrupt table file from the Raft log. That log is corrupt
+    // at the entry `two`, so the entries `two` and `three` are lost.
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept_entries([&all]);
     others.retain(|line| !line.contains(&lost_ids[1]) && !line.contains(&lost_ids[2]));
@@ -612,7 +625,8 @@ async fn salvage_exports_the_entries_before_a_corrupt_record_in_the_write_ahead_
         assert!(kept_entries(files.values()) == earlier, "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
-    // Without the `SYNCED` marker, the log appears to end before the corrupt record.
+    // The `SYNCED` file records how far the Raft log was synced. Without it, a corrupt last record
+    // looks like the normal end of the log, so salvage must report the missing file.
     fs::remove_file(corrupted.join("log/SYNCED")).unwrap();
     let (code, printed, _) = salvage(&cluster, &corrupted).await;
     assert!(code == 1 && printed.contains("SYNCED"), "{printed}");

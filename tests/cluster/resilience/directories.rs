@@ -1,5 +1,6 @@
-//! Restarts nodes with a modified data directory or a new address. Every acknowledged write must survive, even if the
-//! only other node that stores it is down at the same time.
+//! Restarts nodes with a damaged, stale or cloned data directory, or with a new address. No
+//! acknowledged write may be lost, even if the only node that still has the write is temporarily
+//! down.
 
 use std::fs;
 use std::path::Path;
@@ -34,8 +35,11 @@ async fn assert_entries(cluster: &TestCluster, node: u64, ids: &[String]) {
     assert_eq!(found, ids);
 }
 
-/// Restarts node 2, which must log `message` about its data. It must not vote, because it would form a majority with
-/// node 3 and lose an entry. Then restarts node 1, and asserts that all nodes have the entries `ids`.
+/// Restarts node 2, which must log `message`, and then node 1. Asserts that all nodes end up with
+/// the entries `ids`.
+///
+/// Only node 1 still has the newest entry. Node 2 must therefore not vote before node 1 is back, or
+/// nodes 2 and 3 would elect a leader without that entry.
 async fn assert_rejoins_without_loss(cluster: &mut TestCluster, message: &str, ids: &[String]) {
     let log_start = cluster.log(2).len();
     cluster.restart(2);
@@ -113,7 +117,8 @@ async fn data_directory_in_a_newer_format_is_not_treated_as_corrupt() {
 async fn peers_detect_a_stale_copy_of_a_data_directory() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
-    // Test three stale copies: the directory of a stopped node, only its log, and the directory of a running node.
+    // Roll node 2 back in three ways: to a copy of its data directory taken while it was stopped,
+    // to such a copy of only its Raft log, and to a copy taken while it was running.
     for (part, running) in [("", false), ("log", false), ("", true)] {
         let (own, old) = (cluster.data(2).join(part), cluster.dir().join("old"));
         if running {
@@ -151,7 +156,8 @@ async fn peers_detect_a_stale_copy_of_a_data_directory() {
     cluster.assert_equal_state().await;
 }
 
-/// Moves node `id` to the addresses of node `address_id`, in the configuration of node `config_id`, which must not run.
+/// Edits the configuration file of the stopped node `config_id`, replacing the addresses of node
+/// `id` with those of node `address_id`.
 fn relocate(cluster: &mut TestCluster, config_id: u64, id: u64, address_id: u64) {
     let (from, to) = (cluster.new_node(id), cluster.new_node(address_id));
     for address in [3, 5] {
@@ -184,7 +190,8 @@ async fn nodes_rejoin_after_their_addresses_change() {
     cluster.restart(1);
     cluster.wait_ready_one(1).await;
 
-    // All nodes move, as to another network. Their configurations have all new addresses.
+    // Change the addresses of all nodes at once, as in a move to another network. Every
+    // configuration file lists all the new addresses.
     cluster.kill_all();
     relocate(&mut cluster, 3, 7, 3);
     for config_id in cluster.ids() {
@@ -264,8 +271,8 @@ async fn restored_cluster_excludes_a_node_with_pre_restore_data() {
     }
     cluster.start_all().await;
 
-    // Node 3 returns with its data of the old cluster, as if power returned at an old machine. Only nodes 1 and 2 have
-    // all entries of the new cluster.
+    // Restart node 3 with its data from before the restore, as if an old machine came back online.
+    // It must not rejoin, or overwrite the entries of nodes 1 and 2.
     cluster.kill(3);
     ids.push(log(&cluster, 1, "of the new cluster").await);
     copy(&old, &data);

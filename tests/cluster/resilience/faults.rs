@@ -1,5 +1,5 @@
-//! What clients and operators see when disks are full or a majority is lost. `tools/chaos` tests the faults that the
-//! cluster hides from them.
+//! Tests the errors that clients get when disks are full or the cluster loses its majority.
+//! `tools/chaos` tests the faults that the cluster should tolerate without errors.
 
 use std::fs::File;
 use std::ops::Range;
@@ -65,8 +65,8 @@ async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed()
     cluster.assert_equal_state().await;
 }
 
-/// A node that is low on disk space accepts no new entries, so it must free space without waiting for writes to trigger
-/// a compaction.
+/// RocksDB frees the space of deleted entries in compactions, which new writes normally trigger. A
+/// node that is low on disk space rejects new entries, so it must start a compaction itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shortening_retention_frees_space_on_a_nearly_full_disk() {
     let settings = "snapshot_log_bytes = 1048576\nstorage.disk_reserve_bytes = 0";
@@ -103,15 +103,17 @@ fn measure_tables(path: &Path) -> u64 {
     path.read_dir().into_iter().flatten().flatten().map(|it| measure_tables(&it.path())).sum()
 }
 
-/// A node with a full disk stops appending to its Raft log, so it cannot tell which tokens have been revoked.
+/// A node with a full disk stops appending to its Raft log, so it misses token revocations and must
+/// not trust stored tokens. The operator token still works, because it comes from the configuration
+/// file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_with_a_full_disk_forwards_checks_only_for_the_operator_token() {
+async fn node_with_a_full_disk_rejects_rate_limit_checks_unless_they_use_the_operator_token() {
     let (ballast, margin_bytes, free) = Ballast::prepare();
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     cluster.expect("the disk is full");
     cluster.terminate(3).await;
-    // Use four times the threshold as the reserve, because a disk counts as full when less than a quarter of the
-    // reserve is free.
+    // The disk should count as full once its free space has dropped by `margin_bytes`. A node
+    // reports a full disk below a quarter of its reserve, hence the factor of four.
     let (data, reserve) = ("data = \"data3\"", (free - margin_bytes) * 4);
     cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
     cluster.start_node(3).await;
@@ -146,8 +148,8 @@ struct Ballast {
 }
 
 impl Ballast {
-    /// Returns an empty ballast, the margin that a test should keep from a free-space threshold, and the free space,
-    /// both in bytes.
+    /// Returns an empty ballast file, a safety margin in bytes, and the disk's free bytes. Tests
+    /// set their threshold one margin below the free space, and fill two margins to cross it.
     fn prepare() -> (Self, u64, u64) {
         let _lock =
             File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/ballast.lock")).expect("a file");
@@ -187,7 +189,8 @@ async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     api.check(1, "before", 3, 600_000).await.assert_allowed(3, 2);
     let id = api.log(2, r#"{"type":"before","action":"a"}"#).await;
 
-    // The remaining node is the leader, then a follower.
+    // Kill two of the three nodes. The survivor is the leader in the first round, and a follower in
+    // the second.
     for survivor_is_leader in [true, false] {
         let leader = cluster.leader().await;
         let survivor = if survivor_is_leader { leader } else { cluster.follower().await };
@@ -220,7 +223,7 @@ async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     cluster.assert_equal_state().await;
 }
 
-/// Sends all kinds of requests that need the cluster to one node, at the same time.
+/// Concurrently sends one node a request of each kind that requires a quorum.
 async fn send_all_request_kinds(api: &Api, node: u64) -> Vec<Response> {
     let check = r#"{"identifier":"none","config":{"requests":1,"windowMs":1000}}"#;
     let entry = r#"{"type":"none","action":"a"}"#;

@@ -1,5 +1,5 @@
-//! An overloaded node serves the admitted requests in time, and rejects the rest immediately with a reason. Its memory
-//! stays bounded, and it recovers when the load ends.
+//! Tests nodes under more connections or requests than they can handle. A node must reject the
+//! excess promptly, keep its memory bounded, and recover when the load ends.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -46,7 +46,8 @@ fn open_stalled_connection(address: &str, number: usize) -> TcpStream {
 fn was_rejected(stream: &mut TcpStream) -> bool {
     stream.set_nonblocking(true).expect("a socket");
     let mut response = Vec::new();
-    // An error means that no response is there yet, or that the connection was reset.
+    // Ignore read errors, which only mean that no response has arrived yet or that the connection
+    // was reset.
     let _ = stream.read_to_end(&mut response);
     response.starts_with(b"HTTP/1.1 503 ")
         && String::from_utf8_lossy(&response).contains("retry-after: 1")
@@ -150,7 +151,7 @@ fn send_rapid_resets(address: &str) {
     const END_HEADERS: u8 = 4;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let mut stream = TcpStream::connect(address).expect("the connection succeeds");
-    // `:method: POST`, `:scheme: http`, and `:path` and `:authority` as literals (RFC 7541).
+    // Encode the headers of `POST http://a/check` with HPACK (RFC 7541).
     let request = [&[0x83, 0x86, 0x04, 0x06][..], b"/check", &[0x01, 0x01], b"a"].concat();
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend(frame(SETTINGS, 0, 0, &[]));

@@ -12,13 +12,14 @@ use tallykeep_tls::Trust;
 
 use super::wait_until;
 
-/// The client's timeout, which exceeds the server's deadline for any request.
+/// The client's timeout. It exceeds the server's deadline for any request, so a running node
+/// responds before the client gives up.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection that has been idle for longer than this is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Sends requests to nodes, by their ids.
+/// An HTTP client that addresses each node by its id.
 #[derive(Clone)]
 pub struct Api {
     client: Client,
@@ -66,7 +67,7 @@ impl Api {
     pub fn request(&self, method: Method, id: u64, path: &str) -> RequestBuilder {
         let mut request = self.client.request(method, format!("{}{path}", self.url(id)));
         if path.starts_with("/admin/") {
-            // Set the content type only here, because the other routes do not require it.
+            // Only the `/admin/` routes require a JSON content type.
             request = request.header(CONTENT_TYPE, "application/json");
         }
         match &self.token {
@@ -102,7 +103,7 @@ impl Api {
             .unwrap_or_else(|error| panic!("POST {path} at {id}: {error:?}"))
     }
 
-    /// Whether a node's metrics report the health finding with this code.
+    /// Returns whether a node's metrics report the health problem ("finding") with this code.
     pub async fn has_finding(&self, id: u64, code: &str) -> bool {
         let series = format!("tallykeep_health_finding{{finding=\"{code}\"");
         let text = self.get(id, "/metrics").await.text();
@@ -161,7 +162,8 @@ impl Api {
         .await;
     }
 
-    /// Imports an array of entries at node 1. All of them must be new.
+    /// Imports an array of audit entries through node 1. Panics if any entry is rejected or already
+    /// exists.
     pub async fn import(&self, entries: Value) {
         let response = self.post(1, "/admin/import", json!({"entries": entries}).to_string()).await;
         let results = response.json()["results"].take();
@@ -179,7 +181,8 @@ impl Api {
         page["entries"].as_array().expect("entries").clone()
     }
 
-    /// The value of the sample with exactly this name and these labels, if the node exports it.
+    /// Returns the value of a Prometheus metric, if the node exports it. `sample` must be the exact
+    /// metric name, including any labels.
     pub async fn metric(&self, id: u64, sample: &str) -> Option<f64> {
         let text = self.get(id, "/metrics").await.text();
         let value = text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' '));
@@ -228,15 +231,15 @@ fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
         .local_address(address)
         .timeout(TIMEOUT)
         .no_proxy()
-        // Drop idle connections before a stopping node closes them. A request that raced with that close would have an
-        // unknown outcome.
+        // A stopping node closes its idle connections, and a request sent on one at that moment
+        // would have an unknown outcome. To avoid that race, the client drops them first.
         .pool_idle_timeout(IDLE_TIMEOUT)
-        // An automatic retry would hide what the tests check.
+        // Automatic retries would hide failed requests from the tests.
         .retry(reqwest::retry::never());
     builder.build().expect("an HTTP client")
 }
 
-/// The body of a check.
+/// Returns the body of a `POST /check` with a limit of `requests` per `window_ms`.
 pub fn check_body(identifier: &str, requests: u64, window_ms: u64) -> String {
     let config = json!({"requests": requests, "windowMs": window_ms});
     json!({"identifier": identifier, "config": config}).to_string()
@@ -274,7 +277,8 @@ impl Response {
         self.headers.get(name).map_or("", |value| value.to_str().expect("a header is ASCII"))
     }
 
-    /// Asserts that this is a problem (RFC 9457) of `status` and `code`. Returns its `detail`.
+    /// Asserts that this is an RFC 9457 error response with the given `status` and `code`. Returns
+    /// its `detail` field.
     pub fn problem(&self, status: u16, code: &str) -> String {
         let text = self.text();
         assert_eq!(self.status, status, "{text}");
@@ -313,7 +317,8 @@ impl Response {
         self.assert_denial(limit, "")
     }
 
-    /// Like [`Self::assert_denied`], for a check by a policy, which also states its wait in ms. Returns the `resetTime`.
+    /// Like [`Self::assert_denied`], but for a check whose limit comes from a stored policy. Such a
+    /// denial has the additional field `retryAfterMs`. Returns the `resetTime`.
     pub fn assert_denied_by_policy(&self, limit: u64) -> u64 {
         let wait_ms = self.json()["retryAfterMs"].as_u64().expect("a retryAfterMs");
         let (reset_ms, seconds) =

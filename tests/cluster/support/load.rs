@@ -1,7 +1,8 @@
 //! A load generator that records all responses, and can verify them against the cluster's state.
 //!
-//! Each worker alternately sends a check and a log entry to its node. After a failure it switches to the next node, and
-//! returns after a while. It never sends a request twice, and records an [`Outcome`] for each.
+//! Each worker alternately sends a rate limit check and an audit entry to its assigned node. After
+//! a failure, the worker temporarily uses the next node. Workers never retry a request, and record
+//! an [`Outcome`] for each request.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -17,21 +18,23 @@ use tokio::time::sleep;
 use super::api::{Api, Response, check_body};
 use super::wait_until;
 
-/// A limit that is never reached, so that every admitted check has a `remaining` of its own.
+/// The load never reaches this rate limit, so every check is admitted and gets a unique `remaining`
+/// value.
 const LIMIT: u64 = 1_000_000_000;
 /// The window is longer than any test, so counts never expire.
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
 /// Counts the load generators in this process, so that each gets a unique name.
 static LOADS: AtomicU64 = AtomicU64::new(0);
-/// After this many requests, a worker returns to its own node. Otherwise all workers would gather at the node that
-/// never failed, and wait there when it does.
+/// After a failover, a worker returns to its assigned node after this many requests. Otherwise all
+/// workers would end up on the same node, and a failure of that node would stall the whole load.
 const FAILOVER_REQUESTS: usize = 100;
 /// How long a worker waits before it switches to the next node.
 const FAILOVER_DELAY: Duration = Duration::from_millis(20);
 
 /// The outcome of a request.
 enum Outcome<T> {
-    /// The request was applied. The value is unique to the request.
+    /// The request was applied. The value is the limiter's count for a check, or the assigned id
+    /// for an audit entry.
     Acknowledged(T),
     /// The request was not applied: it was never sent, or the node reported that it had no effect.
     Unchanged,
@@ -79,11 +82,13 @@ pub struct Load {
 /// The requests of a load, and their outcomes.
 #[derive(Default)]
 pub struct Record {
-    /// The identifier of all checks, and the type of all entries. The checks share one limiter to maximize contention.
+    /// The name of the load. All checks use it as their `identifier`, so that they contend for one
+    /// limiter. All audit entries use it as their `type`.
     name: String,
     /// For each check, how many requests the limiter had admitted, including this one.
     checks: Vec<Call<u64>>,
-    /// The entries' client ids, and the ids that the cluster assigned.
+    /// For each audit entry, the id that the worker chose, and the call that returned the cluster's
+    /// id for the entry.
     entries: Vec<(String, Call<String>)>,
     /// The requests that were not acknowledged.
     pub failures: Vec<Failure>,
@@ -147,9 +152,9 @@ struct Worker {
     api: Api,
     nodes: Vec<u64>,
     number: usize,
-    /// The position of the current node, modulo the number of nodes.
+    /// The index in `nodes` of the node that the worker currently uses. It wraps around on use.
     node_index: usize,
-    /// Requests until the worker returns to its own node.
+    /// The number of requests left until the worker returns to its assigned node.
     failover_requests_left: usize,
     acknowledged: Arc<AtomicU64>,
     record: Record,
@@ -232,11 +237,11 @@ impl Cause {
 }
 
 impl Record {
-    /// Checks the recorded outcomes of all requests against a node's current state. Call this once, because it sends a
-    /// check itself.
+    /// Verifies the recorded outcomes of all requests against a node's current state. Call this
+    /// only once: it reads the limiter's count by sending a check, which increments the count.
     ///
-    /// With `closed_is_unchanged`, a request whose connection was closed without a response must not have been applied,
-    /// as after a graceful stop.
+    /// If `closed_is_unchanged` is true, a request whose connection was closed without a response
+    /// must not have been applied. A graceful shutdown guarantees that.
     pub async fn verify(&self, api: &Api, node: u64, closed_is_unchanged: bool) {
         let (checks, unknown) = acknowledged(self.checks.iter());
         let mut admitted: Vec<u64> = checks.iter().map(|call| *call.2).collect();
@@ -288,8 +293,8 @@ impl Record {
         assert_linearizable("an entry's id", &entries);
     }
 
-    /// Marks the outcome of everything that was acknowledged after `moment` as unknown, to check a state of that moment
-    /// or a little later.
+    /// Prepares the record for verifying a backup that was started at `moment`. Requests that were
+    /// acknowledged later may or may not be in the backup, so their outcomes become unknown.
     pub fn as_of(&mut self, moment: Instant) {
         fn mark_unknown<T>(call: &mut Call<T>, moment: Instant) {
             if call.ended > moment && matches!(call.outcome, Outcome::Acknowledged(_)) {
@@ -316,7 +321,8 @@ fn acknowledged<'a, T: 'a>(calls: impl Iterator<Item = &'a Call<T>>) -> (Acknowl
     (known, unknown)
 }
 
-/// Asserts linearizability of a growing value: a call that began after another one had ended got a greater value.
+/// Asserts that an increasing value, such as a counter, is linearizable: if call B began after call
+/// A had ended, B must have returned a greater value than A.
 fn assert_linearizable<T: Ord + std::fmt::Debug>(subject: &str, calls: &Acknowledged<'_, T>) {
     let mut by_begin: Vec<_> = calls.iter().collect();
     by_begin.sort_by_key(|call| call.0);

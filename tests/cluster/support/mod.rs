@@ -40,8 +40,9 @@ use node::Node;
 /// The name of every test cluster: object ids are derived from it.
 pub const CLUSTER: &str = "black-box";
 
-/// The `snapshot_log_bytes` of test nodes. A node preallocates about twice this size for its write-ahead logs at each
-/// start, which is 145 MiB with the production default.
+/// The `snapshot_log_bytes` setting of test nodes, which is small to save disk space. At each
+/// start, a node preallocates about twice this size for its write-ahead logs. With the production
+/// default, that would be 145 MiB.
 const SNAPSHOT_LOG_BYTES: &str = "1048576";
 
 /// Returns the environment variable that sets [`SNAPSHOT_LOG_BYTES`], for nodes outside a [`TestCluster`].
@@ -114,7 +115,7 @@ pub struct TestCluster {
     /// Substrings of the errors that the nodes are allowed to log.
     expected_errors: Vec<&'static str>,
     dir: TempDir,
-    /// Reserved as long as the nodes exist, so that no other test listens there.
+    /// Keeps the nodes' ports reserved, so that no other test takes the port of a stopped node.
     _ports: Ports,
 }
 
@@ -138,14 +139,15 @@ impl TestCluster {
         cluster
     }
 
-    /// Waits until the nodes have announced the keys with which they sign the audit log. From then on, a cluster without
-    /// clients writes nothing to the log.
+    /// Waits until the nodes have announced the keys with which they sign the audit log. These
+    /// announcements are the last Raft writes of the startup, so the cluster is idle afterwards.
     async fn wait_signers(&self) {
         // Poll, because the signing keys become available shortly after the nodes are ready.
         self.api.wait_status(1, "/ledger/tlog/policy", 200).await;
     }
 
-    /// Waits until the cluster is at the newest version that all nodes support.
+    /// Waits until the cluster has upgraded its data format to the newest version that all nodes
+    /// support.
     async fn wait_version(&self) {
         for id in self.active() {
             wait_until(&format!("node {id} is at the newest version"), async || {
@@ -448,7 +450,8 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until a node has built a snapshot that truncates its log to the newest 512 entries.
+    /// Waits until a node has built a snapshot past index 1,000. A snapshot truncates the Raft log
+    /// to its newest 512 entries, so the start of the log is then gone.
     pub async fn wait_log_truncated(&self, id: u64) {
         let condition = format!("node {id} has built a snapshot and truncated its log");
         wait_until(&condition, async || {
@@ -495,15 +498,18 @@ impl TestCluster {
         Ok(response.map_err(|error| error.to_string())?.json())
     }
 
-    /// Waits until all active nodes have applied the same log, and compares their whole states.
+    /// Waits until all active nodes have applied the Raft log up to the same index, and asserts
+    /// that their state hashes are equal.
     ///
-    /// If two states differ at the same index, this fails at once, because they will never be equal.
+    /// Fails immediately if two nodes have different hashes at the same index, because they have
+    /// diverged.
     pub async fn assert_equal_state(&self) {
         self.wait_equal("/admin/cluster", "/stateHash").await;
         self.wait_equal("/admin/hash", "").await;
     }
 
-    /// Waits until `{"applied","hash"}` at `pointer` of `path` is the same on all active nodes.
+    /// Polls `GET path` until all active nodes return the same applied index and hash. `pointer` is
+    /// the JSON pointer to the object that holds those two fields.
     async fn wait_equal(&self, path: &str, pointer: &str) {
         let active = self.active();
         wait_until(&format!("the nodes {active:?} are equal in {path}"), async || {

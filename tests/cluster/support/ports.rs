@@ -1,8 +1,8 @@
-//! Ports that stay free while no node listens on them.
+//! Reserves ports for test nodes, so that a stopped node can restart on the same ports.
 //!
-//! If the system picked the port, it could assign it to any outgoing connection while the node is
-//! stopped. So the ports come from below the range that systems pick from, and a locked file for
-//! each port keeps parallel tests apart.
+//! The ports are below the ephemeral range, because the kernel could give an ephemeral port to an
+//! outgoing connection while the node is stopped. A lock file for each port prevents parallel tests
+//! from choosing the same port.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -22,7 +22,8 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Reserves `count` free ports. The choice is not seeded, because parallel tests would all try the same ports.
+    /// Reserves `count` random free ports. This ignores `TEST_SEED`, because with a fixed seed,
+    /// parallel tests would all try the same ports.
     pub fn reserve(count: usize) -> Self {
         let dir = std::env::temp_dir().join("tallykeep-test-ports");
         fs::create_dir_all(&dir).expect("a directory for locks");

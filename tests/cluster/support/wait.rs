@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Long enough for a busy machine with two cores. Only a condition that never becomes true reaches
-/// it.
+/// The deadline is generous enough for a busy machine with two cores, so a timeout indicates a real
+/// failure.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

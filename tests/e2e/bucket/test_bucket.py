@@ -1,4 +1,7 @@
-"""Tests the archive in MinIO: the SQL of docs/guide/search.md, and erasure in versioned buckets."""
+"""Tests the audit log's archive in MinIO, an S3-compatible server.
+
+The tests query the archive with the DuckDB commands in docs/guide/search.md, and erase a user's
+entries from it."""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ def find_files(bucket, text: str) -> list[str]:
 
 
 def archive(bucket, node: str, days_ago: int, entries: list[dict], batch: int = 10) -> str:
-    """Imports entries, and returns the key of the file that receives the last one."""
+    """Imports backdated entries, and returns the S3 key of the last entry's archive file."""
     at_ms = NOW_MS - days_ago * DAY_MS
     entries = [
         {"id": f"d{days_ago}-{number:06}", "timestamp": at_ms, "type": "t", "action": "a"} | entry
@@ -103,9 +106,10 @@ def select(sql: str) -> list[str]:
     return shell(f"duckdb -csv -noheader ~/audit.duckdb <<'END'\n{sql};\nEND").splitlines()
 
 
-def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket) -> None:
+def test_duckdb_view_of_the_archive_counts_each_audit_entry_once(bucket) -> None:
     bucket.create()
-    # These values would break a strict JSON reader, or one that infers column types.
+    # Include values that would make DuckDB fail if the view parsed JSON strictly or inferred column
+    # types: mixed types, a huge integer, lone surrogates and a very long string.
     odd = {"order": "none", "n": 2**70, "\ud83d": ["\ud83d"], "long": "x" * 900_000}
     with running_cluster(1, ARCHIVE) as cluster:
         node = cluster.endpoints[0]
@@ -146,7 +150,7 @@ def test_duckdb_view_counts_each_entry_once_and_opens_only_requested_days(bucket
 
 
 @pytest.mark.parametrize("is_locked", [True, False])
-def test_erasure_command_lists_archive_files_whose_old_s3_versions_remain(
+def test_redact_command_exits_with_an_error_if_old_s3_versions_may_keep_erased_data(
     bucket, is_locked: bool
 ) -> None:
     bucket.create(ObjectLockEnabledForBucket=is_locked)
@@ -162,7 +166,8 @@ def test_erasure_command_lists_archive_files_whose_old_s3_versions_remain(
         alice_file = archive(bucket, node, 3, [*large, {"userId": "alice@"}])
         bob_file = archive(bucket, node, 4, [{"userId": "bob@"}])
         expire(node)
-        # Without Object Lock, this tests files that were written before versioning was enabled.
+        # Object Lock implies versioning, so this call affects only the unlocked bucket. That case
+        # covers archive files that were written before versioning was enabled.
         bucket.Versioning().enable()
         for count in 1, 0:
             code, output = run(node, "redact --user alice@ --reason r --yes")

@@ -1,4 +1,4 @@
-"""Fixtures for the evidence tests."""
+"""Provides an emulated S3 bucket for the archive and backup tests."""
 
 from __future__ import annotations
 

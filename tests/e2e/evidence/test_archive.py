@@ -17,7 +17,9 @@ from tallykeep_testing.wait import wait_for
 DAY_MS = 24 * 60 * 60 * 1000
 
 
-def test_s3_archive_verifies_after_redaction_and_expiry(bucket, tmp_path: Path) -> None:
+def test_s3_archive_passes_verification_after_entries_are_redacted_and_expire(
+    bucket, tmp_path: Path
+) -> None:
     with running_cluster(3, '[archive]\nurl = "s3://audit/prod"\n') as cluster:
         node = cluster.endpoints[0]
         at_ms = int(time.time() * 1000) - 3 * DAY_MS
@@ -63,8 +65,8 @@ def test_s3_archive_verifies_after_redaction_and_expiry(bucket, tmp_path: Path) 
         )
         assert entries[7]["details"]["text"].encode() not in read_archive()
 
-        # Expiry also tests reading from S3, because the leader reads archived entries back before
-        # it deletes them.
+        # Shorten the retention, so that the entries expire. This also tests downloads from S3,
+        # because the leader reads the archived copy before it deletes entries from the cluster.
         command("settings", "set", "--retention", "1d", "--yes")
         query = {"startTime": 0, "limit": 0}
         wait_for(

@@ -25,14 +25,15 @@ def test_newest_s3_backup_can_be_restored_after_older_backups_are_pruned(
     bucket, tmp_path: Path
 ) -> None:
     def list_backups() -> dict[int, str]:
-        """Returns the keys of the verified backups, by the index of their last log entry."""
+        """Maps the last Raft log index of each completed backup to the backup's S3 key."""
         keys = {file.key for file in bucket.objects.all()}
         names = (key for key in keys if key.endswith(".tar") and f"{key}.partial" not in keys)
         return {int(key.split("_")[3]): key for key in sorted(names)}
 
     with running_cluster(3, SETTINGS) as cluster:
         node = cluster.endpoints[0]
-        # Write enough data to show that it is stored outside the backup's tar file.
+        # Write 10 MB, so that the size assertions below can show that a backup stores its data as
+        # separate S3 objects, and keeps its tar file small.
         for _ in range(50):
             details = {"text": os.urandom(100_000).hex()}
             send("POST", f"{node}/log", {"type": "t", "action": "a", "details": details})

@@ -27,7 +27,8 @@ GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, CHECK, CHECK_AGAIN, FIND_LEAF 
 )
 [MAKE_LEAF] = code_blocks(PAGE, "python")
 
-# Each verifier's commands, for a directory with a log in `tlog` and a checkpoint in `older`.
+# The shell commands that run each third-party verifier. They expect a downloaded audit log in the
+# directory `tlog`, and an earlier checkpoint of that log in the file `older`.
 PROGRAMS = {
     "aics-tlog": CHECK
     + CHECK_AGAIN.replace("--old-checkpoint checkpoint", "--old-checkpoint older")
@@ -40,7 +41,9 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Runs the commands of evidence.md against a log's URL. `verify` is built from verify.go."""
+    """Returns a function that runs shell commands from evidence.md against an audit log's URL.
+
+    The fixture also compiles verify.go, and puts it on the PATH as `verify`."""
     tools, installed = tmp_path_factory.mktemp("tools"), Path(sys.executable).parent
     environment = os.environ | {
         "PATH": f"{tools}:{installed}:{os.environ['PATH']}",
@@ -87,7 +90,7 @@ def log(day: str, count: int) -> list[str]:
 
 
 def download(log_url: str, folder: Path) -> None:
-    """Copies a log's checkpoint and all its tiles to a folder."""
+    """Downloads an audit log's signed checkpoint and the tiles (chunks) of its Merkle tree."""
     checkpoint = fetch(f"{log_url}/tlog/checkpoint")
     (folder / "checkpoint").write_bytes(checkpoint)
     tree = parse_checkpoint(parse_note(checkpoint).text)
@@ -96,7 +99,7 @@ def download(log_url: str, folder: Path) -> None:
     audit_tiles(reader, tree.size, tree.root)
 
 
-def test_documented_verification_commands_accept_only_the_trusted_clusters_log(
+def test_documented_verification_commands_accept_a_log_only_from_the_trusted_cluster(
     cluster: Cluster, run: Run, tmp_path: Path
 ) -> None:
     day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
@@ -132,7 +135,10 @@ def test_documented_verification_commands_accept_only_the_trusted_clusters_log(
 
 @pytest.fixture(scope="module")
 def files(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Downloads a log after a failover and a redaction, with the trust policy from before both."""
+    """Returns a folder with an audit log that was downloaded after a failover and a redaction.
+
+    The folder also contains the trusted public keys (`policy`) and a checkpoint (`older`), which
+    were saved before the failover."""
     folder, path = tmp_path_factory.mktemp("files"), "/do/AUDIT_LOGGER/name/files"
     leader = cluster.leader()
     before, after = (cluster.endpoints[id - 1] + path for id in (leader, leader % 3 + 1))
@@ -161,8 +167,8 @@ def test_log_remains_verifiable_after_entries_expire(run: Run, tmp_path: Path) -
         assert result.returncode == 0, result
 
         def oldest() -> object:
-            # Keep adding entries, so that old entries expire individually and the log itself
-            # remains.
+            # Add an entry on each poll, because the whole log would be deleted if all of its
+            # entries expired.
             log(day, 1)
             page = send("POST", f"{day}/query", {"order": "asc", "limit": 1}).content
             return json.loads(page)["entries"][0]
@@ -190,7 +196,7 @@ def test_log_remains_verifiable_after_entries_expire(run: Run, tmp_path: Path) -
 
 
 def corrupt_byte(data: bytes, at: int) -> bytes:
-    """Changes one byte, to one that is valid base64."""
+    """Replaces the byte at `at` with a different letter, so that base64 text stays decodable."""
     return data[:at] + (b"B" if data[at : at + 1] == b"A" else b"A") + data[at + 1 :]
 
 

@@ -1,4 +1,7 @@
-"""Tests that a third-party witness detects a rollback of all three nodes' disks."""
+"""Tests that a third-party witness detects a rollback of all three nodes' disks.
+
+A witness is an external server that cosigns a log's checkpoints, but only if each one extends the
+previous one."""
 
 from __future__ import annotations
 
@@ -78,7 +81,9 @@ def test_witness_detects_rollback_of_all_three_disks(
         assert send("POST", f"{log}/log", {"type": "t", "action": action}).status == 200
 
     def verify(*kept: str) -> subprocess.CompletedProcess[str]:
-        """Verifies fresh bundles against the saved trust policy and the files in `kept`."""
+        """Exports the audit log and the cluster's event ledger, and runs `tallykeep verify`.
+
+        `kept` names earlier exports, with which the new exports must be consistent."""
         (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
         (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
         command = [

@@ -2,8 +2,8 @@
 //
 //	verify FOLDER OLDER-CHECKPOINT
 //
-// FOLDER contains the log's trust policy, its checkpoint and its tiles. Every entry must be in the tree, and the tree must begin
-// with the older one.
+// FOLDER contains the log's trusted public keys, its signed checkpoint and the tiles of its Merkle tree. The program
+// checks that every entry is included in that tree, and that the tree is an append-only extension of OLDER-CHECKPOINT.
 package main
 
 import (

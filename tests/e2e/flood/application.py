@@ -1,12 +1,17 @@
-"""Floods the Python client with checks: `application.py CONFIG threads|asyncio`.
+"""Floods the Python client with rate limit checks: `application.py CONFIG threads|asyncio`.
 
-CONFIG is JSON: `endpoints`, `token`, `type`, a `name` that prefixes all identifiers, whether the type's `policy` is the limit,
-and the size of the `crowd`, or 0. The program prints "ready" once the cluster has decided a check, and begins when it reads a
-line. At the end it prints, as JSON, how often each role has had each outcome.
+CONFIG is a JSON object:
+- `endpoints`, `token` and `type` are passed to the client.
+- `name` is a prefix for all identifiers.
+- `policy` selects the limit stored in the cluster, instead of sending a limit with each check.
+- `crowd` is a number of distinct identifiers, or 0.
 
-- The flood: in 10 s an `attacker` makes 5,001 checks of a limit of 100, and a `user` makes 10.
-- If `crowd` is set, that many identifiers make one check each, and the attacker makes one for every 200 of them.
-  `memory_bytes` is measured at the start, halfway, and at the end."""
+If `crowd` is 0, an attacker makes 5,001 checks in 10 s against a limit of 100, while a normal user
+makes 10 checks. Otherwise each of the `crowd` identifiers makes one check, the attacker makes one
+check per 200 identifiers, and memory use is measured at the start, halfway and at the end.
+
+The program prints "ready" once it has reached the cluster, and starts when it reads a line. At the
+end it prints JSON with the numbers of allowed, denied and failed checks for each kind of caller."""
 
 import asyncio
 import collections
@@ -61,7 +66,8 @@ async def flood():
 
 
 async def crowd():
-    # Sequential calls are much faster than threads here, because checks return immediately in a known outage.
+    # Make the checks sequentially, which is faster than using threads here. The cluster is down in
+    # this scenario, so the client's local fallback decides each check without waiting.
     for number in range(CONFIG["crowd"]):
         if number in (0, CONFIG["crowd"] // 2):
             measure_memory()

@@ -1,7 +1,10 @@
-"""Under any fault, an attacker gets at most twice the limit, and other users are allowed (docs/guide/clients.md).
+"""Tests that the client libraries keep enforcing a rate limit while the cluster is slow or down.
 
-Each client runs each scenario in a process of its own, several at a time, with default options. A slow machine only
-changes whether the cluster or the fallback decides a check, and no assertion depends on that."""
+If the cluster does not respond, a client decides checks with a local fallback limiter. The cluster
+and the fallback can each allow the full limit, so an attacker may get at most twice the limit.
+Other users must still be allowed (docs/guide/clients.md).
+
+Each combination of client and scenario runs in a separate process, with default client options."""
 
 import asyncio
 import contextlib
@@ -25,7 +28,8 @@ POLICY = f'[[policies]]\ntype = "stored"\nlimits = ["{LIMIT}/1h"]\n'
 # flight time out.
 STALL_S = 5.2
 TIMEOUT_S = 1200
-# With more concurrent floods, two cores would be so busy that each scenario became an outage.
+# Limit the number of concurrent scenarios. More would overload a two-core machine, so that requests
+# would time out regardless of the fault under test.
 FLOODS_AT_ONCE = 8
 MIB = 1024**2
 
@@ -44,7 +48,7 @@ class Scenario:
 
     @property
     def is_outage(self):
-        """Whether the cluster decides nothing at all."""
+        """Whether every request fails, so that the client's local fallback decides all checks."""
         return "dead" in self.cluster or self.fault == OVERLOADED
 
 
@@ -59,15 +63,17 @@ FLOODS = {
     "two nodes dead": Scenario("two dead"),
     "all nodes dead": Scenario("all dead"),
     "overloaded": Scenario(fault=OVERLOADED),
-    # Outages start and end repeatedly, which must not reset the fallback's count.
+    # Every second request fails, so the client keeps switching to its local fallback and back.
+    # Switching must not reset the fallback's count.
     "quota full at times": Scenario(fault=Fault(error=(507, "objects_full"), error_every=2)),
     "token over its rate": Scenario("tokens"),
     "policy, nodes queue": Scenario(fault=QUEUE, policy=True),
     "policy, all nodes dead": Scenario("all dead", policy=True),
 }
 SCENARIOS = FLOODS | {"crowd": Scenario("all dead", crowd=True)}
-# The number of distinct identifiers for each client. Half of them already fill the local fallback's
-# table. Python gets fewer because it is slower.
+# The number of distinct identifiers that each client checks in the "crowd" scenario. Half of them
+# already fill the local fallback's table, so memory use must stop growing halfway. The Python
+# clients get fewer identifiers because they are slower.
 CROWDS = {"js": 1_000_000, "threads": 250_000, "asyncio": 250_000}
 CLIENTS = {
     "js": lambda config: ["node", "--expose-gc", HERE / "application.mjs", config],
@@ -116,7 +122,7 @@ class Application:
         return line
 
     async def flood(self):
-        """Injects the fault, starts the flood, and returns the application's report."""
+        """Injects the fault, starts the flood, and returns the application's counts of outcomes."""
         for proxy in self.proxies:
             proxy.fault = self.scenario.fault
         self.process.stdin.write(b"\n")
@@ -226,7 +232,7 @@ def test_attacker_gets_at_most_twice_the_limit_and_other_users_are_allowed(repor
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", ["crowd"])
-def test_local_fallback_still_limits_an_attacker_in_bounded_memory_among_many_identifiers(
+def test_local_fallback_enforces_limits_in_bounded_memory_when_flooded_with_identifiers(
     reports, name, client
 ):
     report, scenario = reports[name, client], SCENARIOS[name]

@@ -4,7 +4,10 @@ import tallykeep.*;
 import tallykeep.api.*;
 import tallykeep.model.*;
 
-/** Calls the routes with polymorphic bodies, and a sample of the others. more.go prints the same output. */
+/**
+ * Exercises the generated Java client, mainly on routes whose fields accept several JSON types. test_generated.py
+ * expects the same output from this program and from more.go.
+ */
 public class More {
   static Check check(String type, Object cost) {
     return new Check().identifier("carol").type(type).cost(cost);

@@ -1,4 +1,5 @@
-// Calls the routes with polymorphic bodies, and a sample of the others. More.java prints the same output.
+// Exercises the generated Go client, mainly on routes whose fields accept several JSON types. test_generated.py expects
+// the same output from this program and from More.java.
 package main
 
 import (

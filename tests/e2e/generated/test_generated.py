@@ -21,7 +21,8 @@ from tallykeep_testing.markdown import code_blocks
 HERE = Path(__file__).parent
 PAGE = (ROOT / "docs/guide/generated-clients.md").read_text()
 GENERATOR = str(files("openapi_generator_cli") / "openapi-generator.jar")
-# These programs are too short-lived to benefit from the optimizing JIT compiler.
+# JVM options for a fast start. The generator, javac and the examples exit too soon to benefit from
+# the optimizing JIT compiler.
 QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 CODE_ONLY = ["--global-property", "apiDocs=false,modelDocs=false,modelTests=false"]
 
@@ -60,8 +61,8 @@ def build_go(folder: Path) -> list[list[str]]:
 def build_java(folder: Path) -> list[list[str]]:
     """Builds the manual's Java example and `More.java`, and returns the commands to run them."""
     (folder / "Main.java").write_text(block("java"))
-    # Define this annotation here, because it is the client's only dependency that the generator's
-    # jar lacks.
+    # The generated client takes its dependencies from the generator's jar. That jar lacks only the
+    # `Generated` annotation, so define it here.
     (folder / "Generated.java").write_text(
         "package javax.annotation;"
         "public @interface Generated { String value(); String date(); String comments(); }"
@@ -80,7 +81,7 @@ def node() -> Iterator[InstalledCluster]:
 
 
 def normalize(output: str) -> str:
-    """Replaces times, waits and ids with placeholders."""
+    """Replaces timestamps, retry delays and UUIDs with placeholders."""
     output = re.sub(r"\b\d{13} [1-9]\d?$", "TIME WAIT", output, flags=re.MULTILINE)
     return re.sub(r"[-0-9a-f]{36}", "ID", re.sub(r"\b\d{13}\b", "TIME", output))
 

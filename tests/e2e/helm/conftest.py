@@ -27,5 +27,5 @@ def cluster(sandbox: Sandbox) -> None:
 
 @pytest.fixture
 def release(cluster: None) -> Release:
-    """A release that is not installed yet, in an empty namespace."""
+    """Returns a Helm release that is not installed yet, in an empty Kubernetes namespace."""
     return Release.create(f"test-{next(numbers)}")

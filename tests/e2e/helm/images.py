@@ -18,11 +18,11 @@ OLD_BIN = os.environ.get("TALLYKEEP_OLD_BIN")
 
 
 def build_all(folder: Path) -> list[Path]:
-    """Returns the archives of the images.
+    """Builds the pause image and the old and new tallykeep images, and returns their tar files.
 
-    The new image is the one that we would publish. The old one has TALLYKEEP_OLD_BIN. By default it
-    has the same program, limited to the previous command version, so that the upgrade activates one.
-    """
+    The new image contains the binary under test. The old image contains TALLYKEEP_OLD_BIN if that
+    is set. Otherwise it contains the binary under test, restricted to version 1 of the Raft command
+    format, so that the upgrade still has to activate a newer version."""
     assert OLD_TAG != NEW_TAG, "the page must upgrade to another version"
     folder.mkdir()
     older = [] if OLD_BIN else ["--config.env=TALLYKEEP__VERSION_MAX=1"]

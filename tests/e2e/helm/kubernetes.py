@@ -20,7 +20,7 @@ VOLUMES = 40
 
 
 def start(sandbox: Sandbox) -> None:
-    """Returns when pods can run. `kubectl` and `helm` then use this cluster."""
+    """Starts Kubernetes, points `kubectl` and `helm` at it, and waits until pods can run."""
     archives = images.build_all(sandbox.state / "images")
     start_control_plane(sandbox)
     for number in MACHINES:
@@ -129,7 +129,7 @@ def start_machine(sandbox: Sandbox, number: int, archives: list[Path]) -> None:
 
 
 def start_services(sandbox: Sandbox) -> None:
-    """Makes the addresses and names of Services work, in pods and in the tests."""
+    """Starts kube-proxy and CoreDNS, so that pods and tests can reach Kubernetes Services."""
     # The zero values stop kube-proxy from changing the host's kernel settings.
     options = """--kubeconfig=kubeconfig --proxy-mode=nftables --hostname-override=machine1
         --oom-score-adj=0 --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0

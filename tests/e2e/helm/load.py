@@ -1,4 +1,6 @@
-"""Clients that send checks through the Service and never retry, on a machine that is kept busy."""
+"""Sends rate limit checks through the Kubernetes Service, to detect failures during an upgrade.
+
+The clients never retry, so every failure is visible. All CPUs are kept busy to provoke races."""
 
 from __future__ import annotations
 

@@ -18,11 +18,10 @@ SCRIPT = "touch .exported; . ./.exported\n{}\nexport -p > .exported"
 
 
 class Page:
-    """The `sh` blocks of a page, and the commands in its text.
+    """The shell commands of a page of the manual, from its code blocks and inline code.
 
-    They run in `folder`, which looks like a clone of the repository. `not_run` has those that have
-    not succeeded yet.
-    """
+    The commands run in `folder`, which imitates a clone of the repository. `not_run` contains the
+    commands that have not yet run successfully."""
 
     def __init__(self, path: str, folder: Path) -> None:
         text = (ROOT / path).read_text()
@@ -56,7 +55,9 @@ class Page:
         return output
 
     def shell(self, script: str) -> str:
-        """Runs a script in the reader's terminal. Raises `CommandError` if any command fails."""
+        """Runs a script with the variables that earlier scripts exported, and returns its output.
+
+        Raises `CommandError` if any command fails."""
         started = time.monotonic()
         # Capture the output in a file, because a pipe would stay open while a background job runs.
         with open(self.folder / ".output", "w+") as file:

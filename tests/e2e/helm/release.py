@@ -24,7 +24,7 @@ class Release:
 
     @classmethod
     def create(cls, namespace: str) -> Release:
-        """Creates the namespace, which admits only `restricted` pods."""
+        """Creates a namespace that enforces the `restricted` Pod Security Standard."""
         run("kubectl", "create", "namespace", namespace)
         levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
         run("kubectl", "label", "namespace", namespace, *levels)

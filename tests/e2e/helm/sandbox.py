@@ -1,10 +1,8 @@
-"""Keeps container engines from changing the machine.
+"""Prevents Kubernetes and Docker from changing the host that runs the tests.
 
-scripts/suite.sh runs pytest in new network, mount, process, cgroup, IPC and UTS namespaces. So fixed
-ports are free, firewall rules are private, and no process or mount outlives the tests. This module
-makes the rest read-only: the cgroups, and all sysctls except those of the new network. Containers
-therefore get no cgroups, and no limits on memory or CPU.
-"""
+scripts/suite.sh runs pytest in new Linux namespaces, which isolate ports, firewall rules, processes
+and mounts. Cgroups and most sysctls are still shared with the host, so this module mounts them
+read-only. As a result, containers cannot create cgroups, and run without memory or CPU limits."""
 
 from __future__ import annotations
 
@@ -30,7 +28,10 @@ FAKE_SYSCTLS = {
 
 
 class Sandbox:
-    """`state` is a folder in memory. `logs` has the output of each server, and outlives the tests."""
+    """The isolated environment in which the servers run.
+
+    `state` is a tmpfs directory for their files. `logs` is a directory with each server's output,
+    which is kept after the tests."""
 
     def __init__(self, folder: Path) -> None:
         is_isolated = os.getppid() == 1 and len(run("ip", "-o", "addr").splitlines()) == 0
@@ -57,7 +58,7 @@ class Sandbox:
         return file
 
     def start(self, name: str, *command: str | Path) -> subprocess.Popen[bytes]:
-        """Starts a server in `state`. It ends with the process namespace."""
+        """Starts a server in the `state` directory. The kernel kills it when pytest exits."""
         with open(self.logs / f"{name}.log", "w") as log:
             return subprocess.Popen(command, cwd=self.state, stdout=log, stderr=log)
 
@@ -83,7 +84,8 @@ class Sandbox:
             run("mount", "--bind", self.write(f"sysctl/{name}", f"{value}\n"), f"/proc/sys/{name}")
 
     def _create_network(self) -> None:
-        # Packets for a Service need a route, although they are redirected before they take it.
+        # Add a default route to a nonexistent gateway. The kernel needs some route to a Kubernetes
+        # Service's address before kube-proxy's rules can redirect the packets to a pod.
         commands = f"""link set lo up
             link add eth0 up type veth peer name eth1
             link set eth1 up
@@ -101,7 +103,7 @@ def make_read_only(path: str | Path) -> None:
 
 
 def protect_cgroups() -> None:
-    """Mounts /sys again, read-only, with the new network's devices and this process's cgroups."""
+    """Replaces /sys with a read-only mount that shows the sandbox's network devices and cgroups."""
     run("umount", "--recursive", "--lazy", "/sys")
     run("mount", "-t", "sysfs", "none", "/sys")
     make_read_only("/sys")

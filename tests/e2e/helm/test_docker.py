@@ -1,8 +1,8 @@
 """Tests the Dockerfile and the Compose file with the commands of docs/operations/containers.md.
 
-The engine is real. Without a registry, a locally made Debian stands in for both base images, and the
-first stage takes the program under test instead of compiling it.
-"""
+The test runs a real Docker daemon. No registry is reachable, so a locally built Debian image
+replaces both base images. The Dockerfile's build stage copies the binary under test instead of
+compiling it."""
 
 from __future__ import annotations
 
@@ -67,7 +67,8 @@ def create_base_images(folder: Path) -> None:
         run("tar", "--append", "--dereference", "-f", root, library)
     run("docker", "import", root, "minimal")
     os.remove(root)
-    # Without sources, apt-get can install only what the image has already.
+    # Let the Dockerfile's apt-get commands succeed offline. The runtime image already has the
+    # required packages, so remove its package sources. In the builder, make apt-get a no-op.
     for name, change in [
         (base, "rm /etc/apt/sources.list"),
         (builder, "ln -sf /bin/true /usr/bin/apt-get"),

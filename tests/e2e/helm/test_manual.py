@@ -82,7 +82,7 @@ def wait_for_rollout() -> None:
 
 
 def install_with_own_ca_and_token(page: Page) -> None:
-    """Installs as Argo CD does, in another namespace."""
+    """Installs the chart by applying the output of `helm template`, as Argo CD does."""
     release = Release.create("own")
     names = (f"--node={n}=tallykeep-{n}.own.svc,tallykeep.own.svc,localhost" for n in "123")
     certs = page.folder / "own"
@@ -110,7 +110,7 @@ def install(page: Page) -> None:
 
 
 def drill_with_scheduled_backups(page: Page) -> None:
-    """Runs a restore drill from the directory that was copied right after the installation."""
+    """Restores a throwaway cluster from the scheduled backups that `install` has downloaded."""
     page.run("tallykeep restore --check", {"backup.tar": "backups"})
     page.run("kubectl create namespace drill", {"backup.tar": "backups"})
     delete_drill(page)
@@ -174,7 +174,7 @@ def back_up_to_a_bucket(page: Page, sandbox: Sandbox) -> None:
 
 
 def drill(page: Page) -> None:
-    """Runs a second restore drill in the same directory, now that backups go to a bucket."""
+    """Restores a throwaway cluster, which must not inherit production's backup bucket."""
     call(page, "policy put third 5/1m")
     page.run("tallykeep backup")
     wait_until(
@@ -228,7 +228,8 @@ def lose_two_volumes(page: Page) -> None:
 def salvage(page: Page) -> None:
     page.run("tallykeep salvage")
     assert "salvage-me" in page.shell("cat salvaged-3/*")
-    # A quarantined copy is salvaged inside its pod, whose root file system is read-only.
+    # Also run `salvage` inside a pod, as an operator would for a quarantined data directory. It
+    # must work even though the pod's root file system is read-only.
     inside, volume = "kubectl exec -i tallykeep-1 --", "/var/lib/tallykeep"
     page.shell(f"tar -cf - tallykeep-3 | {inside} tar -xf - -C {volume}")
     command = f"tallykeep salvage {volume}/tallykeep-3/data {volume}/salvaged"

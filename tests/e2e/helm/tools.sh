@@ -15,7 +15,7 @@ ln -sf iptables-nft "$unpacked/sbin/iptables"
 export PATH=$tools/kubernetes/bin:$unpacked/bin:$unpacked/sbin:$PATH CNI_PATH=$unpacked/lib/cni
 export LD_LIBRARY_PATH=$libraries:${libraries/\/usr\/lib\//\/lib\/} XTABLES_LIBDIR=$libraries/xtables
 
-# Stands in for the Dockerfile's base images.
+# Build a minimal Debian root file system, which test_docker.py uses in place of the Dockerfile's base images.
 export DEBIAN_ROOT=$tools/bookworm.tar
 if [ ! -e "$DEBIAN_ROOT" ]; then
   unshare --mount mmdebstrap --quiet --variant=apt --include=ca-certificates,passwd --format=tar bookworm "$DEBIAN_ROOT.partial"

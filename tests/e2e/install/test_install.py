@@ -18,7 +18,8 @@ from tallykeep_testing.markdown import code_blocks
 PAGE = ROOT / "docs/operations/install.md"
 INSTALL, INIT, JOIN, USE, REPLACE, RESTORE, ENDORSE = code_blocks(PAGE.read_text(), "sh")
 LIFETIME_S = 30
-# Certificates expire and backups run within seconds, instead of a year and six hours.
+# Shorten the certificate lifetime (normally a year) and the backup interval (normally six hours),
+# so that renewals and backups happen during the test.
 ENVIRONMENT = {
     "TALLYKEEP__TLS__CA__LIFETIME": f"{LIFETIME_S}s",
     "TALLYKEEP__BACKUPS__INTERVAL": "5s",
@@ -35,7 +36,9 @@ def install_host(test, number):
 
 
 class Application:
-    """Makes a new connection for each request, so that it verifies each certificate. Retries as our clients do."""
+    """An HTTPS client that retries each request on the next node, with an idempotency key.
+
+    It opens a new connection for each request, so that it notices any expired certificate."""
 
     def __init__(self, host, token):
         self.tls = ssl.create_default_context(cafile=host.folder / "etc/tallykeep/ca.crt")
@@ -111,7 +114,7 @@ class Install(unittest.TestCase):
         exported = host.run("tallykeep query --type load --all --json").splitlines()
         self.assertEqual(sorted(json.loads(line)["id"] for line in exported), sorted(load.ids))
 
-    def test_installation_guide_installs_replaces_and_restores_without_data_loss(self):
+    def test_cluster_installed_from_the_guide_loses_no_data_in_node_replacement_or_restore(self):
         create_switch()
         hosts = [install_host(self, number) for number in (1, 2, 3)]
         self.form_cluster(hosts, INIT)

@@ -1,4 +1,6 @@
-"""Through LiteLLM's real proxy, a call that costs tokens is reserved once and settled once."""
+"""Tests the Python client's `TokenBudget` in a real LiteLLM proxy.
+
+Each model call must reserve its estimated LLM tokens once, and then commit or release them once."""
 
 from __future__ import annotations
 
@@ -23,7 +25,8 @@ from tallykeep_testing.wait import wait_for
 
 # The token limit of the README's policy.
 BUDGET = 4_000
-# The maximum output tokens of each call. With a short prompt, a call reserves a little more.
+# The maximum number of output tokens that each call requests. A call reserves this amount plus the
+# tokens of its prompt, so the reservation for a short prompt falls within `RESERVED`.
 OUTPUT_TOKENS_MAX = 500
 RESERVED = range(OUTPUT_TOKENS_MAX + 1, OUTPUT_TOKENS_MAX + 50)
 LONG = " word" * BUDGET
@@ -176,7 +179,8 @@ def test_broken_stream_is_charged_and_frees_its_concurrency_slot(
     caller: Caller, route: str
 ) -> None:
     caller.post(*request(route, "break", is_stream=True))
-    # LiteLLM treats some truncated streams as complete, and reports their partial usage.
+    # A broken stream is normally charged its whole reservation. On the routes in `ENDING_EARLY`,
+    # LiteLLM treats the stream as complete, so only the partial usage is charged.
     assert caller.wait_for_settlement() in (range(1, TOKENS) if route in ENDING_EARLY else RESERVED)
 
 
@@ -193,7 +197,8 @@ def test_disconnecting_from_a_stream_frees_its_concurrency_slot(
     assert (reserved in RESERVED, slots) == (True, 1)
     if route in ("responses gpt", "responses own"):
         provider.stop_streams.set()  # LiteLLM keeps reading after a disconnect.
-    # On pass-through routes, LiteLLM reports the partial usage instead of the disconnection.
+    # After a disconnection, the whole reservation is normally charged. On the Anthropic and Gemini
+    # pass-through routes, LiteLLM reports the usage so far, so that amount is charged instead.
     assert caller.wait_for_settlement() in (
         range(1, BUDGET) if route in PASS_THROUGH[1:] else [reserved]
     )
@@ -313,7 +318,9 @@ def test_model_fallback_charges_only_the_model_that_responds(
 
 
 @with_and_without_streaming
-def test_call_with_a_tool_run_by_litellm_is_charged_once(caller: Caller, is_stream: bool) -> None:
+def test_model_call_with_a_file_search_or_mcp_tool_is_charged_only_once(
+    caller: Caller, is_stream: bool
+) -> None:
     path, body = request("responses claude", is_stream=is_stream)
     search = {"type": "file_search", "vector_store_ids": ["v"]}
     mcp = {"type": "mcp", "server_url": "litellm_proxy", "require_approval": "never"}
@@ -330,7 +337,7 @@ def test_call_to_several_models_is_charged_for_each_model(caller: Caller) -> Non
 
 @with_and_without_streaming
 @pytest.mark.parametrize("failing", ["down", "gpt"], ids=["model fails", "budget denies"])
-def test_failing_model_does_not_release_another_models_reservation(
+def test_call_to_two_models_is_charged_for_the_successful_model_if_the_other_fails(
     caller: Caller, failing: str, is_stream: bool
 ) -> None:
     path, body = request(f"chat {failing},described", "slow", is_stream)

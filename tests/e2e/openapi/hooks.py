@@ -55,10 +55,11 @@ BEYOND_SCHEMAS_TEXTS = (
     "is after endTime",
     "the range starts after its end",
     "config is required",
-    # In a query string, `details` is JSON inside a string.
+    # In a query string, `details` is JSON encoded as a string, so the schema cannot require it to
+    # be an object.
     "details: expected an object",
     "of the class AuditLogger",
-    # schemathesis also sends this header empty, regardless of its pattern.
+    # schemathesis treats an empty If-Match header as valid, although the schema forbids it.
     "If-Match: expected",
     "limits have the name",
     "need names",
@@ -139,8 +140,8 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return any(isinstance(value, float) and value.is_integer() for value in sent)
     is_unknown_field = detail.startswith("unknown field")
     if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
-        # This rejection is expected: the shared schema permits unknown fields because /check
-        # ignores them, but the other routes are stricter.
+        # Several routes share the schemas of limits and checks. These schemas permit unknown
+        # fields, because /check ignores them. The other routes correctly reject such fields.
         return True
     if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
         # These routes ignore unknown fields only if the body has a `config`, so a rejection is
@@ -188,6 +189,7 @@ def invalid_batch_or_item_is_rejected(ctx: Any, response: Any, case: Any) -> Non
         # reject.
         return
     body = response.json()
-    # A JSON array or NDJSON body has no per-item results: see docs/guide/sources.md.
+    # Skip responses without per-item results. The server omits them if the request body was a JSON
+    # array or NDJSON (docs/guide/sources.md).
     if "results" in body and not any(result["status"] >= 400 for result in body["results"]):
         raise AssertionError("an invalid batch was accepted")

@@ -55,7 +55,9 @@ def test_every_node_serves_the_same_openapi_document(cluster: Cluster, document:
 
 
 def without_mappings(document: Any) -> Any:
-    """Returns a copy without the mapping rules of `/log`, which change which bodies are valid."""
+    """Returns a copy of the OpenAPI document without the field-mapping parameters of `/log`.
+
+    These query parameters change which request bodies are valid, which a schema cannot express."""
     document = json.loads(json.dumps(document))
     for path, item in document["paths"].items():
         if path.endswith(("/log", "/log/batch")):

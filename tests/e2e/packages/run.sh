@@ -18,7 +18,7 @@ trap '[ -z "$pid" ] || kill "$pid"; wait; rm -rf "$folder"' EXIT
 # Starts a node of the package $1 with the command $2…, sends it a check, and stops it.
 assert_serves_check() {
   local port response
-  # The peers' port is 100 above. Both are below the ports of outgoing connections.
+  # Find a free HTTP port below the ephemeral range. The node also listens for peers on that port plus 100.
   for ((port = 10000 + RANDOM % 9000; ; port++)); do listens "127.0.0.1:$port" || listens "127.0.0.1:$((port + 100))" || break; done
   TALLYKEEP__SNAPSHOT_LOG_BYTES=1048576 "${@:2}" --http-listen "127.0.0.1:$port" >"$folder/log" 2>&1 &
   pid=$!

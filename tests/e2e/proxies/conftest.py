@@ -68,7 +68,9 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="session")
 def installed() -> Iterator[InstalledCluster]:
-    """Three nodes with Envoy's limits. A test that stops a node starts it again."""
+    """Yields three nodes with the rate limits from cluster/envoy/limits.yaml.
+
+    All tests share this cluster, so a test that stops a node must restart it."""
     with installed_cluster(3) as cluster:
         imported = cluster.run("policy", "import", CLUSTER / "envoy/limits.yaml")
         assert f"{imported}\n" in code_blocks((GUIDE / "envoy.md").read_text(), "text")
@@ -77,7 +79,7 @@ def installed() -> Iterator[InstalledCluster]:
 
 @pytest.fixture(scope="session")
 def setup(installed: InstalledCluster, application: str) -> Setup:
-    """Creates a token as the manual describes, and returns the values for the proxies' files."""
+    """Creates an API token as the manual describes, and returns the proxies' settings."""
     pages = "".join((GUIDE / example.page).read_text() for example in EXAMPLES.values())
     (command,) = set(code_spans(pages, "tallykeep tokens create "))
     return Setup(
@@ -87,7 +89,7 @@ def setup(installed: InstalledCluster, application: str) -> Setup:
 
 @pytest.fixture(scope="session")
 def proxies(setup: Setup) -> Iterator[dict[str, Proxy]]:
-    """All proxies that are installed, with their files as shipped."""
+    """Starts every installed proxy with its example configuration from cluster/."""
     with ExitStack() as stack:
         yield {
             name: stack.enter_context(running(one, setup))

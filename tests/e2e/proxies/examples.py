@@ -26,7 +26,8 @@ from tallykeep_testing.wait import wait_for
 
 CLUSTER = ROOT / "cluster"
 GUIDE = ROOT / "docs/guide"
-# Each of these client addresses is used once, so it has a limit of its own.
+# Generates unused loopback addresses for clients. The proxies limit requests per client address, so
+# each new address starts with a full allowance.
 SOURCES = (f"127.0.1.{last}" for last in count(1))
 
 ENVOY_OPTIONS = ("--disable-hot-restart", "--concurrency", "1", "--file-flush-interval-msec", "50")
@@ -52,15 +53,15 @@ class Example:
     port: int
     # The body of a 429.
     denial_body: bytes
-    # Whether requests are allowed while no node responds. Replacing the first text of `change`
-    # with the second inverts this behaviour.
+    # Whether the proxy allows requests while no node responds. `change` is an (old, new) text
+    # replacement in the proxy's configuration that inverts this behaviour.
     fails_open: bool
     change: tuple[str, str]
     # The `type` field of the rate limit checks that the proxy sends.
     type: str
     page: str = "proxies.md"
     limit: int = 5
-    # Whether the application's responses get X-RateLimit-* too.
+    # Whether the proxy adds X-RateLimit-* headers to allowed responses as well as to denials.
     shows_remaining: bool = True
 
 
@@ -162,7 +163,8 @@ class Proxy:
 
     example: Example
     address: str
-    # The address of the adapter, which listens on port 8079 in the examples.
+    # The address of the proxy's internal listener that converts authorization subrequests into
+    # tallykeep checks. It has port 8079 in the example configurations.
     adapter: str
     log: Path
 

@@ -12,8 +12,9 @@ import pytest
 from examples import EXAMPLES, Response, Setup, running, send_request
 from tallykeep_testing.installed import InstalledCluster
 
-# Loopback has only one IPv6 address, so the tests pose as a trusted outer proxy at this address to
-# simulate other clients. docs/guide/proxies.md describes that configuration.
+# Loopback has only one IPv6 address, so the tests simulate other clients with X-Forwarded-For. The
+# proxy under test trusts that header in requests from this address, as if they came from a load
+# balancer (docs/guide/proxies.md).
 OUTER = "127.0.2.1"
 CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
 BEHIND_OUTER = {

@@ -50,7 +50,7 @@ def test_proxy_enforces_the_limit_per_client_address(proxy: Proxy, client: Clien
         assert response.headers["X-RateLimit-Reset"]
 
 
-def test_proxy_adds_cors_headers_to_denials_and_exempts_preflights(
+def test_proxy_adds_cors_headers_to_429_responses_and_does_not_limit_preflight_requests(
     proxy: Proxy, client: Client
 ) -> None:
     example, address = proxy.example, proxy.address

@@ -32,7 +32,8 @@ CAUSES = {
     "scope": ("status 403", "status 403", "PermissionDenied"),
     "ca": ("upstream SSL certificate verify error", "status 495", "CERTIFICATE_VERIFY_FAILED"),
 }
-# A Caddyfile for two relays to a node. The second one reports an error after the node has counted.
+# A Caddyfile for two relays that forward requests to a node. The `good` relay returns the node's
+# response. The `bad` relay returns a 500, even though the node has counted the request.
 RELAYS = """
 {
     auto_https off
@@ -74,7 +75,7 @@ def create_certificate(folder: Path, *options: object) -> Path:
 
 
 def assert_exact(proxy: Proxy) -> None:
-    """Exceeds a limit. An uncounted request would admit too many, and a double count too few."""
+    """Sends more requests than the limit allows, and asserts that exactly `limit` succeed."""
     source, limit = next(SOURCES), proxy.example.limit
     with ThreadPoolExecutor(16) as pool:
         responses = pool.map(
@@ -111,7 +112,7 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
 def relays(
     installed: InstalledCluster, setup: Setup, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, str, Path]]:
-    """Runs a working and a failing relay to a node, with DNS names and a shared access log."""
+    """Runs the two relays of `RELAYS`, and yields their addresses and their access log's path."""
     folder = tmp_path_factory.mktemp("relays")
     create_certificate(folder, "-CA", installed.ca, "-CAkey", installed.folder / "1/etc/ca.key")
     good, bad = free_ports(2)
@@ -145,7 +146,7 @@ def test_proxy_reuses_connections_to_nodes(
 @pytest.mark.parametrize(
     ("role", "signal"), [("follower", SIGSTOP), ("leader", SIGSTOP), ("leader", SIGKILL)]
 )
-def test_limits_are_exact_while_one_node_fails(
+def test_proxies_allow_exactly_the_limit_while_one_node_is_paused_or_killed(
     proxies: dict[str, Proxy], installed: InstalledCluster, role: str, signal: Signals
 ) -> None:
     leader = installed.leader()

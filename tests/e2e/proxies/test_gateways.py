@@ -13,13 +13,13 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
-from tallykeep_testing.wait import wait_for
 
 from examples import EXAMPLES, Proxy, Response, Setup, running, send_request
 from tallykeep_testing import BINARY
 from tallykeep_testing.cluster import Cluster, running_cluster
 from tallykeep_testing.http import send
 from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.wait import wait_for
 from test_envoy import ENVOY, KUADRANT, KUADRANT_SERVICE, OK, OVER, RLS, descriptor
 
 Client = Callable[..., Response]
@@ -28,7 +28,9 @@ TWO_PER_HOUR = "rate_limit: {unit: hour, requests_per_unit: 2}"
 
 @dataclass(frozen=True)
 class Domain:
-    """A rate limit domain for one test. It is configured on one node, and checked on another."""
+    """An Envoy rate limit domain (a namespace of limits) that belongs to one test.
+
+    Configuration commands go to node 1, and rate limit checks go to node 2."""
 
     name: str
     cluster: Cluster
@@ -166,7 +168,9 @@ def test_unusual_envoy_descriptor_cannot_bypass_the_other_limits_of_its_request(
     assert domain.count_allowed() == 6
 
 
-def test_retry_delay_of_a_denial_covers_every_limit_in_the_envoy_request(domain: Domain) -> None:
+def test_denied_envoy_request_gets_the_longest_retry_delay_of_its_exceeded_limits(
+    domain: Domain,
+) -> None:
     def read_retry_after_s(*descriptors: Any) -> int:
         """Derives Retry-After as Envoy does, from the limit with the fewest remaining requests."""
         response = domain.check(*descriptors)
@@ -180,7 +184,8 @@ def test_retry_delay_of_a_denial_covers_every_limit_in_the_envoy_request(domain:
     assert domain.check(short, with_cost(24, ("bucket", "a"))).overall_code == OK
     assert 3000 < read_retry_after_s(bucket) <= 3600
     assert 3000 < read_retry_after_s(short, bucket) <= 3600
-    # The cost of 2 is counted despite the denial, so a retry must wait for four tokens.
+    # The bucket is empty, and refills one token per hour. An explicit cost is charged even if it is
+    # denied, so a retry must wait for four tokens: two to repay the debt, and two for itself.
     assert 3 * 3600 < read_retry_after_s(with_cost(2, ("bucket", "a"))) <= 4 * 3600
     domain.terms("block", "D/short", "b", "--expires-in", "2h")
     assert 6000 < read_retry_after_s(descriptor(("short", "b"))) <= 7210
@@ -268,7 +273,9 @@ def test_envoy_shadow_mode_disables_enforcement_of_only_its_own_limit(domain: Do
     assert domain.count_allowed(trial) == 0
 
 
-def test_policy_import_preserves_plans(domain: Domain) -> None:
+def test_customer_keeps_the_limit_of_their_plan_after_an_envoy_policy_import(
+    domain: Domain,
+) -> None:
     domain.load(f"{{key: user, {TWO_PER_HOUR}}}")
     domain.run("plans", "put", "D/user", "pro", "1h=4")
     domain.terms("plan", "D/user", "a", "pro")
@@ -300,7 +307,8 @@ def test_per_customer_limit_overrides_apply_to_envoy_descriptors(
     domain.terms("block", "D/path=%2Fopen", "all")
     assert domain.count_allowed(descriptor(("path", "/open"))) == 0
     assert "%2F" in domain.policy("put", "D/path=/login", "1/1h", code=4)
-    # This type is accepted, because an application may use it without Envoy.
+    # No Envoy descriptor can match this policy type. The policy is still accepted, because an
+    # application may use it through the HTTP API.
     domain.policy("put", "D/v1/login", "1/1h")
     assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
@@ -342,7 +350,7 @@ def test_envoy_enforces_token_budgets_for_unusual_header_values(
 
 
 @pytest.mark.usefixtures("unused_login")
-def test_envoy_example_counts_all_spellings_of_the_login_path(
+def test_envoy_example_counts_equivalent_login_urls_against_the_same_limit(
     proxies: dict[str, Proxy], client: Client
 ) -> None:
     paths = ["/login?a", "//login", "/a/../login", "/%6Cogin", "/login;a", "/login/", "/LOGIN"]
@@ -351,7 +359,8 @@ def test_envoy_example_counts_all_spellings_of_the_login_path(
 
 
 def test_envoy_example_counts_an_ipv6_prefix_as_one_client(setup: Setup) -> None:
-    # Loopback has only one IPv6 address, so the test poses as a proxy in front of Envoy.
+    # Loopback has only one IPv6 address, so make Envoy trust X-Forwarded-For, and simulate other
+    # client addresses with that header.
     trusting = "use_remote_address: true\n                xff_num_trusted_hops: 1"
     change = ("use_remote_address: true", trusting)
     addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]

@@ -2,8 +2,9 @@
 #
 # Tests the files that scripts/release.sh builds: tests/e2e/release/run.sh [FOLDER]
 #
-# Builds them, unless a folder with them is named. The archives' and the packages' programs for both architectures then
-# form one cluster, each under qemu, on an early processor and with only glibc 2.28. Nothing is installed on this machine.
+# Builds the release files, unless FOLDER already contains them. Then runs a cluster of four binaries: those from the
+# tar archive and from the Debian package, for both architectures. Each runs under qemu, with an old processor model and
+# no libraries except glibc 2.28. Nothing is installed on this machine.
 
 dist=${1:+$(realpath "$1")}
 source "$(dirname "$0")/../../../scripts/lib.sh"
@@ -21,7 +22,7 @@ is_free() { for port in $(seq "$1" $(($1 + 7))); do ! listens "127.0.0.1:$port" 
 for ((first = 10000 + RANDOM % 9000; ; first += 8)); do ! is_free $first || break; done
 url() { echo "http://127.0.0.1:$((first + $1 - 1))"; }
 {
-  # Emulated nodes are slow.
+  # Use long Raft timeouts, because emulated nodes are slow.
   printf 'cluster = "release"\nsnapshot_log_bytes = 1048576\n[raft]\nheartbeat_ms = 250\nelection_min_ms = 2000\nelection_max_ms = 4000\n'
   for id in 1 2 3 4; do
     printf '[[nodes]]\nid = %d\nhttp = "127.0.0.1:%d"\npeer = "127.0.0.1:%d"\n' $id $((first + id - 1)) $((first + id + 3))
@@ -56,7 +57,8 @@ for id in 1 2 3 4; do
   response=$(request -H "Idempotency-Key: $id" "$(url $id)/check" -d '{"identifier":"u","config":{"requests":9,"windowMs":3600000}}')
   [[ $response == "{\"allowed\":true,\"remaining\":$((9 - id)),"* ]] || fail "node $id responded with $response"
   entry=$(request "$(url $id)/log" -d '{"type":"t","action":"a"}' | cut -d'"' -f6)
-  # A proof needs three of the four nodes, so both architectures must compute the same tree.
+  # An inclusion proof needs signatures from three of the four nodes. Each architecture has only two nodes, so the
+  # request succeeds only if both architectures compute the same Merkle tree.
   request "$(url $id)/proof?id=$entry" >"$folder/receipt"
   request "$(url $id)/ledger/tlog/policy" >"$folder/policy"
   "${emulate[@]}" "$program" verify --trust-policy "$folder/policy" "$folder/receipt" >/dev/null

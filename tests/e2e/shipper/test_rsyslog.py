@@ -1,4 +1,4 @@
-"""Runs the recipe of docs/guide/feed.md and cluster/rsyslog with real nodes and rsyslog."""
+"""Tests forwarding audit entries through rsyslog, configured as in docs/guide/feed.md."""
 
 from __future__ import annotations
 

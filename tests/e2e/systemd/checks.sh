@@ -68,7 +68,7 @@ remove_both_nodes() {
   rm -f /etc/tallykeep/recovery.toml
 }
 
-init_starts_the_unit() {
+init_command_starts_the_systemd_unit() {
   # The emulated machine is slow.
   export TALLYKEEP__RAFT__HEARTBEAT_MS=1000 TALLYKEEP__RAFT__ELECTION_MIN_MS=4000 TALLYKEEP__RAFT__ELECTION_MAX_MS=4900
   env | grep ^TALLYKEEP__ >/etc/default/tallykeep
@@ -80,7 +80,7 @@ init_starts_the_unit() {
   remove_both_nodes
 }
 
-join_starts_the_unit() {
+join_command_starts_the_systemd_unit() {
   tallykeep init --nodes 2 "${other[@]}" >printed
   eval "$(grep 'tallykeep join' printed)"
   [ "$(unit ActiveState) $(unit UnitFileState)" = 'active enabled' ]
@@ -101,7 +101,7 @@ node_logs_to_the_journal() {
   request /log -d '{"type":"test","action":"kept"}' >/dev/null
 }
 
-reload_needs_no_procps() {
+reload_works_without_the_kill_program() {
   [ ! -e /bin/kill ]
   reload_keeps_the_process
 }
@@ -111,7 +111,8 @@ systemd_restarts_a_killed_node() {
   eventually has_the_entry
 }
 
-# A reload kills a node that has no signal handlers yet, and systemd treats death by SIGHUP as a clean exit.
+# The unit must restart the node even after a clean exit. A reload sends SIGHUP, which kills a node that has not
+# installed its signal handlers yet, and systemd treats that as a clean exit.
 systemd_restarts_a_node_after_a_clean_exit() {
   kill -TERM "$(unit MainPID)"
   eventually journal_has 'serving'
@@ -140,7 +141,8 @@ configuration_error_fails_the_unit_and_is_logged() {
   sed -i 's/^date =/data =/' $configuration
 }
 
-# With a private /tmp, the node would start, and lose its data at each stop.
+# The node must fail to start with its data in /var/tmp. If the unit provided a writable private /var/tmp, the node
+# would start, and systemd would delete its data at each stop.
 temporary_data_directory_is_rejected() {
   sed -i 's|^data = .*|data = "/var/tmp/tallykeep"|' $configuration
   systemctl start tallykeep
@@ -157,7 +159,7 @@ a_backup_is_restored_to_another_folder() {
   eventually has_the_entry
 }
 
-the_node_starts_after_recover() {
+node_starts_with_its_data_after_the_recover_command() {
   systemctl stop tallykeep
   runuser -u tallykeep -- tallykeep recover --config $configuration --unsafe-forget-others >/dev/null 2>&1
   systemctl start tallykeep
@@ -274,7 +276,8 @@ node_exports_every_metric_that_the_alert_rules_use() {
   eventually has_all_metrics
   eventually query_matches 'time() - process_start_time_seconds{instance="one.example:7001"} < 3600'
   eventually query_matches 'process_max_fds{instance="one.example:7001"} == 65536'
-  # Performance alerts may legitimately fire under emulation, and the witness does not exist.
+  # No alert may fire, with two exceptions: emulation can trigger performance alerts, and the configured witness server
+  # is deliberately unreachable.
   eventually query_matches 'absent(ALERTS{alertname!~".*Slow|.*Unstable|.*Errors|.*ExportsFail", finding!="witness_unavailable"})'
 }
 
@@ -308,7 +311,7 @@ a_lost_majority_raises_one_alert() {
   eventually query_matches 'absent(ALERTS{alertname=~".*NodeDown|.*Errors|.*ExportsFail|.*Critical"})'
 }
 
-purge_keeps_data_and_keys() {
+purging_the_package_keeps_data_and_tls_keys() {
   dpkg --purge tallykeep >/dev/null 2>&1
   fails systemctl is-active --quiet tallykeep
   [ -d /var/lib/tallykeep/log ]
@@ -317,10 +320,10 @@ purge_keeps_data_and_keys() {
 
 for check in \
   the_package_installs_and_starts_nothing \
-  init_starts_the_unit \
-  join_starts_the_unit \
+  init_command_starts_the_systemd_unit \
+  join_command_starts_the_systemd_unit \
   node_logs_to_the_journal \
-  reload_needs_no_procps \
+  reload_works_without_the_kill_program \
   systemd_restarts_a_killed_node \
   systemd_restarts_a_node_after_a_clean_exit \
   an_upgrade_restarts_the_node \
@@ -328,7 +331,7 @@ for check in \
   configuration_error_fails_the_unit_and_is_logged \
   temporary_data_directory_is_rejected \
   a_backup_is_restored_to_another_folder \
-  the_node_starts_after_recover \
+  node_starts_with_its_data_after_the_recover_command \
   certificate_is_reissued_for_a_new_host_name \
   unit_restarts_until_clock_dns_and_address_are_ready \
   the_cluster_forms \
@@ -339,7 +342,7 @@ for check in \
   repeated_restarts_raise_an_alert \
   corrupt_node_rebuilds_itself \
   a_lost_majority_raises_one_alert \
-  purge_keeps_data_and_keys; do
+  purging_the_package_keeps_data_and_tls_keys; do
   echo "$SECONDS s: ${check//_/ }"
   mark_journal
   $check

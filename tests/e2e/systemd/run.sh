@@ -53,12 +53,12 @@ make_disk() {
   cp tests/e2e/systemd/checks.sh "$root/test/"
   cp "$package" "$root/test/tallykeep.deb"
   cp "$prometheus" "$root/usr/local/bin/"
-  # A program that was linked with libraries outside the system's, such as a prebuilt RocksDB, needs them there too.
+  # Copy any non-system libraries that the binary links, such as a prebuilt RocksDB, into the virtual machine.
   dpkg-deb -x "$package" "$run/package"
   ldd "$run/package/usr/bin/tallykeep" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
     xargs --no-run-if-empty cp -L -t "$root/usr/local/lib"
   ldconfig -r "$root"
-  # The disk must exceed the nodes' reserve. The file is sparse.
+  # The disk must be larger than the free space that a node reserves. The image is sparse, so it uses little real space.
   mke2fs -q -t ext4 -d "$root" "$run/disk" 16G >/dev/null
   rm -rf "$root" "$run/package"
 }
@@ -81,8 +81,9 @@ make_disk
 
 options="root=/dev/nvme0n1 rw console=ttyS0 panic=-1 mitigations=off init=/lib/systemd/systemd systemd.firstboot=off"
 options+=" systemd.run=/test/checks.sh systemd.run_success_action=poweroff-force systemd.run_failure_action=poweroff-force"
-# Westmere is the oldest processor that the program runs on. With -icount, a second of the machine's time is 10^9
-# instructions, so a slow or busy host cannot make the nodes miss a deadline.
+# Westmere is the oldest processor that the program runs on. With -icount, the guest's clock advances by one second per
+# 10^9 executed instructions. A slow or busy host therefore slows that clock too, and cannot cause timeouts in the
+# nodes.
 LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_MODULE_DIR=$qemu/usr/lib/x86_64-linux-gnu/qemu \
   timeout --foreground "$timeout_s" "$qemu/usr/bin/qemu-system-x86_64" -L "$qemu/usr/share/qemu" -L "$qemu/usr/share/seabios" \
   -nodefaults -display none -no-reboot -accel tcg -icount shift=0 -cpu Westmere -m 3G \

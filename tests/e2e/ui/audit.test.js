@@ -26,7 +26,8 @@ async function waitForRows(page, number) {
 }
 
 /**
- * Returns the date of an entry, which also names the object that stores it. The first 48 bits of an id are a timestamp.
+ * Returns the UTC date of an entry, which is also the name of the daily audit log that stores it. The date comes from
+ * the timestamp in the first 48 bits of the entry's id.
  */
 const dayOf = (id) => new Date(parseInt(id.replace("-", "").slice(0, 12), 16)).toISOString().slice(0, 10);
 
@@ -125,7 +126,7 @@ test("the audit view can find and verify entries of the admin audit log and the 
   await page.context().close();
 });
 
-test("an audit search continues past an empty page", async () => {
+test("the audit view fetches the next result page if a page is empty but has a cursor", async () => {
   const page = await openPage(browser, endpoint);
   // Simulate a node that reaches its scan limit on the first page without finding a match.
   const pages = {
@@ -142,7 +143,7 @@ test("an audit search continues past an empty page", async () => {
   await page.context().close();
 });
 
-test("the entry dialog shows numbers in their original notation, and links to a related search", async () => {
+test("the audit entry dialog shows JSON numbers exactly as they were logged, without rounding", async () => {
   const exact = '{"type":"exact","action":"numbers","details":{"amount":10.50,"large":12345678901234567890}}';
   const numbers = /"amount": 10\.50,\s+"large": 12345678901234567890/;
   assert.equal((await fetch(`${endpoint}/log`, { method: "POST", body: exact })).status, 200);
@@ -208,7 +209,8 @@ test("the browser verifies a redacted entry, and rejects a forged one", async ()
   await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   await dialog.getByRole("button", { name: "Close" }).click();
 
-  // The text of a redacted entry is not hashed, so a node could forge it in both the query and the proof.
+  // The Merkle tree covers only the original entry, not the placeholder that replaces it after a redaction. Simulate a
+  // malicious node that forges the placeholder in both the query response and the proof.
   const forged = (text) => text.replace('"details":{', '"details":{"amount":900,');
   const decoded = (text) => Buffer.from(text, "base64").toString("latin1");
   const forgedProof = (text) =>

@@ -16,7 +16,7 @@ before(async () => {
   browser = await startBrowser(context);
 });
 
-test("the cluster view shows the status that the node reports", async () => {
+test("the cluster view shows the leader, the Raft term and the health of the nodes", async () => {
   const page = await openPage(browser, cluster.endpoint(2), "#/cluster");
   await page.locator(".health[data-state=ok]", { hasText: "Node 2 reports no problems" }).waitFor();
   assert.equal(await page.title(), "Cluster · tallykeep");

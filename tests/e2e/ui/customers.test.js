@@ -51,8 +51,8 @@ function waitForRows(parent, rows, skipped = 0) {
 }
 
 /**
- * Waits until the admin audit log has `count` entries with this text, because a node logs a result only after it
- * responds.
+ * Waits until the admin audit log has `count` entries that contain `text`. Polling is necessary, because a node records
+ * the result of an admin request only after it has sent the response.
  */
 function waitForAdminEntries(text, count) {
   return waitFor("the change is recorded", async () => {
@@ -97,7 +97,7 @@ test("searching for a customer shows their limits, denial reason and past billin
   await checkLayoutsAndClose(page, "customer");
 });
 
-test("the customer search also finds usage that belongs to no stored policy", async () => {
+test("the customer search also finds rate limiters whose limit came from the request instead of a stored policy", async () => {
   const check = { identifier: "a/b", config: { requests: 1, windowMs: 3_600_000 } };
   await send(endpoint, "/check", { ...check, type: "own" });
   await send(endpoint, "/check", check);
@@ -272,15 +272,15 @@ test("the customer view tracks prepaid credits as they are granted, revoked and 
   await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
   await page.getByText("8 refunded.").waitFor();
-  // The refund first cancels the overage of 5, and returns the rest as credits. The table lists expiring credits before
-  // returned credits, because they are spent first.
+  // The customer had used 5 tokens more than they had. The refund of 8 cancels those 5, and returns the other 3 as
+  // credits. The table lists credits in the order in which they are spent, so the expiring grant comes first.
   await waitForRows(table("Credits, in"), [
     ["pi_2", "tokens", 7, 7],
     ["Returned by refunds", "tokens", "–", 3],
   ]);
   assert.equal(await page.getByRole("button", { name: "Revoke…" }).count(), 1);
 
-  // Fake the flag in the response, because a node sets it only after a restore from backup.
+  // Fake the `incomplete` flag of the billing periods, because a node sets it only after a restore from backup.
   await page.route("**/usage?*", async (route) => {
     const { periods } = await (await route.fetch()).json();
     await route.fulfill({ json: { periods: periods.map((period) => ({ ...period, incomplete: true })) } });
@@ -408,7 +408,7 @@ test("a customer who exceeds a soft limit is not shown as denied", async () => {
   await checkLayoutsAndClose(page, "soft");
 });
 
-test("a policy's history includes Envoy imports, and remains after the policy is deleted", async () => {
+test("the change history of a policy imported from Envoy is still shown after the policy is deleted", async () => {
   const headers = { "Content-Type": "application/json" };
   const policies = [{ type: "web/remote_address", limits: [{ requests: 9, windowMs: 60_000 }] }];
   for (const dryRun of [true, false]) {

@@ -88,7 +88,8 @@ test("every kind of limit is displayed as readable text and round-trips through 
   await press(dialog(page), "Change");
   await page.getByText("The policy was saved.").waitFor();
   assert.deepEqual(await read(), stored);
-  // The customer view receives these limits from the node as text, so check that it displays them too.
+  // The customer view must display the same descriptions. Check it separately, because the node sends that view each
+  // limit as a string instead of a JSON object.
   await search(page, "ann");
   await page.locator(".card").waitFor();
   const cells = await page.locator("[data-title=Limit]").allTextContents();

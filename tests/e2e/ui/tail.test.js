@@ -44,8 +44,8 @@ test("the live tail view shows requests as they are served, with links to their 
   await check("wix", "user-7", 5);
   await check("gamma", "visitor");
   await send(endpoint, "/log", { type: "tailed", action: "seen", details: {} });
-  // The page's own API requests add no rows, because by default the view shows only requests to a Durable Object
-  // binding.
+  // Expect only the three requests above. By default the view shows only requests to rate limiters and audit logs, so
+  // the page's own polling adds no rows.
   await waitForRows(page, 3);
   const text = async (index) => (await rows(page).nth(index).textContent()).replace(/\s+/g, " ");
   assert.match(await text(0), /200.*POST \/log.*AUDIT_LOGGER/);

@@ -2,12 +2,14 @@
 #
 # Tests a rolling upgrade under load: [TALLYKEEP_OLD_BIN=PROGRAM] tests/e2e/upgrade/run.sh
 #
-# Builds the working tree with next.patch, which adds one command, and upgrades a cluster to that build. The cluster starts
-# with TALLYKEEP_OLD_BIN (an absolute path), or else with the unpatched working tree.
+# Simulates the next release by building the working tree with next.patch, which adds a Raft command. Then upgrades a
+# cluster to that build. The cluster starts with TALLYKEEP_OLD_BIN (an absolute path), or else with the unpatched
+# working tree.
 
 source "$(dirname "$0")/../../../scripts/lib.sh"
 
-# Outside the repository, cargo finds neither this workspace nor its configuration.
+# Copy the sources to a directory outside the repository, so that cargo does not pick up this workspace or its
+# configuration from a parent directory.
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
 git ls-files -z --cached --others --exclude-standard | tar --null --files-from=- --ignore-failed-read -c | tar -C "$sources" -x
@@ -17,7 +19,8 @@ mkdir -p "$target/upgrade" "$tools"
 ln -sfn "$tools" "$target/upgrade/tools"
 CARGO_TARGET_DIR=$target/upgrade "$sources/scripts/cargo.sh" build --locked --bin tallykeep
 
-# Build the old program with the same profile. Beside two faster nodes that saturate the machine, an upgraded node would never catch up.
+# Build the old binary with the same debug profile as the new one. If the old nodes were optimised, they would accept
+# writes faster than an upgraded node could apply them, and it would never catch up.
 if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
   TALLYKEEP_BIN='' need_program dev
   export TALLYKEEP_OLD_BIN=$target/upgrade/tallykeep-unpatched

@@ -134,7 +134,8 @@ class Measurement:
         with self.cluster.connect(self.pick_follower()) as client:
             for name, (path, body, _) in list_scans(self.total).items():
                 times_ms = []
-                # As for PostgreSQL, the median omits a first run that reads from the disk.
+                # Take the median of three runs, so that the first run's cold cache does not affect
+                # the result. `measure_postgres` does the same.
                 for _ in range(3):
                     client.waited_s = 0
                     found = sum(client.count(log + path, body) for log in self.logs[:QUERIED_LOGS])
@@ -242,7 +243,9 @@ class Measurement:
 
 
 def add_sizes(directory, sizes):
-    """Adds the size of each version of a file to `sizes`, and returns them."""
+    """Records the size of each file under `directory` in `sizes`, and returns `sizes`.
+
+    The key is the inode and the modification time, so a rewritten file is counted again."""
     for path in filter(Path.is_file, directory.rglob("*")):
         found = path.stat()
         sizes[found.st_ino, found.st_mtime_ns] = found.st_size
@@ -256,7 +259,7 @@ def time_ms(client, path, body):
 
 
 def time_checks_ms(addresses, deadline):
-    """Returns the median time of checks at all nodes, until a time of the monotonic clock."""
+    """Sends checks to each node in turn until `deadline`, and returns their median latency."""
     times_ms = []
     for address in itertools.cycle(addresses.values()):
         with contextlib.closing(Client(address, timeout=TIMEOUT_S)) as client:
@@ -274,7 +277,8 @@ def measure_build(build, entries, options, record):
         measurement.measure_logging()
         measurement.measure_point_queries()
         measurement.measure_memory()
-        # Only the table for named logs compares these figures with the earlier build.
+        # Skip these measurements for the earlier build unless --logs is given, because only then
+        # does the results table compare them between the builds.
         if build == "after" or options.logs:
             measurement.measure_scans()
             measurement.measure_whole_backup()
@@ -329,7 +333,7 @@ def measure_postgres(entries, options, record):
 
 
 def list_rows(figures, entries, options):
-    """Yields each row's figure, and the name and the value of its divisor."""
+    """Yields (measurement name, baseline name, baseline value) for each row of the table."""
     before, after, postgres = (figures.get(it, {}) for it in ("before", "after", "postgres"))
 
     def compare(name):

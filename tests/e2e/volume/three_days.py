@@ -35,11 +35,11 @@ from workload import (
 
 DAY_S = 86_400
 CHUNK_BYTES = 1 << 20
-# The node that takes backups is also the one that gets corrupted, to test that later backups do not
-# reuse the wrong files.
+# The node that takes backups. The test also corrupts this node, which makes it rebuild its data.
+# Later incremental backups must not confuse the rebuilt files with those from before the rebuild.
 BACKUP_NODE = 3
-# Erasure is checked with two strings, because the user id is also copied into summaries, while the
-# details are stored only in the entry.
+# Two strings that must disappear from disk when the user is erased. They cover different storage
+# locations: the user id is also copied into search metadata, while the detail is only in the entry.
 ERASED_USER, ERASED_DETAIL = "forget-me@example.com", "7 Forgotten Lane"
 ERASED_TEXTS = {ERASED_USER.encode(), ERASED_DETAIL.encode()}
 ERASED_ENTRIES = 100
@@ -140,7 +140,7 @@ class Scenario:
         )
 
     def check_exports(self):
-        """Compares one export with the acknowledged entries, and all others with that export."""
+        """Checks that all nodes and a restored backup export exactly the acknowledged entries."""
         seen, digest, rest = bytearray(self.total), hashlib.sha256(), b""
         for chunk in export(self.cluster, 1):
             digest.update(chunk)
@@ -160,7 +160,7 @@ class Scenario:
         report("the restored backup exports every entry once")
 
     def check_searches(self, cluster, when):
-        """Compares searches in `details` with a scan of the text of an unfiltered export."""
+        """Checks that queries on `details` find the same entries as a scan of a full export."""
         numbers = [*range(0, self.total, self.total // 7), self.total - 1, self.total]
         searches = {
             "requestId": [encode_request_id(number) for number in numbers],
@@ -212,7 +212,9 @@ class Scenario:
         )
 
     def check_texts_are_found(self):
-        """Checks that the search finds the texts before erasure, so a later miss is meaningful."""
+        """Checks that `ERASED_TEXTS` are found on disk before the erasure.
+
+        Otherwise a broken file search would make `check_texts_are_erased` pass."""
         for node in self.cluster.http:
             # Request a backup, because that makes RocksDB flush its memtables to the files that are
             # searched.
@@ -236,7 +238,9 @@ class Scenario:
         self.cluster.terminate()
 
     def erase(self):
-        """Lets the first day expire, and erases the user. Returns the counts of all days."""
+        """Expires the first day's entries, and erases `ERASED_USER`.
+
+        Returns the entry counts that the archive should now have, by day and action."""
         until_ms = (self.first_day + 1) * DAY_S * 1000 - 1
         expired = self.count(endTime=until_ms)
         expired[self.first_day, "redacted"] = expired.pop((self.first_day, "personal"))

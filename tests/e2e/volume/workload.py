@@ -22,7 +22,8 @@ SHIPPERS = 4
 RETRY_S = 600
 TIMEOUT_S = 1800
 USERS = 100_000
-# Multiplying by an odd number is reversible, so request ids are unique but look random.
+# A request id is the entry's number times this odd constant, modulo 2^64. The ids look random, but
+# the multiplication is invertible, so each id can be decoded to its entry's number.
 _MULTIPLIER = 0x9E3779B97F4A7C15
 _INVERSE = pow(_MULTIPLIER, -1, 1 << 64)
 _MASK = (1 << 64) - 1
@@ -65,7 +66,9 @@ class Entries:
         self.weights = list(itertools.accumulate(1 / (rank + 1) for rank in range(USERS)))
 
     def draw(self, numbers):
-        """Returns the parts of the entries in a range. The same range gives the same entries."""
+        """Returns a (request, user, request id) tuple for each entry number in the range.
+
+        The range's start seeds the random choices, so the result is reproducible."""
         rng = random.Random(numbers.start)
         requests = rng.choices(self.requests, k=len(numbers))
         users = rng.choices(self.users, cum_weights=self.weights, k=len(numbers))
@@ -90,7 +93,7 @@ class Unavailable(OSError):
 
 
 class Client(http.client.HTTPConnection):
-    """One connection. `waited_s` is the total time of `call`, without the parsing of JSON."""
+    """An HTTP connection to one node. `waited_s` accumulates the time spent in `call`."""
 
     waited_s = 0
 

@@ -79,7 +79,9 @@ class Worker:
             assert error.code == 429, (self.host.folder / "worker.log").read_text()
 
     def list_undelivered(self):
-        """Returns the paths of the entries that the client has written to the console instead."""
+        """Returns the request paths of the audit entries that the Worker failed to deliver.
+
+        The client library prints such entries to the console, so they appear in worker.log."""
         return set(re.findall(r'"path":"(.*?)"', (self.host.folder / "worker.log").read_text()))
 
 

@@ -1,4 +1,7 @@
-"""The auditor and the witness, who share a host outside the cluster."""
+"""Simulates two third parties on a host outside the cluster.
+
+The witness cosigns the checkpoints of the cluster's event ledger. The auditor verifies exported
+audit logs."""
 
 import json
 import sys
@@ -52,7 +55,7 @@ class Auditor:
         assert "witness.example" in (host.folder / "policy").read_text()
 
     def keep_ledger(self):
-        """Saves a witnessed export of the cluster's event ledger, and returns its events."""
+        """Saves the cluster's event ledger once the witness has signed it. Returns its events."""
         file = self.host.folder / f"ledger-{len(self.bundles)}.bundle"
 
         def fetch():
@@ -76,7 +79,7 @@ class Auditor:
         return result.returncode == 0, result.stdout + result.stderr
 
     def wait_for_proof(self, month):
-        """Verifies a month that has just ended, whose last files the leader may still be writing."""
+        """Waits until a month's audit logs pass verification, since archiving may lag behind."""
         try:
             wait_until("the month is proven", lambda: self.verify(month)[0])
         except AssertionError as error:

@@ -10,8 +10,8 @@ from world import ARCHIVE, BACKUPS, list_backups, read_incarnation
 
 # The default of `backups.keep`.
 BACKUPS_KEPT = 8
-# Only the restore drill erases this user, so the final check detects an erasure that leaks into
-# production.
+# This user is erased only in the cluster that `run_drill` restores from a backup. If the user's
+# entries disappear from production too, the restored cluster has modified production's data.
 DRILL_USER = "dave"
 
 
@@ -39,7 +39,10 @@ def is_sealed(machine, day):
 
 
 def run_drill(year):
-    """Runs a restore drill, erases a user in the restored copy, and runs it overnight."""
+    """Checks that a throwaway cluster restored from a backup leaves production's files unchanged.
+
+    The restored cluster erases a user and runs past midnight. In production, each of these events
+    would write to the archive."""
     world, operator = year.world, year.operator
     world.report("a drill begins")
     segments = read_files(ARCHIVE, "*/*/????-??-??.*/*.gz")
@@ -81,7 +84,9 @@ def run_drill(year):
 
 
 class Staging:
-    """A cluster with production's name and backup location, which replaces its only backup every few seconds."""
+    """A staging cluster that has the same name and backup directory as production.
+
+    It takes a backup and prunes old ones every few seconds, which must not delete production's."""
 
     def __init__(self, year):
         self.year, self.machine = year, year.world.add_spare_machine()
@@ -118,7 +123,7 @@ class Staging:
 
 
 def bring_back_removed_machine(year, machine, node):
-    """Starts the node with the id `node` on its old machine, until the operator notices it."""
+    """Restarts a removed node, and checks that the cluster reports it and does not readmit it."""
     operator = year.operator
     machine.run("truncate -s 0 /var/lib/tallykeep/tallykeep.log; systemctl start tallykeep")
     finding = operator.wait_for_finding("outdated_node")

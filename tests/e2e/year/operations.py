@@ -19,7 +19,8 @@ BACKUP_INTERVAL = timedelta(minutes=2)
 class Operator:
     def __init__(self, world, witness):
         self.world, self.witness = world, witness
-        # The content of the recovery file, which is not stored on any machine.
+        # The content of recovery.toml, which is needed to restore the cluster. The operator keeps
+        # it off the cluster's machines, as the manual advises.
         self.recovery_file = None
 
     @property
@@ -109,7 +110,7 @@ class Operator:
         self.wait_for_clean_status()
 
     def create_token(self, name, scopes, options=""):
-        """Returns a connection string."""
+        """Creates an API token, and returns a connection string that contains it."""
         scopes = " ".join(f"--scope {scope}" for scope in scopes)
         replacements = {"NAME": name, "--scope check --scope log": f"{scopes} {options}"}
         return self.follow("alerts.md#token_expires", "tokens create", replacements).strip()
@@ -164,9 +165,11 @@ class Operator:
             return self.machine.attempt(command)
 
     def restore(self, own, foreign):
-        """Installs three new machines from the backup `own`, after two mistakes that must change nothing.
+        """Restores the cluster on three new machines from the backup `own`.
 
-        `foreign` is the newest backup of another cluster in the same folder."""
+        `foreign` is another cluster's backup in the same folder. The operator first makes two
+        mistakes, which must both be rejected: restoring from the whole folder, which is ambiguous,
+        and restoring from `foreign`."""
         self.world.add_machine(NAMES[0])
         ambiguous = self._attempt_restore(BACKUPS)
         listed = re.findall(r"(?m)^ +(\S+) +(\S+\.tar)$", ambiguous.stderr)

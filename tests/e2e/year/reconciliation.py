@@ -1,4 +1,4 @@
-"""Reconciles the visitors' records with the cluster, the archive and the auditor's reports."""
+"""Checks at the end of the year that audit logs and bills match the requests that were served."""
 
 import gzip
 import json
@@ -14,13 +14,14 @@ WORKER_DELAY_MAX = timedelta(seconds=30)
 
 
 def collect_entries(year):
-    """Returns all entries of the days' logs, in the archive or in the cluster. Copies of an entry count once."""
+    """Returns the audit entries in the archive and in the cluster, without duplicates."""
     by_place = {}
     for file in ARCHIVE.glob("*/*/????-??-??.*/*.gz"):
         header, *lines = map(json.loads, gzip.decompress(file.read_bytes()).splitlines())
         for index, line in enumerate(lines, header.get("from", 0)):
             if entry := line.get("entry"):
-                # A copy that differs, such as one that an erasure has missed, counts separately.
+                # Include the content in the key, so that an unredacted copy of an erased entry is
+                # not hidden by the redacted copy at the same index.
                 by_place[file.parent.name, index, json.dumps(entry)] = entry
     archived = {text for _, _, text in by_place}
     live = year.operator.read_lines("tallykeep export --format ndjson")

@@ -74,7 +74,7 @@ def test_runbook_commands_for_inspection_and_backups_succeed(year):
     assert "2" in {line.split()[1] for line in requests.splitlines()}
 
 
-def test_runbook_restores_entries_deleted_by_a_wrong_retention(year):
+def test_runbook_restores_entries_deleted_because_retention_was_set_too_short(year):
     operator = year.operator
     year.visitors.stop()
     time_ms = int((JANUARY.at(1) - timedelta(days=10)).timestamp() * 1000)

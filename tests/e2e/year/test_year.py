@@ -1,8 +1,8 @@
-"""A year in production: scripts/suite.sh year
+"""Simulates a year of production use, with faults and maintenance: scripts/suite.sh year
 
-Visitors call the guide's Worker and a shop in Python all year. Each month ends with a clean status, expired entries and
-an audit: see `Year.simulate_month`.
-"""
+Simulated visitors continuously call two applications that use the cluster: a Cloudflare Worker and
+a Python shop. After each month, `Year.simulate_month` checks that the cluster is healthy, that old
+entries have expired, and that the month's audit logs pass verification."""
 
 from datetime import timedelta
 

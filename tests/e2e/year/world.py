@@ -42,7 +42,7 @@ def is_listening(host, port):
 
 
 def start_server(host, command, port, log):
-    """Starts a process that ends with its host, waits until it listens, and returns its id there."""
+    """Starts a server on `host`, waits until it listens, and returns its pid on that host."""
     pid = host.run(f"PYTHONDONTWRITEBYTECODE=1 {command} &>>{log} & echo $!").strip()
     wait_until(f"the server of {log} listens", lambda: is_listening(host, port))
     return pid
@@ -79,7 +79,7 @@ class World(contextlib.ExitStack):
         print(f"{elapsed_s:4.0f} s  {self.clock.now():%b %d %H:%M}  {text}", flush=True)
 
     def add_host(self):
-        """Returns a new host with the program. No address is used twice."""
+        """Returns a new host with tallykeep installed, and with a previously unused IP address."""
         host = Host(len(self.hosts) + 1, self.clock.environment())
         self.hosts.append(host)
         self.callback(host.remove)
@@ -130,7 +130,9 @@ class World(contextlib.ExitStack):
         return machine
 
     def fill_disk(self, name):
-        """Shrinks the disk until its free space is a sixteenth of the node's reserve. Filling it would use memory."""
+        """Simulates a full disk by leaving 64 MiB free, far less than the node requires.
+
+        The disk is a tmpfs, so it is shrunk instead of filled, to save memory."""
         self.report(f"the disk of {name} is full")
         machine = self.machines[name]
         used_bytes = shutil.disk_usage(f"{machine.root}{HOME}").used
@@ -140,7 +142,9 @@ class World(contextlib.ExitStack):
         machine.run(f"mount -o remount,size={DISK_SIZE} {HOME}")
 
     def corrupt_disk(self, name):
-        """Corrupts each SST file during a reboot, since a running node is slow to notice."""
+        """Stops the node, corrupts each of its SST files, and starts it again.
+
+        Without the restart, the node could take a long time to read the corrupt bytes."""
         self.report(f"the disk of {name} is corrupt")
         machine = self.machines[name]
         machine.run("systemctl stop tallykeep")

@@ -48,7 +48,7 @@ def read_time(time_ms):
 
 
 class Year:
-    """Begins with an installed cluster, two applications with visitors, a witness and an auditor."""
+    """The simulated deployment: a cluster, two applications, a witness server and an auditor."""
 
     def __init__(self, world, token_lifetime):
         self.world, self.held, self.erased, self.loss = world, None, set(), None
@@ -147,12 +147,15 @@ class Year:
         self.erased.add(user)
 
     def lose_all_machines(self, outage):
-        """Destroys all machines after the auditor has evidence of entries that no backup has."""
+        """Destroys all machines, which loses the audit entries written since the last backup.
+
+        The auditor first saves signed evidence of the log's size, so that it can detect the loss.
+        """
         self.operator.wait_for_clean_status()
         self.visitors.wait_for_visits()
         today = self.world.clock.now().date()
-        # Export the log, because that makes the cluster record its size in the evidence that the
-        # auditor saves.
+        # Exporting today's audit log makes the cluster record the log's current size in its event
+        # ledger. The auditor then saves that ledger.
         self.operator.run(f"tallykeep export --bundle --binding AUDIT_LOGGER --object {today}")
         events = [event["details"] for event in self.auditor.keep_ledger()]
         self.visitors.wait_for_visits()

@@ -1,4 +1,5 @@
-//! The archive's object store. It loses and corrupts files, while they are written or at any later time.
+//! A simulated object store for the audit log archive. Faults can lose or corrupt a file, either during its upload or
+//! at any later time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,7 +29,8 @@ pub struct Bucket {
     store: Arc<InMemory>,
     /// Until this simulation time, writes are acknowledged although their files are lost or corrupted.
     lossy_until: Duration,
-    /// The files that a node has read.
+    /// The files that a node has read back. After verifying a file in this way, the cluster may delete its own copy of
+    /// the entries in that file.
     read: BTreeSet<Path>,
     /// The files that a fault has corrupted, unless they have been replaced since.
     corrupt: BTreeSet<Path>,
@@ -46,7 +48,8 @@ impl Bucket {
         listed.into_iter().map(|file| (file.location.clone(), bytes(&file.location))).collect()
     }
 
-    /// Removes all files. Unlike an injected fault, this does not exempt their entries from the check for data loss.
+    /// Removes all files. Their audit entries are not recorded as allowed losses, so `invariants/archived.rs` reports
+    /// them as lost.
     pub fn clear(&mut self) {
         self.store = Arc::default();
     }
@@ -83,7 +86,7 @@ pub fn inject_fault(world: &World, rng: &mut StdRng, duration: Duration) {
     }
 }
 
-/// Ends the faults. An operator removes the corrupt files that the nodes have not replaced.
+/// Stops corrupting uploads, and deletes the files that are still corrupt, as an operator would.
 pub fn heal(world: &World) {
     let mut bucket = lock(&world.bucket);
     bucket.lossy_until = Duration::ZERO;
@@ -118,8 +121,8 @@ impl Client {
         let result = expect_ready(bucket.store.put(path, bytes.clone().into()));
         bucket.corrupt.remove(path);
         if world.now() < bucket.lossy_until {
-            // A node that has read the earlier version of this file may have deleted its entries, so their loss is
-            // allowed.
+            // This corrupt upload overwrites a file that a node has already verified. The cluster may have deleted its
+            // own copy of the entries in that file, so losing them is not a violation.
             if bucket.read.contains(path) {
                 archived::allow_loss(world, &bytes);
             }

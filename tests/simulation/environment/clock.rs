@@ -9,8 +9,8 @@ use tallykeep_runtime::clock::Clock;
 
 /// The end of the UTC day on which a simulation begins, in ms since the Unix epoch.
 pub const MIDNIGHT_MS: u64 = 1_700_006_400_000;
-/// The true time when a simulation begins, in ms since the Unix epoch: twelve seconds before the end
-/// of a day, so that entries go to more than one shard and a billing period ends.
+/// The true time when a simulation begins, in ms since the Unix epoch. It is twelve seconds before midnight, so that
+/// each run spans two daily audit logs and two billing periods.
 pub const START_MS: u64 = MIDNIGHT_MS - 12_000;
 
 pub struct NodeClock {
@@ -30,7 +30,7 @@ impl NodeClock {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
-    /// Advances the monotonic clock, like a machine suspension that the clock counts.
+    /// Advances the monotonic clock by `pause_ms`, as if the machine had been suspended while that clock kept running.
     pub fn advance_monotonic(&self, pause_ms: i64) {
         self.paused_ms.fetch_add(pause_ms, Ordering::Relaxed);
     }

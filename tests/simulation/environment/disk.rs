@@ -1,8 +1,10 @@
 //! A node's simulated disk. It tracks durable data and unsynced writes separately, so that a crash can lose the latter.
 //!
-//! The log is one ordered stream of writes, as in `storage/log/mod.rs`: a sync makes everything durable that was written
-//! before it began. The state on disk is that of the last flush, or of a later commit. A crash keeps what was durable
-//! and a random prefix of the later writes, because the operating system may already have written some of them back.
+//! - Writes to the Raft log form one ordered stream, as in `storage/log/mod.rs`. A sync makes all earlier writes
+//!   durable.
+//! - Writes of the state machine become durable when its storage is flushed.
+//! - A crash keeps all durable data. It also keeps a random prefix of the unsynced writes, because a real operating
+//!   system may already have written some of them to disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -26,12 +28,12 @@ pub struct Disk {
     pub(crate) world: Arc<World>,
     pub(crate) log: Arc<Mutex<LogDisk>>,
     pub(crate) state: Arc<Mutex<StateDisk>>,
-    /// The part that is corrupt and cannot be read. See `faults/corruption.rs`.
+    /// The part of the disk (Raft log or state) that is corrupt and cannot be read. See `faults/corruption.rs`.
     pub(crate) corrupt_part: Arc<Mutex<Option<DiskPart>>>,
     rng: Arc<Mutex<StdRng>>,
 }
 
-/// The contents of the log.
+/// The contents of the Raft log.
 #[derive(Clone, Default)]
 pub(crate) struct LogImage {
     pub(crate) entries: BTreeMap<u64, Vec<u8>>,
@@ -43,7 +45,7 @@ pub(crate) struct LogImage {
     pub(crate) remnants: Vec<(u64, Vec<u8>)>,
 }
 
-/// One write to the log.
+/// One write to the Raft log.
 #[derive(Clone)]
 pub(crate) enum LogWrite {
     Append(u64, Vec<u8>),
@@ -212,7 +214,8 @@ impl Disk {
         log.written.clear();
         log.is_syncing = false;
         log.crashes += 1;
-        // The callbacks are dropped at the end of this function, after all locks are released.
+        // Take the callbacks of the pending syncs, which will never complete. They are dropped at the end of this
+        // function, so that their destructors run while no lock is held.
         let waiting = std::mem::take(&mut log.waiting);
         drop(log);
         let mut state = lock(&self.state);
@@ -318,7 +321,8 @@ impl Disk {
                 // The process that requested this sync has ended, so the sync must not complete.
                 return;
             }
-            // An erasure may have made some of these writes durable meanwhile, so count only the remaining writes.
+            // `erase_purged` also makes writes durable, and may have run while this task slept. Persist only the writes
+            // that are still unsynced.
             let writes = until.saturating_sub(log.kept);
             log.persist(writes);
             let is_last = log.waiting.is_empty();

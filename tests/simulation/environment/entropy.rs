@@ -1,12 +1,16 @@
-//! The simulation's own source of randomness, instead of the operating system's.
+//! Replaces the operating system's randomness with a seeded generator, so that runs are reproducible.
 //!
-//! All randomness in a process comes from `getrandom`: `rand`'s generators, and with them openraft's election
-//! timeouts and the ids of entries, the hash seeds of the standard library, and tokio's choice among the ready branches
-//! of a `select!`. A program's own function of that name takes precedence over libc's. On a seeded thread it returns
-//! bytes derived from the seed. On any other thread it returns the operating system's random bytes.
+//! All randomness in a process comes from libc's `getrandom`, including:
 //!
-//! tokio also counts the generators that a process has created. So only the first run of a process is reproducible: see
-//! `tests/simulation/many.rs`.
+//! - `rand`'s generators, which choose Raft's election timeouts and the ids of audit entries,
+//! - the hash seeds of the standard library,
+//! - tokio's choice among the ready branches of a `select!`.
+//!
+//! This module defines its own `getrandom`, which the linker prefers to libc's. On a seeded thread it returns bytes
+//! derived from the seed. On any other thread it returns the operating system's random bytes.
+//!
+//! tokio also mixes a process-wide counter into its seeds, so a second run in the same process would get different
+//! random numbers. `many.rs` therefore starts a new process for each run.
 
 use std::cell::Cell;
 use std::fs::File;

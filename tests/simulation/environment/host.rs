@@ -55,9 +55,11 @@ pub struct Host {
     is_enlisted: AtomicBool,
     /// Whether starts are blocked because an operator is working on the disk.
     is_held: AtomicBool,
-    /// The peer addresses in the machine's configuration file. Each is stored as the `moves` argument of [`address`].
+    /// The peer addresses in the machine's configuration file, by node id. An address is stored as the number of times
+    /// that the node had changed its address, which [`address`] converts to a host name.
     listed: Mutex<BTreeMap<u64, u64>>,
-    /// The DNS cache of the most recent process. The real server persists the resolved addresses in a file.
+    /// The node's DNS cache. It is stored here so that it survives restarts of the process. This mimics the real
+    /// server, which saves resolved addresses in a file and reloads them at startup.
     names: Mutex<DnsCache>,
     state: Mutex<State>,
 }
@@ -69,7 +71,7 @@ enum State {
     Up(Arc<Process>),
 }
 
-/// A running node, with the product's own code.
+/// A running node. It executes the production code on a simulated disk, network and clock.
 pub struct Process {
     pub node: Node,
     pub proposer: Proposer,
@@ -165,7 +167,7 @@ impl Host {
         }
     }
 
-    /// Whether the process has noticed that a later process runs as the same node. It then exits by itself.
+    /// Whether the process has detected a newer process with the same node id. A real server exits in that case.
     pub fn is_superseded(&self) -> bool {
         self.process().is_some_and(|process| process.lifecycle.is_superseded())
     }
@@ -322,7 +324,7 @@ impl Host {
         self.start().await;
     }
 
-    /// Opens the node's data for an operator. Call this after [`Self::kill_and_hold`].
+    /// Opens the stopped node's storage for disaster recovery. Call this after [`Self::kill_and_hold`].
     pub fn survivor(&self) -> io::Result<Survivor> {
         let lifecycle = Arc::new(Lifecycle::new());
         let state = ProcessState::open(self.disk.clone(), lifecycle.clone());
@@ -350,15 +352,17 @@ impl Host {
         self.disk.crash();
     }
 
-    /// Returns the data directory, which contains the node's real files.
+    /// Returns the node's data directory on the real file system. It contains files such as snapshots, whereas the Raft
+    /// log and the state are on the simulated disk.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Quarantines the node's untrusted data as soon as that is safe. Call this after [`Self::kill_and_hold`].
+    /// Waits until the other nodes can run without this node, then moves its corrupt data aside and leaves its disk
+    /// empty. Call this after [`Self::kill_and_hold`].
     pub async fn quarantine(&self) {
-        // The node accepts no connections while it waits. If all its peer addresses are outdated, the operator must
-        // update its configuration.
+        // While the node waits to quarantine its data, it accepts no connections, so peers cannot tell it their new
+        // addresses. If all addresses that it knows are outdated, update its configuration as an operator would.
         if !self.knows_any_peer_address() {
             self.reconfigure();
         }
@@ -431,7 +435,8 @@ async fn watch_for_divergence(world: Arc<World>, node: Node) {
     }
 }
 
-/// Records a violation if the node stops by itself for any reason other than corruption or a clone superseding it.
+/// Records a violation if the node stops unexpectedly. A node may stop by itself only if its data is corrupt, or if a
+/// cloned machine has taken over its node id.
 async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>) {
     tokio::select! {
         biased;

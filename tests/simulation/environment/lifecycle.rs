@@ -1,5 +1,5 @@
-//! Tracks whether a node's process still runs. After a kill, its remaining tasks can do nothing more, because its disk
-//! and network check this first.
+//! Tracks whether a node's simulated process is still running. Some of its tasks may outlive a simulated kill. They
+//! have no effect, because disk and network operations check the [`Lifecycle`] and fail once it has ended.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

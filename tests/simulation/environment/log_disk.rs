@@ -1,4 +1,5 @@
-//! The Raft log of one process on its node's simulated disk. It rejects the same writes as `storage/log/mod.rs`.
+//! The Raft log of one process on its node's simulated disk. Like the real log in `storage/log/mod.rs`, it rejects
+//! invalid writes, such as an append that leaves a gap or a purge beyond the flushed state.
 
 use std::io;
 use std::ops::Range;

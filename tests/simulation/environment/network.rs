@@ -1,7 +1,7 @@
-//! The simulated network: which directions are cut or slow, and which nodes listen.
+//! The simulated network between the nodes. Each direction of a link can be cut or slowed down separately.
 //!
-//! It behaves like TCP: each connection preserves order, but one connection may overtake another. Data sent during a
-//! cut arrives after the cut, unless the connection breaks or is closed first.
+//! Connections behave like TCP: data stays in order within a connection, but not across connections. Data that is sent
+//! over a cut link arrives once the link is healed, unless the connection breaks or is closed first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Ready, ready};
@@ -29,7 +29,8 @@ pub struct Network {
     pub(crate) world: Arc<World>,
 }
 
-/// A connection's number, and whether this is the direction back to the node that opened it.
+/// Identifies one direction of a connection. It consists of the connection's number and a flag that is true for the
+/// direction from the accepting node to the connecting node.
 pub type PipeId = (u64, bool);
 
 /// An MTU so small that even the status requests between nodes are dropped.
@@ -68,7 +69,7 @@ pub(crate) struct NetworkState {
     pub(crate) cut: BTreeSet<(u64, u64)>,
     /// Directed links that drop large packets, with the size of the largest packet that passes.
     mtu_bytes: BTreeMap<(u64, u64), usize>,
-    /// See [`crate::environment::world::Plan::distance`].
+    /// The default one-way latency between two nodes.
     distance: Duration,
     /// Latencies of directed links, which override `distance`.
     latencies: BTreeMap<(u64, u64), Duration>,
@@ -203,7 +204,8 @@ impl Network {
         Listener { incoming, lifecycle }
     }
 
-    /// Disconnects the process on `node`. Its connections close, or fall silent after a power loss.
+    /// Disconnects the process on `node`. Its connections are normally closed. After a power loss they just stop
+    /// responding, so the peers are not notified.
     pub fn kill(&self, node: u64, without_power: bool) {
         let mut state = lock(&self.state);
         state.listeners.remove(&node);
@@ -254,8 +256,8 @@ impl Network {
         machines.into_iter().for_each(|from| self.block(from, node, rule));
     }
 
-    /// Prevents other nodes from reaching this one, like a firewall or an unknown new address. Its own connections to
-    /// others continue.
+    /// Drops all packets of the connections that other nodes open to `node`, as a firewall would. The connections that
+    /// `node` itself opens keep working.
     pub fn drop_inbound(&self, node: u64) {
         self.block_all_to(node, Rule::Drop);
     }

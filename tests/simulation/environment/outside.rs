@@ -18,7 +18,8 @@ const DELAY_MS_MAX: u64 = 60;
 /// Time after which a node stops waiting for a lost message.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The end time that marks an outage as total and permanent. In any other outage, half of the messages get through.
+/// A special end time for an outage that never ends and loses every message. An outage with any other end time loses
+/// only half of the messages.
 pub const FOREVER: Duration = Duration::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +40,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Runs `serve` when the request arrives.
+    /// Simulates a call to `service`: delays the request, runs `serve` to produce the response, and delays the
+    /// response.
     ///
     /// # Errors
     /// If the request or the response is lost, or the process has exited.

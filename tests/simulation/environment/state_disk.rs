@@ -1,4 +1,5 @@
-//! The state machine's storage on a node's simulated disk. Only its checkpoints are real files.
+//! The state machine's storage on a node's simulated disk. The rows are kept in memory. Only checkpoints, from which
+//! Raft snapshots are made, are written to the real file system.
 
 use std::fs;
 use std::io;

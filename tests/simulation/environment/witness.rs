@@ -1,7 +1,10 @@
-//! An honest external witness that is sometimes unreachable.
+//! A simulated witness, which is an external service that cosigns checkpoints of the audit ledger. It follows the
+//! protocol correctly, but is sometimes unreachable.
 //!
-//! Invariants: the witness never has to reject a checkpoint. After the last fault, it cosigns the whole audit ledger
-//! within a bounded time.
+//! Invariants:
+//!
+//! - The nodes never send the witness a checkpoint that contradicts an earlier checkpoint.
+//! - After the last fault, the witness cosigns the whole audit ledger within a bounded time.
 
 use std::collections::BTreeMap;
 use std::io;

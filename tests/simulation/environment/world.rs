@@ -30,7 +30,7 @@ use crate::invariants::trees::Trees;
 /// The shared state of one simulation run.
 pub struct World {
     pub seed: u64,
-    /// The directory for snapshots, which are the nodes' only real files.
+    /// A temporary directory on the real file system, in which the nodes store files such as snapshots.
     pub dir: PathBuf,
     pub planted: Planted,
     pub plan: Plan,
@@ -54,14 +54,14 @@ pub struct World {
     violated: Notify,
 }
 
-/// The parameters that a seed sets for its whole run.
+/// The parameters of a run, which are derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Duration of the fault injection phase.
     pub fault_phase: Duration,
     /// The longest time between two faults.
     pub fault_interval_ms_max: u64,
-    /// See `RaftSettings::snapshot_log_bytes`.
+    /// The number of bytes of new Raft log entries after which a node takes a snapshot.
     pub snapshot_log_bytes: u64,
     pub clients: u64,
     /// The longest time between two requests of a client.
@@ -70,7 +70,8 @@ pub struct Plan {
     pub sync_ms_max: u64,
     /// Whether long-lasting faults follow the short ones.
     pub has_lasting_faults: bool,
-    /// The only node whose configuration file specifies the correct retention.
+    /// The only node whose configuration file specifies the audit retention that the cluster must adopt. See
+    /// `invariants/settings.rs`.
     pub node_with_retention: u64,
     /// Minimum one-way latency between two nodes. If it is not 0, the nodes keep several proposals in flight at once.
     pub distance: Duration,
@@ -211,8 +212,8 @@ impl World {
     }
 }
 
-/// Takes a lock, which is always free: there is one thread, and no task holds a lock across an
-/// await.
+/// Locks `mutex` without waiting. The lock is always free, because the simulation has one thread and no task holds a
+/// lock across an await.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.try_lock().expect("one thread, and no lock is taken twice")
 }

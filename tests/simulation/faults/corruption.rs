@@ -1,6 +1,7 @@
-//! Corrupts one node's files while another node needs to catch up. The corrupt node must keep its data as long as the
-//! other nodes have no leader. It must then rebuild itself with the product's recovery logic
-//! (`raft/recovery/corruption.rs`).
+//! Corrupts one node's files while a second node is lagging behind.
+//!
+//! The corrupt node must keep its data until the other nodes have a leader, because they may still need its vote. It
+//! must then rebuild itself from its peers, using the production code in `raft/recovery/corruption.rs`.
 
 use std::fs;
 use std::io;
@@ -31,7 +32,7 @@ use crate::workload;
 /// Time allowed for detecting corruption. Undetected corruption is then undone, as if a compaction had replaced the
 /// file.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a node may take to rebuild itself once the others run.
+/// How long a corrupt node may take to rebuild its data from its peers.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Which files are corrupted.
@@ -99,7 +100,8 @@ impl Operator {
             CorruptionKind::Rows(part) => *lock(&host.disk.corrupt_part) = Some(part),
             CorruptionKind::Snapshot => {
                 snapshot.iter().for_each(|file| flip_bit(file));
-                // The cluster survives the loss of a second disk only if the corrupt node can keep voting.
+                // Also wipe the lagging node, so that it needs a snapshot. This is safe only for this kind of
+                // corruption, because the corrupt node's Raft log and state are intact and it can still vote.
                 self.wipe(lagging);
             }
             CorruptionKind::Unopenable => {}
@@ -127,12 +129,12 @@ impl Operator {
         if timeout(REBUILD_TIMEOUT, async { tokio::join!(returning, rebuilding) }).await.is_err() {
             self.world.violate("a corrupt node rebuilds itself", format!("node {}", host.id));
         }
-        // Delete the quarantined data, as the alert instructs an operator to do.
+        // Delete the quarantined data, as an operator would. The directory exists only if the corruption was detected.
         fs::remove_dir_all(host.dir().join("quarantine/1")).is_ok()
     }
 
-    /// Handles corruption as `server.rs` does, until the process exits. Returns false if the corruption is not
-    /// detected.
+    /// Waits for the node to detect the corruption, then marks its data as untrusted and stops it, as the real server
+    /// does. Returns false if the corruption is not detected.
     async fn handle_corruption(&self, host: &Host, kind: CorruptionKind) -> bool {
         let Some(process) = host.process() else { return false };
         let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
@@ -180,7 +182,8 @@ fn flip_bit(file: &Path) {
     }
 }
 
-/// Runs `scenario` with the operator of a cluster without random faults, whose nodes have purged a part of their logs.
+/// Starts a cluster without random faults, and runs `scenario` under a steady load of writes. Before that, it writes
+/// until every node has purged part of its Raft log, so that an empty node can catch up only from a snapshot.
 fn run_with_operator<F: Future<Output = ()>>(
     scenario: impl FnOnce(Operator) -> F + Send + 'static,
 ) {
@@ -268,7 +271,7 @@ fn two_corrupt_nodes_stop_serving_but_keep_their_data_and_keep_voting() {
 }
 
 #[test]
-fn diverged_node_stops_appending_log_entries() {
+fn follower_stops_appending_raft_log_entries_once_its_state_has_diverged() {
     run_with_operator(async |operator: Operator| {
         let follower =
             operator.hosts.iter().find(|host| !is_leader(host)).expect("there are two followers");

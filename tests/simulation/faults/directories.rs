@@ -1,10 +1,15 @@
-//! Data directories that change while their node is stopped: a part is lost, or the directory is replaced by another
-//! node's, by an old copy, or by one from before a recovery. Other nodes fail at the same time, so that this node could
-//! be the only one that stores some data.
+//! Faults that change a node's data directory while the node is stopped:
 //!
-//! An old copy is detected because a peer remembers the node's later progress. It goes undetected only if the leader
-//! alone knew of that progress and is gone too. In `planted.rs`, peers remember nothing, and the simulation detects the
-//! resulting data loss.
+//! - The Raft log or the state is lost.
+//! - The directory is replaced by that of another node.
+//! - The directory is replaced by an old copy, possibly from before a disaster recovery.
+//!
+//! Other nodes are killed at the same time, so the cluster could lose acknowledged writes if it trusted the changed
+//! directory.
+//!
+//! A node detects that it runs on an old copy because its peers remember how far it had progressed. Detection fails
+//! only if the leader alone knew of that progress and is down too. The planted bug `forgets_peer_progress` disables
+//! this detection, to show that the simulation notices the resulting data loss.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +28,7 @@ use crate::environment::network::Network;
 use crate::environment::world::World;
 use crate::faults::membership::Steps;
 
-/// Within this time, each node has reported its progress to every peer.
+/// A delay that is long enough for each node to report its progress to every peer.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of polls while waiting for the nodes to become healthy.
 const POLLS_MAX: u32 = 200;
@@ -90,9 +95,11 @@ impl Operator {
         self.restart_staggered(position, others).await;
     }
 
-    /// Clones the machine of the node at `position` and runs both copies until one is superseded. Later restarts the
-    /// superseded copy together with a lagging node, so that the two could form a majority that lacks acknowledged
-    /// writes.
+    /// Clones the machine of the node at `position`, and runs both machines until one detects that the other has
+    /// superseded it.
+    ///
+    /// Then kills all nodes, and restarts the original machine and the node at `lagging` before the rest. These two may
+    /// both lack acknowledged writes, which would be lost if they elected a leader.
     pub async fn run_twice(mut self, position: usize, lagging: usize) {
         if !self.wait_until_healthy().await {
             return;
@@ -119,8 +126,8 @@ impl Operator {
                 self.world.violate("the older of two processes of the same node exits", details);
             }
         }
-        // Wait for the newer process to poll its peers again. Until then, a single peer may be the only node that knows
-        // of both processes.
+        // Wait for the newer process to poll its peers again, so that all of them know about both processes. Otherwise
+        // the only peer that knows could be killed below.
         sleep(REPORT_DELAY / 4).await;
         let others = self.fail_one(position, lagging).await;
         clone.retire();
@@ -152,8 +159,8 @@ impl Operator {
             .collect()
     }
 
-    /// Starts the node at `position`, and some time later the others. Meanwhile, two of three nodes could form a
-    /// majority that lacks acknowledged data.
+    /// Starts the node at `position`, and starts `others` after a pause. During the pause, only that node and the
+    /// lagging node run. They are a majority but may lack acknowledged writes, which must not be lost.
     async fn restart_staggered(&mut self, position: usize, others: Vec<usize>) {
         self.hosts[position].release().await;
         sleep(self.random_pause()).await;

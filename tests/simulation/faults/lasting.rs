@@ -1,9 +1,9 @@
-//! Invariant: while a majority of the voters is healthy and connected, it serves, whatever happens to the others and
-//! however long that lasts.
+//! Injects long-lasting faults into a minority of the voters. The invariant is that the healthy, connected majority
+//! keeps serving requests:
 //!
 //! - At any time, a majority of the nodes has acknowledged a write within [`PAUSE_MAX`].
-//! - No node is ready for that long without acknowledging one.
-//! - The term grows by at most [`TERMS_MAX`] for each faulty node, and not at all if the leader is healthy.
+//! - No node reports itself as ready for [`PAUSE_MAX`] without acknowledging a write.
+//! - The Raft term grows by at most [`TERMS_MAX`] for each faulty node, and not at all if the leader is healthy.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -24,17 +24,18 @@ use crate::environment::world::{World, lock};
 use crate::history::{Request, Response};
 use crate::invariants::liveness::{OBSERVER, RECOVERY_TIMEOUT};
 
-/// How long a majority may acknowledge no write. This is allowed once per faulty node, because each may lead in turn.
+/// The longest allowed pause in acknowledged writes. If the leader is faulty, it is multiplied by the number of faulty
+/// nodes, because each of them may become the leader in turn and have to be replaced.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The number of Raft terms that one election may take, allowing for a few split votes.
 const TERMS_MAX: u64 = 4;
-/// The longest round trip between nodes that count as connected.
+/// The highest round-trip time between nodes at which the cluster must still work normally.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between a node's response and the next write sent to it.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Injects long-lasting faults chosen by the seed, checks the invariant while they last, and heals them.
+/// Injects long-lasting faults chosen by the seed, checks that the healthy majority keeps serving, and heals them.
 ///
 /// # Errors
 /// If the invariant does not hold.
@@ -69,8 +70,8 @@ pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(),
     Ok(())
 }
 
-/// Waits until all nodes have been ready in one Raft term for so long that earlier faults can no longer cause an
-/// election.
+/// Waits until all nodes have been ready for two seconds without a change of the Raft term. After that, earlier faults
+/// can no longer cause an election.
 async fn wait_until_stable(hosts: &[&Host]) -> Result<(), String> {
     let (started_at, mut since, mut last) = (Instant::now(), Instant::now(), 0);
     while since.elapsed() < Duration::from_secs(2) {
@@ -95,7 +96,8 @@ struct Faults<'a> {
 }
 
 impl Faults<'_> {
-    /// Injects faults that affect all nodes, but leave them healthy and connected.
+    /// Randomly injects DNS failures and higher latency. These faults affect all nodes, but must not make any
+    /// unavailable.
     fn inject_global(&mut self) {
         if self.rng.random_ratio(1, 3) {
             let kinds = [NameServers::Slow, NameServers::Silent, NameServers::Failing];
@@ -158,7 +160,8 @@ impl Faults<'_> {
         }
     }
 
-    /// Chooses links from node `id`, to it, or both, with some or all of the other nodes.
+    /// Chooses random directed links between node `id` and some or all of its peers. The links are outgoing, incoming,
+    /// or both.
     fn random_links(&mut self, id: u64) -> Vec<(u64, u64)> {
         let others = self.hosts.iter().map(|host| host.id).filter(|other| *other != id);
         let mut others: Vec<u64> = others.collect();
@@ -188,7 +191,8 @@ impl<'a> AvailabilityMonitor<'a> {
         Self { world, hosts, pause_max: PAUSE_MAX * turns.max(1), term_max }
     }
 
-    /// Sends writes to every node for `duration`, and checks the invariant meanwhile.
+    /// Sends writes to every node for `duration`, and checks that a majority keeps acknowledging them without needless
+    /// elections.
     ///
     /// # Errors
     /// If the invariant does not hold.
@@ -203,7 +207,7 @@ impl<'a> AvailabilityMonitor<'a> {
         }
     }
 
-    /// Sets `served` whenever `host` acknowledges a write.
+    /// Sends writes to `host` until the time `until`, and stores the time of the latest acknowledgement in `served`.
     async fn write(&self, host: &Host, served: &Mutex<Instant>, until: Instant) {
         while Instant::now() < until {
             let number = lock(&self.world.history).next_number();

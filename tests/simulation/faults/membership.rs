@@ -1,5 +1,7 @@
-//! Changes the membership during requests and other faults: one machine replaces another, or two are added and two
-//! removed. A change may be interrupted, so the final membership is read from the cluster.
+//! Changes the cluster's membership while clients and other faults are active. Either one node replaces another, or two
+//! nodes are added and two removed.
+//!
+//! A fault may interrupt a change halfway, so [`settle`] asks the cluster which members it ended up with.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,13 +18,14 @@ use crate::environment::host::Host;
 use crate::environment::world::World;
 use crate::invariants::liveness::RECOVERY_TIMEOUT;
 
-/// Maximum number of attempts for one step.
+/// Maximum number of attempts for one membership request, such as adding or promoting a node.
 const ATTEMPTS: u32 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A membership change to perform.
 pub enum Plan {
-    /// The host at `joining` replaces the host at `leaving`, which may have died permanently before.
+    /// The host at `joining` replaces the host at `leaving`. If `is_dead` is set, the leaving host is first killed
+    /// permanently.
     Replace { leaving: usize, joining: usize, is_dead: bool },
     /// Two nodes are added, and then two others are removed.
     GrowAndShrink { joining: [usize; 2], leaving: [usize; 2] },

@@ -319,7 +319,8 @@ impl Faults {
         (enlisted[one], enlisted[other])
     }
 
-    /// Corrupts a node's data directory. Requires that all nodes are healthy, because this node loses its disk.
+    /// Corrupts a node's data directory. The node then loses all its data, so this fault is skipped unless all nodes
+    /// are healthy and can replace that data.
     fn corrupt_directory(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
@@ -331,22 +332,24 @@ impl Faults {
         self.restart_tasks.spawn(operator.corrupt_directory(position, another, fault));
     }
 
-    /// Restores an old copy of a node's disk. No other fault happens before that, so that its peers know how far it had
-    /// progressed.
+    /// Restores an old copy of a node's disk. No other fault starts meanwhile, because the rollback can be detected
+    /// only if the node was first able to report its progress to its peers.
     async fn roll_back(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         operator.roll_back(position, another).await;
     }
 
-    /// Corrupts a node's files. No other fault starts meanwhile, because this node loses its disk.
+    /// Corrupts a node's files. No other fault starts meanwhile, because the node discards its data and needs its peers
+    /// to rebuild it.
     async fn corrupt_files(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         operator.corrupt_files(position, another).await;
     }
 
-    /// Runs two processes as the same node. No other fault happens meanwhile, so that the other nodes know of both.
+    /// Runs two processes with the same node id. No other fault starts meanwhile, because the peers can detect the
+    /// duplicate only if both processes reach them.
     async fn clone_machine(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
@@ -356,7 +359,8 @@ impl Faults {
     /// Restarts nodes at other addresses.
     fn relocate(&mut self) {
         // Nodes that joined later are missing from the other nodes' configuration files. If such a node and its peers
-        // all changed addresses before the Raft log recorded the change, they could not find each other.
+        // all changed addresses before the Raft log recorded the change, they could not find each other. So if the
+        // cluster has such a node, change addresses only while all nodes are ready.
         let are_all_listed = self.enlisted().iter().all(|at| self.hosts[*at].id <= NODES);
         let operator = self.operator().filter(|_| are_all_listed || self.are_all_ready());
         let Some(operator) = operator else { return };
@@ -379,7 +383,8 @@ impl Faults {
         });
     }
 
-    /// Wipes a node's disk. Requires that all nodes are healthy, because data that two disks lose is lost permanently.
+    /// Wipes a node's disk. This fault is skipped unless all nodes are healthy. A write may be stored on only two
+    /// disks, so wiping one while another is being rebuilt could lose that write permanently.
     fn wipe(&mut self) {
         if !self.is_healthy() {
             return;

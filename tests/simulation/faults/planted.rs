@@ -1,5 +1,5 @@
 //! Known bugs that can be planted in a run, to show that the simulation detects them. They are implemented in the
-//! simulated environment, so the product has no switch for any of them.
+//! simulated environment, so the production code contains none of them.
 
 use std::io;
 use std::sync::Arc;
@@ -27,12 +27,14 @@ pub struct Planted {
     pub debits_twice: bool,
     /// A node that believes it is the leader reads its local state without confirming with a majority.
     pub reads_without_quorum: bool,
-    /// No node remembers the progress of its peers. This models a disk rollback while the only node with more data is
-    /// gone: no node can notice, and entries are lost.
+    /// Nodes do not remember how far their peers had progressed. A node whose disk was rolled back to an old copy then
+    /// goes unnoticed, so acknowledged entries can be lost.
     pub forgets_peer_progress: bool,
-    /// Every node seems to confirm that the leader is gone: a single node's suspicion then starts an election.
+    /// When a follower asks whether the leader is down, its peers always agree. One follower that cannot reach a
+    /// healthy leader can then start an election.
     pub trusts_single_suspicion: bool,
-    /// No node reports which peers it can reach, so a leader finds no successor and stays although it cannot serve.
+    /// Nodes do not report which peers they can reach. A leader that cannot commit then finds no better-connected node
+    /// to hand over to, and never steps down.
     pub never_steps_down: bool,
     /// The leader's audit log checkpoints lack the signatures of the other nodes.
     pub signs_alone: bool,
@@ -40,9 +42,9 @@ pub struct Planted {
     pub never_cosigns: bool,
     /// The Raft log's files keep purged entries, so redacted text stays on disk.
     pub keeps_purged_entries: bool,
-    /// The state machine's storage always seems to be in use, so redacted text is never erased from it.
+    /// The state machine's storage fails every erasure with a "busy" error, so redacted text is never erased.
     pub never_erases: bool,
-    /// The archive keeps the earlier version of a file that is replaced.
+    /// The archive keeps the earlier version of each overwritten file, so redacted text stays in the archive.
     pub keeps_old_versions: bool,
 }
 

@@ -1,5 +1,8 @@
-//! Invariants: every audit entry is in the cluster or in an intact archive file, unless a fault destroyed that file
-//! after the entry's retention ended. After the last fault, all entries move to the archive within a bounded time.
+//! Invariants of the audit log archive:
+//!
+//! - Every audit entry is in the cluster or in an intact archive file. The only exception is an expired entry whose
+//!   archive file was destroyed by an injected fault.
+//! - After the last fault, all entries move to the archive within a bounded time.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -44,7 +47,7 @@ fn read(file: &[u8]) -> Option<ParsedBundle> {
 }
 
 /// Exempts the expired entries in `file` from the check for data loss. Call this when a fault destroys a file that a
-/// node has already verified, because the node may have deleted its own copies.
+/// node has already verified, because the cluster may since have deleted those entries from its own storage.
 pub fn allow_loss(world: &World, file: &[u8]) {
     let (Some(lines), Some(retention_ms)) = (read(file), world.plan.retention_ms) else { return };
     let now_ms = world.true_ms() + CLOCK_ERROR_MS;
@@ -73,8 +76,11 @@ async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, 
     Ok(all.map(|(position, at_ms)| (position, at_ms, is_in_cluster(position))).collect())
 }
 
-/// Resumes the expiry of entries by confirming the settings, as an operator would. Disaster recovery pauses expiry if
-/// the surviving node's configuration file requests a retention lock. A pause for any other reason fails the run.
+/// Resumes the expiry of audit entries after a disaster recovery.
+///
+/// If the surviving node's configuration file requests a retention lock, the recovered cluster pauses expiry until an
+/// operator confirms the settings. This function confirms them only in that case, so that an unexpected pause still
+/// fails the run.
 async fn resume_expiry(world: &World, hosts: &[Host]) -> Result<(), Box<dyn Error>> {
     if !world.faults().contains_key("recovery") {
         return Ok(());
@@ -90,8 +96,8 @@ async fn resume_expiry(world: &World, hosts: &[Host]) -> Result<(), Box<dyn Erro
     Ok(())
 }
 
-/// Waits until all past entries have left the cluster, and checks that the archive contains them. Call this after the
-/// last fault, when the cluster's clock is correct.
+/// Waits until all audit entries logged so far have been deleted from the cluster, and checks that the archive contains
+/// them. Call this after the last fault, when the cluster's clock is correct.
 ///
 /// # Errors
 /// Returns the violated invariant and an explanation.

@@ -1,11 +1,11 @@
 //! Invariant: each customer's statements and balance match what was acknowledged to the billing clients.
 //!
-//! - Every acknowledged debit, commit and refund is billed once, in its own period. Nothing else is billed, except that
-//!   a debit with an unknown outcome may be billed once.
-//! - Credits are conserved: the balance equals the grants minus the usage that is neither allowance nor overage.
+//! - Every acknowledged debit, commit and refund is billed once, in the billing period of the usage. Nothing else is
+//!   billed, except that a debit with an unknown outcome may be billed once.
+//! - Credits are conserved: the balance equals the granted credits minus the usage that was paid with credits.
 //! - Once all reservations have ended, the customer can spend the whole balance and the unused allowance.
 //!
-//! These laws hold for any order of the requests, so the checks need no model of the state machine.
+//! These rules hold for any order of the requests, so the checks need no model of the state machine.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -26,7 +26,8 @@ use crate::invariants::liveness::RECOVERY_TIMEOUT;
 
 pub const INVARIANT: &str = "bills match the acknowledged requests";
 
-/// The cases that the default seeds must cover. Without them, the invariant could hold vacuously.
+/// The billing situations that must each occur at least once across the default seeds. Otherwise the invariant could
+/// pass merely because a situation was never tested.
 pub const REQUIRED_CASES: [&str; 15] = [
     "statements",
     "corrected-statements",
@@ -118,7 +119,8 @@ impl ExpectedAccount {
     }
 }
 
-/// Returns 0 for a time in the first billing period, and 1 for the second. No clock jump reaches a third period.
+/// Returns 0 for a time in the first billing period, and 1 for the second. There is no third period, because injected
+/// clock jumps are shorter than a day.
 fn period_index(at_ms: u64) -> usize {
     usize::from(at_ms >= MIDNIGHT_MS)
 }
@@ -181,7 +183,8 @@ fn check_usage(
 
         let mut overage_max = total.saturating_sub(plan.allowance);
         if !plan.is_soft {
-            // A hard limit denies debits that are not covered, so only commits can cause overage.
+            // A hard limit denies any debit beyond the allowance and the credits. Commits of reservations are never
+            // denied, so they are the only possible source of overage.
             overage_max = overage_max.min(expected.committed[index]);
         }
         if !(0..=overage_max.cast_signed()).contains(&statement.overage) {

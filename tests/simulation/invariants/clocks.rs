@@ -1,5 +1,8 @@
-//! Invariant: whatever the wall clocks show, data is never deleted before it is due. The cluster's clock never
-//! freezes, and goes back only if an operator sets it. After that, the clock is correct and no data is lost.
+//! Invariants of the cluster's clock, which must hold however wrong the nodes' wall clocks are:
+//!
+//! - Data is never deleted before it has really expired.
+//! - The clock never freezes.
+//! - The clock goes back only if an operator sets it back, and doing so loses no data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +16,14 @@ use crate::environment::world::World;
 use crate::history::{Call, History, Request, Response};
 use crate::invariants::liveness::{self, FinalState};
 
-/// How far the clock that triggers deletion may be ahead of the true time. The margin covers small wall clock errors
-/// and network delays. Injected clock jumps are hours long, so it cannot hide them.
+/// How far the time that the cluster uses to delete expired data may be ahead of the true time. This margin allows for
+/// small wall clock errors and network delays. It is far smaller than the injected clock jumps, which are hours long.
 const AHEAD_MS_MAX: u64 = 1_500;
 /// How far the cluster's clock may be off when all wall clocks are right again.
 const OFFSET_MS_MAX: u64 = 1_500;
 
-/// Checks the state machine's clock on `node`, for as long as the node runs.
+/// Records a violation if the state machine's clock on `node` goes back, or gets so far ahead that data would expire
+/// early. Runs until the node stops.
 pub async fn watch(world: Arc<World>, node: Node) {
     let mut progress = node.progress();
     let mut before = *progress.borrow();
@@ -41,7 +45,8 @@ pub async fn watch(world: Arc<World>, node: Node) {
     }
 }
 
-/// Verifies that no check was admitted at an earlier time than a check that had ended before it started.
+/// Verifies that the timestamps of rate limit decisions follow real time: if check A ended before check B started, B's
+/// timestamp must not be earlier than A's.
 ///
 /// # Errors
 /// If the admission times are out of order.
@@ -81,8 +86,10 @@ pub fn check_advances(first: (Duration, u64), last: (Duration, u64)) -> Result<(
     Ok(())
 }
 
-/// Checks that the cluster's clock is correct once all wall clocks are. If the cluster started in the future, an
-/// operator first sets the clock back, and all data in `end` must survive that.
+/// Checks that the cluster's clock is correct after all wall clocks have been corrected.
+///
+/// If the nodes restarted while their wall clocks were ahead, the cluster's clock is still ahead. In that case, this
+/// function first sets it back as an operator would, and checks that the counts and entries in `end` are unchanged.
 ///
 /// # Errors
 /// If the clock is off, or data was lost.

@@ -1,7 +1,7 @@
 //! Invariant: a limiter never admits more than its limit in a window, and never denies a check below the limit.
 //!
-//! A window is identified by its end, which every response includes. The windows of a limiter that is never reset do
-//! not overlap.
+//! Responses are grouped into windows by their reset time. The limiters checked here are never reset by a client, so
+//! their windows must not overlap either.
 
 use std::collections::BTreeMap;
 

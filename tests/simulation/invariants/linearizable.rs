@@ -1,8 +1,8 @@
 //! Invariant: checks, resets, refunds and reads are linearizable (Herlihy and Wing, 1990).
 //!
-//! Every admitted check of a counter gets a unique position, and a read returns the number of admitted checks. So it
-//! suffices that positions and counts never decrease in real time. Limiters that fill up and are reset or refunded need
-//! the search in `search.rs`.
+//! This file checks the counters, which are limiters that only count up. Every response reveals the counter's value, so
+//! it suffices to check that the observed values never decrease in real time. Limiters that are also reset or refunded
+//! can decrease, so `search.rs` checks them with a general linearizability search.
 
 use std::collections::BTreeSet;
 

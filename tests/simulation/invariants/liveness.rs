@@ -30,7 +30,8 @@ pub struct FinalState {
     pub entries: Vec<(u64, Vec<Bytes>)>,
 }
 
-/// Waits until every node admits a check. Returns when the last node did so, and the cluster time in its response.
+/// Waits until every node admits a check. Returns the simulation time of the last response, and the cluster time in ms
+/// that this response reported.
 ///
 /// # Errors
 /// If that takes longer than [`RECOVERY_TIMEOUT`].

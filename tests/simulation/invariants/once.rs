@@ -1,5 +1,5 @@
 //! Invariant: an acknowledged command is applied exactly once and persists. A command with an unknown outcome is
-//! applied at most once, and a rejected command never.
+//! applied at most once, and a rejected command is never applied.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +79,8 @@ pub fn check_entries(history: &History, node: u64, entries: &[bytes::Bytes]) -> 
     check_order(node, &latest)
 }
 
-/// An entry that was sent after another was acknowledged must come after it.
+/// Checks the order of the stored audit entries: if entry A was acknowledged before entry B was sent, A must be stored
+/// before B.
 fn check_order(node: u64, entries: &[(&Call, usize)]) -> Result<(), String> {
     let mut ended: Vec<(u64, usize)> =
         entries.iter().filter_map(|(call, position)| Some((call.end_event?, *position))).collect();

@@ -8,8 +8,7 @@ use tallykeep_machine::Write;
 
 use crate::environment::disk::Commit;
 
-/// For each index, a hash of the entry's effects and its log id, and the node that committed it
-/// first.
+/// The first commit seen at each Raft log index, stored as a hash of the commit and the id of the node that made it.
 #[derive(Default)]
 pub struct Replicas {
     commits: BTreeMap<u64, (u64, u64)>,
@@ -19,7 +18,7 @@ impl Replicas {
     /// Records a commit of `node`.
     ///
     /// # Errors
-    /// If it differs from the first commit at this index.
+    /// If the commit differs from the first commit at this index.
     pub(crate) fn record(&mut self, node: u64, commit: &Commit) -> Result<(), String> {
         let hash = digest(commit);
         let (first, by) = *self.commits.entry(commit.index).or_insert((hash, node));

@@ -1,19 +1,20 @@
-//! Searches for an order of one limiter's checks, resets and refunds that explains their responses (Wing and Gong,
-//! "Testing and verifying concurrent objects", 1993, with Lowe's memoization).
+//! A linearizability checker. It searches for a sequential order of one limiter's checks, resets and refunds that would
+//! produce the observed responses. The algorithm is from Wing and Gong, "Testing and verifying concurrent objects"
+//! (1993), with Lowe's memoization.
 //!
-//! A request with an unknown outcome may take effect at any time after its start, or never. Such requests of the same
-//! kind are interchangeable, so only the earliest is tried.
+//! A request with an unknown outcome may take effect at any time after its start, or never. If several identical
+//! requests have unknown outcomes, it does not matter which takes effect first, so the search tries only the earliest.
 
 use std::collections::BTreeSet;
 
 use crate::history::{Call, History, Request, Response};
 use crate::workload;
 
-/// A search is abandoned after this many steps. Abandoned searches are counted.
+/// A search is abandoned after this many steps. That does not fail the run, but is counted in its statistics.
 const STEPS_MAX: u64 = 300_000;
 
-/// The state of a limiter: the end of its window, if a response has revealed it, and its count. `None` if it has no
-/// window.
+/// The state of a limiter, as the end time and the count of its current window, or `None` if no window is open. The end
+/// time is `None` until a response reveals it.
 type Cell = Option<(Option<u64>, u64)>;
 
 /// A request that may have been applied.
@@ -116,8 +117,8 @@ fn execute(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
     (is_same_window && is_consistent).then_some(Some((Some(decision.reset_ms), after)))
 }
 
-/// Returns the limiter's state after a refund, or `None` if the response is impossible. The window stays, and its count
-/// decreases.
+/// Returns the limiter's state after a refund, or `None` if the response is impossible. A refund lowers the count, but
+/// does not change the window's end time.
 fn refund(call: &Call, cell: Cell) -> Option<Cell> {
     let refunded = cell.map_or(0, |(_, count)| count.min(workload::REFUND_AMOUNT));
     if matches!(call.response, Response::Refunded(amount) if amount != refunded) {

@@ -1,8 +1,9 @@
 //! Invariant: a new cluster adopts the longest audit retention in any node's configuration file. After that, no file
 //! changes the cluster's settings, whichever node leads.
 //!
-//! One node's file specifies the correct retention. The other nodes get a different file at each start, which would
-//! lose entries or reject requests if it took effect.
+//! To test this, one node's file specifies the long retention that the cluster must adopt. The other nodes get random,
+//! harmful settings at each start, such as a retention of one second. If those settings took effect, the cluster would
+//! lose audit entries or reject requests.
 
 use rand::Rng;
 
@@ -22,7 +23,7 @@ const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
 pub struct InitialSettings(Option<Settings>);
 
 impl InitialSettings {
-    /// Records a commit.
+    /// Checks any settings that `commit` writes, and remembers the first settings that enable expiry.
     ///
     /// # Errors
     /// If the commit lets entries expire under incorrect settings.
@@ -52,7 +53,8 @@ pub fn node_file(world: &World, id: u64) -> NodeFile {
     let mut rng = world.fork_rng();
     let is_seeded = lock(&world.initial_settings).0.is_some();
     let stated = match world.plan.retention_ms {
-        // All files name the archive, because any of them may initialize the cluster's settings.
+        // Put the archive's URL in every node's configuration file, because any of these files may initialize the
+        // cluster's settings.
         retention_ms @ Some(_) if !is_seeded => ExplicitSettings {
             retention_ms,
             archive: Some("s3://bucket".to_owned()),

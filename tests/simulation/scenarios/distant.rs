@@ -1,6 +1,9 @@
-//! Tests of pipelining. With high latency between nodes, several proposals are in flight at once, and each command must
-//! still be applied once. With low latency, large audit batches are sent one at a time, so that checks can overtake
-//! them.
+//! Tests the pipelining of Raft proposals.
+//!
+//! - With high latency between nodes, several proposals are in flight at once. Each command must still be applied
+//!   exactly once.
+//! - With low latency, large batches of audit entries are proposed one at a time, so that a rate limit check can
+//!   overtake the batches that are still queued.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Tests the invariants of the audit log, with one chosen fault or planted bug in each test.
+//! Tests that the simulation detects violations of the audit log's invariants. Each test injects a specific fault or
+//! planted bug, and asserts which invariant is reported.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::scenarios::health::{Cluster, first_violation};
 
 /// A seed whose run enables the signing, witnessing and erasure of audit logs.
 const SEED: u64 = 6;
-/// A seed whose run enables the archive in addition to the features of [`SEED`].
+/// A seed whose run enables the archiving of audit logs, as well as their signing, witnessing and erasure.
 const ARCHIVE_SEED: u64 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -83,7 +84,7 @@ fn audit_entry_still_has_a_valid_receipt_after_its_text_is_erased() {
 }
 
 #[test]
-fn simulation_detects_checkpoint_signed_only_by_the_leader() {
+fn simulation_detects_audit_checkpoint_signed_only_by_the_leader() {
     let planted = Planted { signs_alone: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::VERIFIES));
 }
@@ -121,8 +122,9 @@ async fn rewrite_history(cluster: &Cluster) {
     sleep(4 * SECOND).await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.restore(copies.remove(0))).await;
-    // Keep logging until the audit ledger regains its former size, because the nodes do not send a shorter ledger to
-    // the witness. Allow another 30 s for their retry backoff.
+    // The nodes do not contact the witness while the rolled-back audit ledger is shorter than the version that it
+    // cosigned. So keep logging until the ledger regains that size, and for another 30 s to outlast the nodes' retry
+    // backoff.
     for _ in 0..20 {
         cluster.log_secret().await;
         sleep(4 * SECOND).await;
@@ -136,7 +138,7 @@ fn simulation_detects_audit_log_rewritten_on_all_disks() {
 }
 
 #[test]
-fn the_witness_rejects_a_history_that_was_rewritten_on_all_disks() {
+fn witness_rejects_an_audit_log_that_was_rewritten_on_all_disks() {
     let scenario = async |cluster: Cluster| {
         cluster.world.tolerate(trees::INVARIANT);
         rewrite_history(&cluster).await;
@@ -181,7 +183,8 @@ fn simulation_detects_entry_missing_from_both_cluster_and_archive() {
 
 /// Redacts an entry that is both in the cluster and in the archive.
 async fn redact_archived(cluster: Cluster) {
-    // Wait for the log's first archive file. That file also includes newer entries, which are still in the cluster.
+    // Keep logging until the first archive file is written. That file also includes entries that have not expired yet,
+    // so the latest entry is then both in the archive and in the cluster.
     while lock(&cluster.world.bucket).files().keys().all(|path| !path.as_ref().contains("named")) {
         cluster.log_secret().await;
         sleep(SECOND).await;

@@ -50,8 +50,8 @@ pub fn run_scenario_with<F: Future<Output = ()>>(
     assert!(violation.is_none(), "{violation:?}");
 }
 
-/// Runs `scenario` on a cluster with the plan of `seed`. Returns the first violation of an invariant, which ends the
-/// scenario.
+/// Runs `scenario` on a cluster whose parameters are derived from `seed`. Returns the first violation of an invariant,
+/// which ends the scenario.
 pub fn first_violation<F: Future<Output = ()>>(
     seed: u64,
     planted: Planted,
@@ -108,7 +108,8 @@ pub async fn wait_for_readiness(host: &Host, expected: bool) {
     }
 }
 
-/// The node can connect to its peers and reports its status, but they cannot connect to it, so it receives no entries.
+/// A firewall drops the follower's inbound connections, so it receives no log entries. It can still connect to its
+/// peers, but that must not be enough for it to report itself as ready.
 #[test]
 fn follower_that_receives_no_log_entries_is_not_ready() {
     run_scenario(async |cluster: Cluster| {
@@ -131,7 +132,8 @@ fn follower_that_receives_no_log_entries_is_not_ready() {
     });
 }
 
-/// Dashboards poll the cluster's status while the followers are cut off for less than an election timeout.
+/// Dashboards poll the cluster's status while the followers are cut off for less than an election timeout. Those polls
+/// go unanswered, but the leader must not conclude that it has lost its quorum.
 #[test]
 fn status_polling_during_short_partition_does_not_cause_quorum_loss() {
     run_scenario(async |cluster: Cluster| {
@@ -148,7 +150,8 @@ fn status_polling_during_short_partition_does_not_cause_quorum_loss() {
             });
         }
         for round in 0..10 {
-            // Each partition starts at a different phase of the node's own polling cycle.
+            // Vary the delay, so that each partition starts at a different point between the leader's periodic status
+            // polls of its peers.
             sleep(SECOND + round * 53 * Duration::from_millis(1)).await;
             for from in 1..=NODES {
                 (1..=NODES).filter(|to| *to != from).for_each(|to| cluster.network.cut(from, to));
@@ -237,8 +240,8 @@ fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
     }
 }
 
-/// The transfer must be rejected up front, because it cannot be cancelled. The cluster would have no leader until the
-/// target takes over or an election starts.
+/// A draining node is about to shut down, so it must not become the leader. The transfer must be rejected before it
+/// starts, because it cannot be cancelled and would leave the cluster without a leader until the next election.
 #[test]
 fn leadership_transfer_to_draining_node_is_rejected() {
     run_scenario(async |cluster: Cluster| {
@@ -259,9 +262,11 @@ fn leadership_transfer_to_draining_node_is_rejected() {
     });
 }
 
-/// The followers believe that the leader's process has exited, and replace it. Their earlier replies arrive late.
+/// The leader's port rejects connections, so the followers assume that it has exited and elect a new leader. Their
+/// delayed replies to earlier messages then reach the old leader. It must not take those replies as proof that it still
+/// leads, or it would serve stale reads.
 #[test]
-fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
+fn delayed_follower_replies_do_not_let_a_deposed_leader_serve_stale_reads() {
     run_scenario(async |cluster: Cluster| {
         let cells = |view: &dyn View| view.scan(Table::Cell, &[], &[0xff], usize::MAX);
         for round in 0..150 {
@@ -299,8 +304,8 @@ fn late_replies_do_not_let_a_deposed_leader_serve_reads() {
 /// Kills the leader and returns how long the cluster has no leader. Restarts the killed node before returning.
 pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duration {
     let leader = cluster.leader();
-    // Request the cluster's status as a dashboard would, and then write an entry. The failover thus starts with stale
-    // peer statuses on every node.
+    // Make every node fetch its peers' statuses, and then write an entry so that those statuses are outdated. Outdated
+    // statuses must not delay the failover.
     for host in &*cluster.hosts {
         host.process().expect("the node is running").node.cluster_report().await;
     }
@@ -320,10 +325,11 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
     elapsed
 }
 
-/// If the leader's process dies, its peers notice at once. If its machine dies, they must wait for a timeout.
-/// Occasionally both peers become candidates at the same moment, and the election is repeated.
+/// If only the leader's process dies, its connections close and the followers notice at once. After a power cut they
+/// must wait for a timeout, so more time is allowed. The slowest failover may take twice as long, because a split vote
+/// occasionally requires a second election.
 #[test]
-fn killed_leader_is_replaced_promptly() {
+fn leader_is_replaced_within_two_seconds_of_a_crash_or_power_cut() {
     run_scenario(async |cluster: Cluster| {
         let mut power_cut_failovers = Vec::new();
         for _ in 0..21 {
@@ -339,8 +345,8 @@ fn killed_leader_is_replaced_promptly() {
     });
 }
 
-/// Found by seed 73319. A half-finished membership change still needs a majority of the old voters. If it were
-/// acknowledged, the operator might shut down a voter that is still needed.
+/// Regression test for seed 73319. A half-finished membership change still needs a majority of the old voters. If a
+/// retry reported success at that point, the operator might shut down an old voter that is still needed.
 #[test]
 fn retried_membership_change_is_acknowledged_only_when_complete() {
     run_scenario(async |cluster: Cluster| {
@@ -355,7 +361,8 @@ fn retried_membership_change_is_acknowledged_only_when_complete() {
             .await
             .expect("the learner is added");
         sleep(5 * SECOND).await;
-        // Replace a voter, because only a replacement takes two log entries.
+        // Replace a voter instead of just adding one. A replacement takes two Raft log entries, so it can be
+        // interrupted halfway.
         let replaced = cluster.followers().next().map(|follower| follower.id);
         let promote = |instead_of| {
             leader.node.change_membership(Change::Promote { id, instead_of, force: false })

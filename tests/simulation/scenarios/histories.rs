@@ -1,5 +1,5 @@
-//! Faults that make the nodes' histories diverge, which no protocol can prevent. The minority must preserve its
-//! divergent data, but never serve it.
+//! Tests faults that Raft cannot tolerate, such as an unnoticed disk rollback, which leave one node with different data
+//! from the majority. That node must keep its data so that an operator can salvage it, but must never serve it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const LOST_ENTRIES: u64 = 20;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Why the only other node that stores the lost entries is unreachable.
+/// How the leader becomes unreachable while a follower's disk is rolled back.
 #[derive(Clone, Copy, Debug)]
 enum Absence {
     Stopped,
@@ -81,8 +81,8 @@ async fn detect_and_rebuild(
     assert!(matches!(fault, IntegrityFault::Diverged(_)), "{fault}");
     node.wait_until_safe_to_stop().await;
     let mut kept = entry_numbers(&*node.state().snapshot_without_cells());
-    // Also read the last Raft log entry, as `tallykeep salvage` does, because a node that crashed may not know that
-    // this entry was committed.
+    // Also collect the audit entries in the last Raft log entry, as `tallykeep salvage` does. A node that crashed may
+    // not know that this log entry was committed, and so may not have applied it to its state.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
     let last = String::from_utf8_lossy(&last);
     kept.extend(
@@ -98,8 +98,13 @@ async fn detect_and_rebuild(
     kept
 }
 
-/// Two nodes acknowledge entries. One of them, after `restarts` restarts, has its disk rolled back and continues with
-/// the third node.
+/// Makes the majority lose acknowledged entries, and checks that the old leader keeps them but never serves them:
+///
+/// 1. One follower is stopped. The other follower's disk is copied, and that follower restarts `restarts` times.
+/// 2. The leader and the running follower commit some entries.
+/// 3. The leader becomes unreachable, and the follower's disk is rolled back to the copy.
+/// 4. The two followers elect a new leader, and commit `later` new entries.
+/// 5. The old leader returns.
 fn run_disk_rollback(absence: Absence, restarts: u64, later: u64) {
     println!("{absence:?}, {restarts} restarts, {later} later entries");
     run_scenario(async move |cluster: Cluster| {
@@ -155,14 +160,16 @@ fn run_disk_rollback(absence: Absence, restarts: u64, later: u64) {
 #[test]
 fn node_keeps_but_never_serves_entries_that_the_majority_lost_in_a_disk_rollback() {
     for absence in [Absence::Stopped, Absence::WithoutPower, Absence::CutOff] {
-        // The majority's log is shorter than the minority's, about as long, or purged beyond its end.
+        // Cover three cases: the majority's new Raft log is shorter than the old leader's log, about as long, or so
+        // much longer that the conflicting entries have already been purged.
         for (restarts, later) in [(1, 0), (3, 20), (1, 1500)] {
             run_disk_rollback(absence, restarts, later);
         }
     }
 }
 
-/// Models a nondeterministic bug, or a bit flip in memory.
+/// Deletes a row from one node's state, as a nondeterministic bug or a memory error might. That node then computes a
+/// different result for the next check.
 #[test]
 fn node_that_applies_an_entry_differently_detects_divergence_and_rebuilds() {
     for is_leader in [true, false] {
@@ -177,7 +184,8 @@ fn node_that_applies_an_entry_differently_detects_divergence_and_rebuilds() {
             lock(&diverged.disk.state).read.rows.delete(Table::Cell, &cell);
             let proposer = leader.process().expect("the node is running").proposer.clone();
             proposer.check(None, check).await.expect("all nodes are running");
-            // Whichever of the two nodes is wrong, they must not both serve reads.
+            // The follower's state now differs from the leader's. The follower must reject reads even if the leader is
+            // the faulty node, so that clients never see both states.
             let reads = follower.process().expect("the node is running").node.reads().clone();
             let error = reads.snapshot().await.err().expect("the follower differs from the leader");
             assert!(error.message.contains("a different history"), "{error}");

@@ -1,5 +1,5 @@
-//! Tests that a connected majority serves requests: the invariant of `faults/lasting.rs`, with one specific fault in
-//! each test.
+//! Tests that a connected majority of the nodes keeps serving requests. Each test injects one specific fault, whereas
+//! `faults/lasting.rs` checks the same invariant under random faults.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Cluster {
         [self.leader(), followers[0], followers[1]]
     }
 
-    /// Asserts that the invariant holds during a `fault` that affects the nodes in `faulty`.
+    /// Asserts that a majority keeps acknowledging writes during a `fault` that affects the nodes in `faulty`.
     async fn assert_serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
         assert_eq!(self.check_availability(faulty, fault).await, Ok(()));
     }
@@ -64,10 +64,11 @@ async fn write(host: &Host) -> bool {
     proposer.check(None, workload::count_check(0)).await.is_ok()
 }
 
-/// Tests both followers in turn. The first follower's stale suspicion of the leader must not help the second follower
-/// to start an election.
+/// A follower that cannot connect to the leader suspects that it is down, but may start an election only if a peer
+/// agrees. The test blocks each follower in turn, to check that the first follower's outdated suspicion does not count
+/// as agreement.
 #[test]
-fn a_follower_whose_connections_are_rejected_causes_no_election() {
+fn a_single_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     run_scenario(async |cluster: Cluster| {
         let [leader, one, other] = cluster.roles().await;
         for (follower, to) in
@@ -89,7 +90,8 @@ fn simulation_detects_election_caused_by_a_single_follower() {
         |_| (),
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
-            // Of two equally up-to-date followers, the one with the lower id becomes the candidate.
+            // Block the follower with the lower id. When both followers are equally up to date, it is the one that
+            // starts an election.
             let follower = if one.id < other.id { one } else { other };
             let reject = |network: &Network| network.block(follower.id, leader.id, Rule::Reject);
             let result = cluster.check_availability(&[follower], reject).await;
@@ -121,8 +123,8 @@ fn simulation_detects_stalled_leader_that_does_not_step_down() {
     );
 }
 
-/// Heartbeats time out at these round-trip times, so the leader's lease is renewed only briefly, by replies to log
-/// entries.
+/// At these round-trip times, heartbeats time out. Replies to log entries still renew the leader's lease, but arrive so
+/// late that it expires again almost at once.
 #[test]
 fn cluster_stays_available_when_leader_latency_approaches_the_lease_duration() {
     for round_trip_ms in [360, 392, 440] {
@@ -169,15 +171,16 @@ fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
 }
 
 #[test]
-fn a_leader_whose_large_packets_are_lost_is_replaced() {
+fn a_leader_whose_large_outgoing_packets_are_lost_is_replaced() {
     assert_leader_is_replaced(|network, leader, follower| {
         network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES)
     });
 }
 
-/// Found by seed 752026000090. The leader commits its own clients' requests, but receives few of the forwarded ones.
+/// Regression test for seed 752026000090. The leader can still commit the requests that it receives directly, so it
+/// appears healthy. But most requests that the followers forward to it are lost.
 #[test]
-fn a_leader_that_receives_no_large_packets_is_replaced() {
+fn a_leader_whose_large_incoming_packets_are_lost_is_replaced() {
     assert_leader_is_replaced(|network, leader, follower| {
         network.drop_large_packets(follower.id, leader.id, SMALL_MTU_BYTES)
     });
@@ -190,8 +193,9 @@ fn an_unreachable_leader_is_replaced() {
     });
 }
 
-/// Found by seed 82684. The followers consider the leader dead, but each candidate lacks entries that the other
-/// follower has received meanwhile. So the old leader wins again, and is considered dead again.
+/// Regression test for seed 82684, which caused repeated elections. The followers could not connect to the leader, so
+/// they started an election. Each candidate lost, because the leader had meanwhile sent newer entries to the other
+/// follower. The old leader was then re-elected, and the cycle repeated.
 #[test]
 fn leader_that_rejects_inbound_connections_causes_a_bounded_number_of_elections() {
     run_scenario(async |cluster: Cluster| {
@@ -215,8 +219,8 @@ fn leader_that_rejects_inbound_connections_causes_a_bounded_number_of_elections(
     });
 }
 
-/// Found by seed 81565. All peers that the returning node knows of have been replaced, so it must query the unknown
-/// nodes that connect to it.
+/// Regression test for seed 81565. While one node is down, both of its peers are replaced. When it returns, it knows no
+/// current member, so it must learn the membership from the new nodes that connect to it.
 #[test]
 fn node_rejoins_after_all_other_members_were_replaced() {
     for loses_disk in [false, true] {
@@ -271,8 +275,9 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     assert_leader_is_replaced(|_, leader, _| leader.disk.stall(FAULT_DURATION + 10 * SECOND));
 }
 
-/// The leader must notice that the stopped follower has returned, although the hung disk prevents it from storing peer
-/// statuses.
+/// The leader can hand over only when both followers are running, because they must form a majority without it. So it
+/// must notice that the stopped follower has returned, even though it cannot save that follower's status to its hung
+/// disk.
 #[test]
 fn leader_with_a_hung_disk_is_replaced_once_enough_followers_are_running() {
     run_scenario(async |cluster: Cluster| {
@@ -309,8 +314,9 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
     });
 }
 
-/// Found by seed 762026000725. A busy leader pauses after each chunk of a snapshot, in proportion to the time that the
-/// chunk took. A network stall must not result in a long pause.
+/// Regression test for seed 762026000725. A busy leader throttles a snapshot transfer by pausing after each chunk, in
+/// proportion to the time that the chunk took. A chunk that was delayed by a network stall must not cause a long pause
+/// after the network recovers.
 #[test]
 fn snapshot_transfer_resumes_promptly_after_network_stall() {
     run_scenario(async |cluster: Cluster| {
@@ -342,7 +348,8 @@ fn snapshot_transfer_resumes_promptly_after_network_stall() {
     });
 }
 
-/// Every sync takes up to a second, and there are always pending requests.
+/// Every disk sync takes up to a second, and the load is continuous. The leader is slow but still makes progress, so it
+/// must not be replaced.
 #[test]
 fn slow_disks_on_all_nodes_cause_no_election() {
     run_scenario(async |cluster: Cluster| {
@@ -446,7 +453,8 @@ fn leadership_transfer_succeeds_as_soon_as_restarted_node_is_ready() {
     });
 }
 
-/// The old leader campaigns again when the transfer times out, and that election must not be mistaken for success.
+/// When the transfer times out, the old leader starts a new election. The Raft term then changes as it would after a
+/// successful transfer, but the request must still fail because the target is not the leader.
 #[test]
 fn leadership_transfer_to_node_with_stalled_disk_returns_an_error() {
     run_scenario(async |cluster: Cluster| {
@@ -458,10 +466,11 @@ fn leadership_transfer_to_node_with_stalled_disk_returns_an_error() {
     });
 }
 
-/// Heartbeats and entries use separate connections. So the reply to a heartbeat can report an empty log after the leader
-/// has already refilled that log.
+/// A follower rejoins with an empty disk. Heartbeats and log entries use separate connections, so a heartbeat reply
+/// that reports the empty log can arrive after the follower has acknowledged new entries. The leader must tolerate that
+/// outdated reply.
 #[test]
-fn a_late_reply_from_a_rejoining_node_does_not_stop_the_leader() {
+fn stale_heartbeat_reply_from_a_wiped_follower_causes_no_leader_change() {
     run_scenario(async |cluster: Cluster| {
         let [leader, follower, _] = cluster.roles().await;
         let term = highest_term(&cluster.all());

@@ -1,8 +1,9 @@
-//! Clocks that are wrong on several nodes, or for a long time. Each test injects one such fault into an otherwise
-//! healthy cluster.
+//! Tests the cluster's clock when the wall clocks of several nodes are wrong, or stay wrong for a long time. The
+//! cluster is otherwise healthy.
 //!
-//! `clocks::watch` fails a run if the clock that triggers deletion gets ahead of the true time. Tests that model a long
-//! outage therefore start with clocks that are behind.
+//! To simulate a long outage, a test starts with wall clocks in the past and then moves them forward to the true time.
+//! Moving them into the future instead would fail the run, because `clocks::watch` forbids deleting data ahead of the
+//! true time.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -118,7 +119,8 @@ impl Cluster {
         self.execute(Operation::Log(NewEntry { shard, ..entry })).await;
     }
 
-    /// Waits for ticks to run, then returns the number of entries in the named log.
+    /// Gives the cluster time to delete expired entries, then returns the number of entries left in the named audit
+    /// log.
     async fn entries(&self) -> u64 {
         sleep(2 * SECOND).await;
         let snapshot =
@@ -135,7 +137,8 @@ fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
         for offset_ms in [8 * HOUR_MS, -LONG_MS, LONG_MS] {
             cluster.set_clock_offsets(offset_ms);
             cluster.assert_offset(0).await;
-            // After these restarts, no running process has ever seen a correct wall clock.
+            // Restart the nodes one at a time. The new processes have never seen a correct wall clock, so they must get
+            // the time from their peers.
             for host in [cluster.leader()].into_iter().chain(&*cluster.hosts) {
                 host.kill(false);
                 host.start().await;
@@ -143,7 +146,8 @@ fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
             }
             cluster.assert_offset(0).await;
         }
-        // Try each node as the survivor, because the survivor does not necessarily become the leader.
+        // Restart all nodes but one, so that only this survivor knows the correct time. Try each node as the survivor,
+        // to also cover the case in which a restarted node becomes the leader.
         for survivor in 1..=NODES {
             for host in cluster.hosts.iter().filter(|host| host.id != survivor) {
                 host.kill(false);
@@ -157,10 +161,11 @@ fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
     });
 }
 
-/// Found by seed 71632. All wall clocks are behind the cluster's stored time, so the nodes ignore them. The nodes must
-/// still agree on the time.
+/// Regression test for seed 71632. All wall clocks are behind the cluster's stored time, so each node ignores its wall
+/// clock and counts on from the stored time. Nodes that start at different moments then disagree, until they adopt the
+/// leader's time.
 #[test]
-fn followers_adopt_leader_time_when_no_wall_clock_is_trusted() {
+fn nodes_agree_on_the_time_after_restarting_with_all_wall_clocks_set_back() {
     run_with_clock_offset(0, async |cluster: Cluster| {
         for first in &*cluster.hosts {
             cluster.hosts.iter().for_each(|host| _ = host.kill(false));
@@ -226,7 +231,7 @@ fn cluster_started_in_1970_adopts_corrected_wall_clocks() {
         cluster.set_clock_offsets(0);
         cluster.assert_offset(0).await;
         assert!(!cluster.is_deletion_paused(), "there was nothing to delete");
-        // A later start in 1970 does not set the cluster's clock back.
+        // Restarting with the wall clocks in 1970 again must not set the cluster's clock back.
         cluster.restart_all(60_000 - START_MS.cast_signed()).await;
         assert!(cluster.measure_offset_ms().await.abs() < 10_000);
         cluster.set_clock_offsets(0);
@@ -249,7 +254,8 @@ fn suspended_hosts_resume_service_without_deleting_audit_entries() {
         cluster.assert_offset(-LONG_MS).await;
         assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
 
-        // A pause that the monotonic clocks have not counted looks like a jump, so an operator must set the clock.
+        // Simulate a suspension during which the monotonic clocks stood still. The nodes cannot tell it from a faulty
+        // jump of the wall clocks, so they ignore it until an operator sets the cluster's clock.
         cluster.set_clock_offsets(0);
         cluster.assert_offset(-LONG_MS).await;
         cluster.execute(Operation::SetClock { to_ms: cluster.true_ms() }).await;

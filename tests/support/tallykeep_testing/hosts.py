@@ -53,8 +53,9 @@ class Host:
             Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
         )
         self.root = Path(f"/proc/{self.pid}/root")
-        # Use a unique link name and a fixed MAC address, because a destroyed host with the same IP
-        # address may have left its link and ARP entry behind.
+        # A destroyed host with the same IP address may have left state behind. Use a unique link
+        # name, because its link may still exist. Reuse its MAC address, because other hosts may
+        # still have that address in their ARP caches.
         link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
         sh(f"ip link add {link} type veth peer name eth0 address {mac} netns {self.pid}")
         sh(f"ip link set {link} master switch up")

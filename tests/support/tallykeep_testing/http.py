@@ -6,7 +6,8 @@ from http.client import HTTPConnection
 from typing import NamedTuple
 
 TIMEOUT_S = 300
-# A request that is repeated until a deadline must time out well before that deadline.
+# The timeout for requests in polling loops. It is short, so that one hanging request leaves time
+# for more attempts.
 POLL_TIMEOUT_S = 10
 
 

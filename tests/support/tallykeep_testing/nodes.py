@@ -19,7 +19,8 @@ from .wait import wait_for
 NODES = (1, 2, 3)
 READY_TIMEOUT_S = 600
 RESPONSE_TIMEOUT_S = 10
-# A disk is quiet once its usage has not changed for this long. Under load, that may never happen.
+# `wait_until_quiet` assumes that compactions have finished once disk usage is constant for
+# `QUIET_S`. Under load that may never happen, so it gives up after `QUIET_TIMEOUT_S`.
 QUIET_S = 2
 QUIET_TIMEOUT_S = 90
 
@@ -44,7 +45,8 @@ class Nodes(Servers):
         self.texts, self.overrides = {}, {}
         for node in NODES:
             text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
-            # The first occurrence is the listen address, which must not be the relay's.
+            # The node's peer address appears first as its listen address, and again in the member
+            # list. Only the member list may point to the relay.
             text = text.replace(f'"127.0.0.1:710{node}"', f'"{peers[node]}"', 1)
             for member in NODES:
                 text = text.replace(f'"127.0.0.1:700{member}"', f'"{http[member]}"')
@@ -73,8 +75,9 @@ class Nodes(Servers):
             return response.read().decode()
 
     def configure(self, **settings):
-        """Writes the nodes' files, and overrides `settings` from their next start on. `__` separates
-        a table from its setting, as in `storage__limiter_cache_bytes`."""
+        """Writes the nodes' configuration files. `settings` override them from the next start.
+
+        In a setting's name, `__` follows the TOML table, as in `storage__limiter_cache_bytes`."""
         self.overrides = {
             f"TALLYKEEP__{name.upper()}": str(value) for name, value in settings.items()
         }

@@ -17,7 +17,9 @@ def say(text):
 
 
 def execute(main):
-    """Exits with the result of `main`. SIGTERM and Ctrl-C unwind it, so that it stops its servers."""
+    """Runs `main`, and uses its result as the exit code.
+
+    SIGTERM and Ctrl-C raise `SystemExit`, so that the cleanup code in `main` stops the servers."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda caught, _: sys.exit(128 + caught))
     try:

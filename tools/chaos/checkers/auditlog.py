@@ -75,7 +75,10 @@ def _check_order(entries):
 
 
 def _check_presence(logs, entries, closed_is_unchanged):
-    """Checks that entries exist once if acknowledged, never if rejected, else at most once."""
+    """Checks how often each entry is stored.
+
+    An acknowledged entry must be stored exactly once, and a rejected entry must not be stored. An
+    entry whose outcome is unknown may be stored at most once."""
     ids = {}
     for entry in entries:
         ids.setdefault(entry.client_id, []).append(entry.id)
@@ -103,7 +106,7 @@ def _check_presence(logs, entries, closed_is_unchanged):
 
 
 def _check_real_time_order(logs, entries):
-    """Finds entries that precede one that was acknowledged before they were sent."""
+    """Checks that if entry A was acknowledged before entry B was sent, A precedes B in the log."""
     sent = {call.client_id: call for call in logs}
     # `latest` is the most recently sent call among the entries visited so far.
     problems, latest = [], None
@@ -124,7 +127,9 @@ def _check_clock(logs, entries):
     done = [call for call in logs if call.outcome is Outcome.DONE and call.client_id in times]
     if not done:
         return []
-    # Lower and upper bounds on the offset of the cluster's clock from the local one.
+    # Each entry got its timestamp between its request and its response, which bounds the offset
+    # between the cluster's clock and the local clock. If the bounds from different entries
+    # contradict each other, the offset has changed.
     lower_bound = max((times[call.client_id] - call.ended, call.client_id) for call in done)
     upper_bound = min((times[call.client_id] - call.began, call.client_id) for call in done)
     drift_s = lower_bound[0] - upper_bound[0]

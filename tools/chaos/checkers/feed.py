@@ -15,9 +15,11 @@ FINISH_S = 30.0
 
 
 async def follow(network, type_, is_over, may_start_over):
-    """Follows the feed of a type until `is_over` is set and the feed is drained. Returns the ids.
+    """Reads the change feed of audit entries with this type, and returns their ids.
 
-    Each page comes from the next node in turn. A 410 restarts the reader only if `may_start_over` is set."""
+    It requests pages from the nodes in turn, until `is_over` is set and no entries remain. If a
+    node rejects the cursor with a 410 and `may_start_over` is set, it rereads the feed from the
+    start."""
     ids, cursor, deadline = [], None, None
     with wire.Client(network) as client:
         for node in itertools.cycle(NODES):

@@ -27,8 +27,10 @@ class Call:
     began: float
     ended: float
     outcome: Outcome
-    # Set if DONE. For a check: (allowed, remaining, reset_ms); for a log: the entry's id; for a
-    # query: the client-assigned ids of the entries, in order.
+    # The parsed response, if the outcome is DONE:
+    # - for a check, (allowed, remaining, reset_ms);
+    # - for a log call, the id that the server assigned to the entry;
+    # - for a query, the client-assigned ids of the returned entries, in order.
     response: object = None
     # For a log call, the id that the client assigned to the entry. For a commit, the reservation
     # id.
@@ -39,7 +41,7 @@ class Call:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limiter:
-    """The fixed configuration of a limiter, which is all that the model needs besides responses."""
+    """A rate limit that allows `requests` checks in each fixed window of `window_ms`."""
 
     requests: int
     window_ms: int

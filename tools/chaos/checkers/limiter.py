@@ -13,8 +13,9 @@ import dataclasses
 
 from checkers.history import Outcome
 
-# The maximum offset between the cluster's clock and this machine's. The cluster slews towards node
-# clocks that are within five seconds of the others (docs/internals/time-and-retries.md).
+# The tolerated offset between the cluster's clock and this machine's. The cluster's clock follows
+# node clocks that are up to five seconds off (docs/internals/time-and-retries.md), so the tolerance
+# is slightly larger than that.
 CLOCK_TOLERANCE_S = 6.0
 # Maximum number of states that a search visits before it reports `Undecided`.
 STATES_MAX = 300_000
@@ -161,14 +162,15 @@ class _Search:
             for after in self._apply(state, self.operations[position]):
                 successor = (linearized | 1 << position, checks, resets, after)
                 if after == state and not self.operations[position].is_reset:
-                    # A denial changes no state, so the search can linearize it now without trying
-                    # other orders. This shortcut would be wrong for a reset.
+                    # A denied check never changes the state, so the search can linearize it now
+                    # without trying other orders. A reset is excluded, because even if it changes
+                    # nothing now, it could clear a count in a later position.
                     return [successor]
                 found.append(successor)
         return found
 
     def _candidates(self, linearized):
-        """Returns the operations that may be linearized next, and the earliest of their ends."""
+        """Returns the indices of the operations that can go next, and their earliest end time."""
         candidates, earliest_end = [], float("inf")
         # Start at the lowest clear bit, which is the first operation not yet linearized.
         position = (~linearized & (linearized + 1)).bit_length() - 1
@@ -183,7 +185,9 @@ class _Search:
         return candidates, earliest_end
 
     def _apply(self, state, operation):
-        """Yields the states after a completed operation, or none if its result is impossible."""
+        """Yields each model state that can follow `operation`, given its recorded response.
+
+        Yields nothing if that response is impossible in `state`."""
         if operation.is_reset:
             # A reset succeeds even if no window is open.
             yield State(0, UNKNOWN_START, state.clock_ms)
@@ -218,7 +222,10 @@ class _Search:
             yield State(1, UNKNOWN_START, state.clock_ms + self.limiter.window_ms)
 
     def _may_have_ended(self, now):
-        """Returns true if a window can have ended by `now`. A clock jump must not end one."""
+        """Returns true if enough real time has passed by `now` for a rate limit window to expire.
+
+        This uses the local clock, so a window that a cluster clock jump ends early is a violation.
+        """
         return now - self.began >= self.limiter.window_ms / 1000 - CLOCK_TOLERANCE_S
 
     def _explain(self, node):

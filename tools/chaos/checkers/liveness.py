@@ -1,7 +1,7 @@
-"""Checks liveness: a healthy, connected majority accepts writes, and has few elections.
+"""Checks that a healthy, connected majority keeps accepting writes and holds few elections.
 
-The bounds are generous even for a busy machine. A cluster exceeds them if it waits for the fault to
-end, or runs one election after another."""
+The thresholds below are generous, so that a busy test machine does not exceed them. They catch a
+cluster that stalls until the fault ends, or that holds one election after another."""
 
 from itertools import pairwise
 

@@ -20,7 +20,9 @@ def body(identifier):
 
 
 def expected(calls):
-    """Returns the minimum and maximum count that the commits allow, by identifier."""
+    """Returns the minimum and maximum valid final count of each identifier.
+
+    The minimum includes only acknowledged commits. The maximum adds those with unknown outcomes."""
     outcomes = {}
     for call in calls:
         if call.kind == "reserve":

@@ -34,7 +34,7 @@ class ValidHistories(unittest.TestCase):
     def assert_valid(self, calls, entries, **options):
         self.assertEqual(violations(calls, exports(*entries), **options), [])
 
-    def test_empty_log_history_is_valid(self):
+    def test_checker_accepts_an_empty_audit_log_if_no_entries_were_sent(self):
         self.assert_valid([], [])
 
     def test_log_with_every_acknowledged_entry_is_valid(self):
@@ -75,7 +75,7 @@ class InvalidHistories(unittest.TestCase):
         duplicate = Entry("id-4", 4000, "own-3", "u")
         self.assert_violation("stored 2 times", calls, exports(*ALL_ENTRIES, duplicate))
 
-    def test_entry_stored_under_a_different_id_is_detected(self):
+    def test_checker_detects_a_stored_entry_id_that_differs_from_the_acknowledged_id(self):
         changed = Entry("id-9", 3000, "own-3", "u")
         self.assert_violation("is id-9", LOGS, exports(entry(1), entry(2), changed))
 
@@ -125,7 +125,7 @@ class InvalidHistories(unittest.TestCase):
         calls = LOGS + [log(4, 60, 60.1)]
         self.assert_violation("clock moved", calls, exports(*ALL_ENTRIES, entry(4, 3001)))
 
-    def test_stale_query_is_detected(self):
+    def test_checker_detects_a_query_that_omits_an_already_acknowledged_entry(self):
         self.assert_violation("lacks own-2", LOGS + [query(2.5, 2.6, 1)], exports(*ALL_ENTRIES))
 
     def test_query_that_skips_an_entry_is_detected(self):

@@ -75,12 +75,12 @@ class ValidHistories(unittest.TestCase):
             [check(0, 1, 2), unknown("reset", 2), check(3, 4, 1), check(5, 6, 2, START_MS + 5)]
         )
 
-    def test_reset_and_check_with_unknown_outcomes_may_open_a_new_window(self):
+    def test_checker_accepts_a_new_window_after_a_reset_and_a_check_that_got_no_response(self):
         self.assert_valid(
             [check(0, 1, 2), unknown("reset", 2), unknown("check", 2), check(3, 4, 1, START_MS + 9)]
         )
 
-    def test_short_window_may_expire_without_a_reset(self):
+    def test_checker_accepts_a_new_rate_limit_window_after_the_previous_window_expires(self):
         calls = [check(0, 0.1, 0, window_ms=200), check(0.1, 0.15, None, window_ms=200)]
         calls += [check(0.2, 0.3, 0, START_MS + 200, window_ms=200)]
         self.assert_valid(calls, requests=1, window_ms=200)
@@ -108,10 +108,10 @@ class InvalidHistories(unittest.TestCase):
             [check(i, i + 0.5, remaining) for i, remaining in enumerate([2, 1, 0, 0])]
         )
 
-    def test_impossible_remaining_count_is_detected(self):
+    def test_checker_detects_an_allowed_check_that_leaves_the_full_limit_remaining(self):
         self.assert_violation([check(0, 1, 3)], message="impossible response")
 
-    def test_duplicate_remaining_count_is_detected(self):
+    def test_checker_detects_two_allowed_checks_that_return_the_same_remaining_count(self):
         self.assert_violation([check(0, 9, 2), check(0, 9, 1), check(0, 9, 1)])
 
     def test_checker_detects_a_lost_counter_update(self):
@@ -142,7 +142,7 @@ class InvalidHistories(unittest.TestCase):
     def test_stale_count_after_a_reset_is_detected(self):
         self.assert_violation([check(0, 1, 2), reset(2, 3), check(4, 5, 1)])
 
-    def test_reset_without_a_request_is_detected(self):
+    def test_checker_detects_a_counter_reset_that_no_client_requested(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 2, START_MS + 2000)])
 
     def test_check_that_was_counted_despite_an_error_response_is_detected(self):
@@ -159,7 +159,7 @@ class InvalidHistories(unittest.TestCase):
     def test_backward_clock_step_is_detected(self):
         self.assert_violation([check(0, 1, 2), reset(2, 3), check(4, 5, 2, START_MS - 1)])
 
-    def test_window_ended_by_a_clock_jump_is_detected(self):
+    def test_checker_detects_a_rate_limit_window_that_a_clock_jump_ends_early(self):
         self.assert_violation([check(0, 1, 0), check(2, 3, 0, START_MS + HOUR_MS)], requests=1)
 
     def test_window_that_never_expires_is_detected(self):

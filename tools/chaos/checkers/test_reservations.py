@@ -20,11 +20,11 @@ class Reservations(unittest.TestCase):
         ]
         self.assertEqual(expected(calls), {"k": (2, 2)})
 
-    def test_checker_accepts_a_commit_with_an_unknown_outcome_as_counted_or_not(self):
+    def test_commit_with_an_unknown_outcome_may_count_zero_times_or_once(self):
         calls = [commit(Outcome.UNKNOWN), commit(Outcome.FAILED, "b")]
         self.assertEqual(expected(calls), {"k": (0, 1)})
 
-    def test_final_count_that_the_commits_cannot_explain_is_detected(self):
+    def test_checker_detects_a_final_count_above_or_below_the_committed_amount(self):
         self.assertIsNone(violation(2, 3, 2))
         self.assertIsNone(violation(2, 3, 3))
         self.assertIn("1 counted", violation(2, 3, 1))

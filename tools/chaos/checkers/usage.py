@@ -1,8 +1,9 @@
-"""Checks that the usage statements add up to what was admitted.
+"""Checks that each customer is billed exactly the cost of their allowed requests.
 
-Periods last a second, so every fault spans several. A client retries each check with its
-Idempotency-Key until it is decided, so it knows exactly what was admitted. One more
-customer has a plan and prepaid credits, and reserves, commits and gets refunds."""
+Billing periods last one second, so that several of them end during a fault. Each client retries a
+check with the same Idempotency-Key until it gets a response, so it knows its exact usage.
+
+An additional customer exercises prepaid credits, with reservations, commits and refunds."""
 
 import asyncio
 import collections
@@ -26,7 +27,7 @@ FINISH_TIMEOUT_S = 60.0
 
 
 class Customers:
-    """The metered clients of one round."""
+    """The clients that generate billable usage during one test round."""
 
     def __init__(self, network, name):
         self.network = network
@@ -44,7 +45,7 @@ class Customers:
             task.cancel()
 
     async def violations(self):
-        """Stops the clients, waits for their last statements, and returns the violations."""
+        """Stops the clients, waits for all billing periods to close, and returns the violations."""
         self.deadline = time.monotonic() + FINISH_TIMEOUT_S
         await asyncio.gather(*self.tasks)
         problems = []

@@ -7,7 +7,9 @@ from tallykeep_testing.run import say
 
 
 class Fault:
-    """A fault. A round calls `inject`, `sustain` and `heal`. All nodes must then recover."""
+    """The base class of all faults.
+
+    A test round calls `inject`, `sustain` and `heal` in that order. All nodes must then recover."""
 
     name = ""
     # The one-line description that --list prints.
@@ -18,7 +20,8 @@ class Fault:
     needs = ()
     # If true, any failed request fails the round.
     is_graceful = False
-    # If true, the cluster may lose acknowledged entries, and therefore reject older feed cursors.
+    # If true, the fault may roll back the audit log. Nodes may then reject a change feed cursor
+    # from before the rollback, so the feed's reader is allowed to start over.
     loses_entries = False
     # The nodes that must accept writes between `inject` and `heal`, because they belong to a
     # healthy, connected majority.
@@ -84,7 +87,7 @@ class Fault:
 
 
 class NetworkFault(Fault):
-    """A fault that sets rules in the switch. Healing removes all rules."""
+    """A fault that adds packet rules to the software network switch. Healing removes them."""
 
     needs = ("network",)
 

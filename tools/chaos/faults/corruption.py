@@ -1,7 +1,8 @@
-"""Flips a bit in each kind of file while another node has to catch up.
+"""Faults that flip a bit in one node's files while a second node is lagging.
 
-Corruption must not spread, and must be repaired without an operator. A round corrupts the leader,
-and then a follower. The third node stores all acknowledged entries."""
+The corruption must not spread to the lagging node, and must be repaired without an operator. The
+third node is untouched, so it keeps all acknowledged entries. Each fault is applied first to the
+leader, and then to a follower."""
 
 import asyncio
 import os
@@ -15,7 +16,8 @@ from tallykeep_testing.run import say
 FILL_TIMEOUT_S = 60
 # The time that a node may take to stop serving after it reads corrupt bytes.
 DETECTION_DELAY_S = 1.0
-# Importing this expired entry grows the Raft log without growing the state.
+# An audit entry that is older than the retention period. Importing it grows the Raft log, but not
+# the stored state, because the state machine discards the entry.
 EXPIRED_ENTRY = {
     "id": "x",
     "timestamp": 1_000_000_000_000,
@@ -55,7 +57,8 @@ class CorruptTable(Fault):
         await self.corrupt(node)
         self.cluster.start(lagging)
         await self.cluster.wait_ready(*self.others(node))
-        # Force the node to read every file: some are read only at startup, the rest by hashing.
+        # Make the node read every file, so that it notices the corruption. It reads some files only
+        # at startup, and the rest when `wait_readable` requests a hash of its state.
         self.cluster.restart(node)
         await self.cluster.wait_readable(node)
         self.repair()
@@ -108,7 +111,9 @@ class CorruptTable(Fault):
         return range(path.stat().st_size)
 
     def repair(self):
-        """Flips the bit back, because RocksDB may reuse the WAL file in a later round."""
+        """Flips the bit back, so that undetected corruption cannot affect a later round.
+
+        WAL files are skipped, because RocksDB may have recycled the file for new records."""
         with self.file:
             if self.path.suffix != ".log":
                 flip_bit(self.file, self.position, self.bit)

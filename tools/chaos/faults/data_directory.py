@@ -1,8 +1,8 @@
-"""Faults of data directories (incomplete, foreign or outdated), and changes of address.
+"""Faults that give a node an incomplete, foreign or outdated data directory, or a new address.
 
-Other nodes fail before and with the victim, so that it may be the only node of a majority that
-stores the last acknowledged entries: the node `late` misses the last writes, and the node `last`
-returns last."""
+Several faults also kill the other two nodes. The node `late` is killed first, so it misses the
+newest writes. The node `last` has those writes, but restarts last. Until it does, the damaged node
+and `late` must not form a majority, because that would lose acknowledged writes."""
 
 import asyncio
 import re
@@ -92,8 +92,9 @@ class OnlyHolderOff(Fault):
     async def prepare(self):
         """Forms a majority that lacks acknowledged entries.
 
-        The node `late` was down when they were written, so it cannot detect that the restored copy
-        is stale."""
+        Entries are written to `self.node` and `self.holder` while `late` is down. Then
+        `self.holder` is stopped, and `self.node` is rolled back to an older copy of its data.
+        `late` never saw the entries, so it cannot detect the rollback."""
         self.node, late, self.holder = self.shuffle_nodes()
         self.type = f"held-{self.random.getrandbits(32)}"
         await self.cluster.stop(late)

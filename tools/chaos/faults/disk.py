@@ -11,10 +11,12 @@ from net import isolation
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
-# Free space on the small file system: twice the node's disk reserve.
+# The initial free space on the tmpfs that `DiskFull` mounts. It is twice the node's
+# `disk_reserve_bytes`, so the node starts with enough space.
 FREE_BYTES = 128 * 1024 * 1024
-# The free space that the fault leaves, under a quarter of the node's disk reserve. The disk is
-# filled gradually, because a suddenly full disk makes the node exit (docs/decisions/0012).
+# The free space that remains once the disk counts as full. It is less than a quarter of the node's
+# `disk_reserve_bytes`. The disk is filled gradually, because a suddenly full disk makes the node
+# exit (docs/decisions/0012).
 REMAINING_BYTES = 8 * 1024 * 1024
 FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02
@@ -53,7 +55,7 @@ class DiskFull(Fault):
         self.ballast = self.directory / "ballast"
 
     async def sustain(self):
-        """Keeps filling the disk up to `REMAINING_BYTES`, because the node may free space."""
+        """Fills the disk until `REMAINING_BYTES` are free, and refills any freed space."""
         chunk = bytes(FILL_BYTES)
         with open(self.ballast, "ab", buffering=0) as file:
             while True:
@@ -194,5 +196,6 @@ class BitFlip(LostTail):
 
     def _check_recovery(self, has_rebuilt):
         if self.is_corrupt and not has_rebuilt:
-            # The node lost acknowledged entries, so it must not count towards a majority.
+            # The flipped bit destroyed acknowledged entries. A node that carries on without
+            # rebuilding its data could help to elect a leader that lacks those entries.
             self.fail(f"node {self.node} did not detect the corruption of synced records")

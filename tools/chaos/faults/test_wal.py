@@ -23,7 +23,7 @@ class Records(unittest.TestCase):
         path.write_bytes(content)
         return records(path)
 
-    def test_wal_parser_stops_at_records_of_a_recycled_file(self):
+    def test_wal_parser_ignores_old_records_left_over_in_a_recycled_file(self):
         parsed = self.parse(record(5, b"abc", 7) + record(5, b"de", 7) + record(5, b"old", 5))
         self.assertEqual([(r.offset, r.end) for r in parsed], [(0, 14), (14, 27)])
 

@@ -1,7 +1,8 @@
 """Clients that call all nodes continuously, and record every call.
 
-Each round uses its own identifiers, so that it can be checked independently. They also change every
-second or two, which keeps a limiter's history short enough to search."""
+Each test round uses its own rate limit identifiers, so that it can be checked independently. The
+identifiers also change every `GENERATION_S`, which keeps each limiter's history short enough for
+the linearizability checker."""
 
 import asyncio
 import json
@@ -24,8 +25,10 @@ AVOID_NODE_S = 1.0
 GENERATION_S = 1.5
 
 HOUR_MS = 3_600_000
-# The limiters in use: some are never full, so that each response reveals the count; some deny most
-# checks; and some have short windows.
+# The rate limits that the clients use:
+# - The high limits are never reached, so each response reveals the exact count.
+# - The low limits exercise denials.
+# - The short windows exercise window expiry.
 LIMITERS = (
     Limiter(1_000_000, HOUR_MS),
     Limiter(25, HOUR_MS),
@@ -152,7 +155,9 @@ class Clients:
         ]
 
     async def recheck_limiters(self):
-        """Checks each limiter once more, to reveal unknown outcomes and calls applied twice."""
+        """Adds a final check of each limiter to the history.
+
+        Its count reveals whether earlier calls were lost or applied twice."""
         with wire.Client(self.network) as client:
             for position, (identifier, limiter) in enumerate(self.limiters.items()):
                 node = NODES[position % len(NODES)]

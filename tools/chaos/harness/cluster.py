@@ -21,8 +21,8 @@ CAUGHT_UP_TIMEOUT_S = 15
 # This timeout is long, because a hash reads the whole state and an export reads all entries.
 READ_TIMEOUT_S = 120
 
-# The limits are small, so that within a minute the log is purged and a lagging node needs a
-# snapshot. TLS is off: the network is private, and clock faults would invalidate certificates.
+# `snapshot_log_bytes` is small, so that the Raft log is purged within a minute, and a lagging node
+# needs a snapshot. TLS is off, because clock faults would invalidate the certificates.
 CONFIGURATION = """\
 cluster = "chaos"
 insecure = true
@@ -255,7 +255,7 @@ class Cluster(Servers):
         return await self.get(node, "/admin/cluster", 2.0)
 
     async def leader(self):
-        """Waits for a leader, and returns its id. If several nodes lead, picks the highest term."""
+        """Waits for a leader, and returns its id. Among several, the highest Raft term wins."""
         async for _ in polling(READY_TIMEOUT_S):
             reports = await self._reports()
             leading = [report for report in reports if report["leader"] == report["id"]]
@@ -302,9 +302,11 @@ class Cluster(Servers):
         raise NodeLagging(node, f"node {node} is ready, but has applied only {applied} of {last}")
 
     async def compare_states(self):
-        """Compares the nodes' state hashes at a common index, and returns the violations.
+        """Compares the nodes' state hashes at the same applied index, and returns the violations.
 
-        Expiring windows keep advancing the index, so all nodes are queried concurrently."""
+        The index advances even without clients, because expired rate limit windows are deleted
+        through Raft. So this polls all nodes concurrently, until all have reported the same index.
+        """
         for path, pick in (
             ("/admin/cluster", lambda report: report["stateHash"]),
             ("/admin/hash", lambda report: report),

@@ -168,7 +168,10 @@ class Rounds:
         return calls, clients.limiters
 
     async def _wait_recovered(self, result):
-        """Waits until all nodes have caught up. Restarts a lagging node, and then wipes it."""
+        """Waits until all nodes have caught up.
+
+        A node that stays behind fails the round. It is restarted so that the run can continue, and
+        its data is wiped if a restart does not help."""
         for attempt in range(2 * len(NODES)):
             try:
                 await self.cluster.wait_ready()
@@ -239,7 +242,7 @@ class Rounds:
             say(f"  undecided: {line}")
 
     async def recheck_logs(self):
-        """Verifies at the end that every node still has the same entries of each round."""
+        """Checks that later faults have not changed the audit entries of any earlier round."""
         # Skip aborted rounds, which have no log hash to compare.
         for result in filter(lambda result: result.log_hash, self.done):
             for node in NODES:

@@ -24,8 +24,10 @@ class Client:
         self.close()
 
     async def request(self, method, node, path, content=None, timeout_s=CALL_TIMEOUT_S, key=None):
-        """Sends `content` as JSON. Returns the status and the body of the response or, if there is
-        none, None and one of the reasons in `history`."""
+        """Sends `content` as JSON, and returns (status, body).
+
+        If no response arrives, returns (None, reason), with a reason such as `history.TIMED_OUT`.
+        """
         try:
             reader, writer = await self._connection(node)
         except OSError:
@@ -79,7 +81,8 @@ async def _read_response(reader):
         else:
             body = await reader.readexactly(int(headers.get("content-length", "0")))
     except asyncio.IncompleteReadError as error:
-        # The headers have arrived, so this is not a clean close between two responses.
+        # Raise a different error, because the caller could mistake `IncompleteReadError` for a
+        # connection that was closed cleanly before the response began.
         raise ConnectionResetError("the response is truncated") from error
     return int(status_line.split(" ")[1]), body, headers.get("connection") == "close"
 

@@ -58,7 +58,8 @@ def address(host):
 
 def enter():
     """Moves this process into new namespaces. Returns None, or the reason why it cannot."""
-    # A partial failure cannot be undone, so a child process tries first.
+    # Try it in a throwaway child process first. If the setup failed halfway in this process, the
+    # process could not return to its original namespaces.
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -119,7 +120,10 @@ def attach(host):
 
 
 def bind_child(namespace=None):
-    """Enters `namespace`, and dies with the parent. Call it in a child of the main thread."""
+    """Moves a child process into `namespace`, and has the kernel kill it when its parent exits.
+
+    Fork the child from the main thread, because the kernel kills it when the forking thread exits.
+    """
     _call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if namespace is not None:
         _call("setns", namespace, CLONE_NEWNET)

@@ -19,7 +19,9 @@ def port(packet):
 
 
 def checksum(content):
-    """Returns the RFC 1071 checksum of an even number of bytes: 0 if they include a valid one."""
+    """Returns the RFC 1071 checksum of `content`, whose length must be even.
+
+    The result is 0 if `content` already includes a correct checksum field."""
     total = sum(struct.unpack(f"!{len(content) // 2}H", content))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

@@ -50,8 +50,8 @@ class Switch:
                     return
 
     def _read_rules(self):
-        # Discarding the read buffer loses nothing, because the sender waits for an acknowledgement
-        # after each line.
+        # A temporary buffered reader is safe here. It cannot read past this line, because the
+        # sender waits for an acknowledgement before it sends the next line.
         with open(self.control, "rb", closefd=False) as file:
             if not (text := file.readline()):
                 return False

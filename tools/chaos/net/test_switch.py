@@ -78,7 +78,7 @@ class Rules(unittest.TestCase):
         self.send(1, 2, b"healed")
         self.assertEqual(self.receive(2), b"healed")
 
-    def test_size_rule_drops_only_large_packets(self):
+    def test_loss_rule_with_a_size_threshold_drops_only_packets_above_that_size(self):
         self.set_rules([1, 2, {"loss": 1, "above_bytes": 100}])
         self.send(1, 2, bytes(81))
         self.send(1, 2, bytes(80))

@@ -88,8 +88,8 @@ const CLIENTS = {
     grpc(
       "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
       (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))],
-      // Require the code OK. A descriptor without a policy is also OK, but its response has no
-      // limit and is therefore shorter.
+      // Require the code OK, and a response long enough to contain a limit. The server also returns
+      // OK if no policy matches, but then it counts nothing, which would invalidate the benchmark.
       (response) => response[0] === 0x08 && response[1] === 1 && response.length > 12,
     ),
 

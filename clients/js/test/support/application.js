@@ -5,7 +5,10 @@ import { Client, checkRateLimit, durableObjects, logAudit } from "tallykeep-clie
 import { runScenario } from "./scenarios.js";
 
 const config = { requests: 5, windowMs: 600_000 };
-/** The scenarios and their client. All requests share one client, as they do in a real application. */
+/**
+ * The client and test scenarios that `/prepare` has set up. All later requests share this client, as they would in a
+ * real application.
+ */
 let prepared;
 
 const ROUTES = {
@@ -18,7 +21,8 @@ const ROUTES = {
     const killLeader = async () => (await fetch(killUrl)).text();
     prepared = { client: new Client({ url, timeoutMs: 60_000 }), scenarios, killLeader };
   },
-  // This route reads no body, because any I/O before the first call would hide denoland/deno#34369.
+  // This route must not read a request body. It tests for a Deno bug in which `setImmediate` callbacks do not run
+  // (denoland/deno#34369), and any I/O before the client's first call would hide that bug.
   "/scenario": (request, ctx) => {
     const { client, scenarios, killLeader } = prepared;
     return runScenario(client, scenarios[new URL(request.url).searchParams.get("name")], { ctx, killLeader });
@@ -34,7 +38,10 @@ export async function handle(request, ctx) {
   }
 }
 
-/** Makes each kind of call with each set of options. Returns the results or error codes, and the logged errors. */
+/**
+ * Creates a client for each set of options in `cases`, and calls `stub.fetch`, `checkRateLimit`, `logAudit` and
+ * `export`. Returns each call's result or error code, and the errors that the client logged.
+ */
 export async function tryAll(type, cases) {
   const results = {};
   const getCode = (error) => error.code ?? (error.retryable ? "outage" : error.stack);

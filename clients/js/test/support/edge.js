@@ -1,4 +1,7 @@
-/** Prints the value of the expression in argv[2], which may call `tryAll`, in the runtime of Next.js middleware. */
+/**
+ * Evaluates the expression in argv[2] inside the edge runtime that Next.js uses for middleware, and prints the result
+ * as JSON. The expression may call `tryAll` from application.js.
+ */
 
 import { fileURLToPath } from "node:url";
 

@@ -28,7 +28,8 @@ export async function startFakeNode(context, handler) {
     sockets.add(socket);
     socket.on("close", () => sockets.delete(socket));
   });
-  // A client may keep retrying after its test has ended, so another test must not reuse the port.
+  // Reserve the port until the process exits. A client may keep retrying after its test has ended, and those requests
+  // must not reach the fake node of another test.
   const [port] = await reservePorts(1);
   server.listen(port, "127.0.0.1");
   await once(server, "listening");

@@ -4,7 +4,7 @@ import { checkWithStub, logWithStub } from "./guide.js";
 
 export { AuditLogger, RateLimiter } from "./objects.js";
 
-// The window outlasts the test, so that the expected result does not depend on the machine's speed.
+// The rate limit window is longer than the test, so counts never reset, however slow the machine is.
 const LIMIT = { requests: 10, windowMs: 3_600_000 };
 
 async function checkRateLimit(env, identifier, type, config) {

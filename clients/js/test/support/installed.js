@@ -1,4 +1,7 @@
-/** A cluster with TLS and tokens, as `init` and `join` install it. See tests/support/installed.sh. */
+/**
+ * Runs a cluster with TLS and API tokens. tests/support/installed.sh installs it with `tallykeep init` and
+ * `tallykeep join`, as an operator would.
+ */
 
 import { execFile } from "node:child_process";
 import { randomUUID } from "node:crypto";
@@ -12,7 +15,10 @@ import { createFetch } from "#transport";
 
 const FIXTURE = fileURLToPath(new URL("../../../../tests/support/installed.sh", import.meta.url));
 
-/** Installs `count` machines, with ids from 1. `options` go to `init`. `context.after` removes the cluster. */
+/**
+ * Installs a cluster of `count` nodes, numbered from 1. `options` are extra arguments for `tallykeep init`. The cluster
+ * is removed in `context.after`.
+ */
 export async function installCluster(context, count = 1, ...options) {
   const cluster = new InstalledCluster();
   context.after(() => cluster.call("destroy"));
@@ -25,7 +31,7 @@ class InstalledCluster {
   #directory = mkdtempSync(join(tmpdir(), "tallykeep-js-"));
   /** The path of the CA's certificate. */
   ca = join(this.#directory, "ca.crt");
-  /** A connection string whose token may check, log and read. */
+  /** A connection string whose API token has the scopes `check`, `log` and `read`. */
   url;
 
   /** Creates a token, and returns what `tallykeep tokens create` prints. */
@@ -38,7 +44,9 @@ class InstalledCluster {
     return this.call("run", ...args);
   }
 
-  /** Runs the `tallykeep` command that a page of the manual gives for `subcommand`. */
+  /**
+   * Finds the line that starts with `tallykeep <subcommand>` in the documentation text `page`, and runs that command.
+   */
   runFromPage(page, subcommand) {
     const [, command] = new RegExp(`^ *tallykeep (${subcommand} .*)$`, "m").exec(page);
     return this.run(...command.split(" "));

@@ -1,9 +1,11 @@
 /**
- * Ports that stay free while no server listens on them.
+ * Reserves TCP ports, so that a stopped node can restart on the same port.
  *
- * If the system picked the port, it could assign it to an outgoing connection while a node is stopped. So the ports come
- * from below the ephemeral range, as in tests/cluster/support/ports.rs. Node.js has no file locks, so the lock for a TCP
- * port is the UDP port with the same number, which the system also releases after a crash.
+ * While a node is stopped, the operating system could give an ephemeral port to an outgoing connection. So this module
+ * picks ports below the ephemeral range.
+ *
+ * Test processes must also avoid each other's ports, but Node.js has no file locks. Instead, a process locks a TCP port
+ * by binding the UDP port with the same number. The operating system releases that lock even after a crash.
  */
 
 import { randomInt } from "node:crypto";

@@ -21,7 +21,8 @@ export const local = {
       "x".repeat(5_000),
     ].map((name) => [ns.idFromName(name).toString(), ns.idFromName(name).name]),
   "the id of the empty name": ({ ns }) => [ns.idFromName("").toString(), ns.idFromName("").name],
-  "another namespace's ids": ({ other }) => ["wix:a", "2024-01-15"].map((name) => other.idFromName(name).toString()),
+  "idFromName in a second namespace": ({ other }) =>
+    ["wix:a", "2024-01-15"].map((name) => other.idFromName(name).toString()),
   "names with lone surrogates": ({ ns }) =>
     ["a\ud800b", "\udc00", "\udbff\udbff", "\udc00\ud800", "\ud83d\ude00\ud83d"].map((name) => [
       ns.idFromName(name).toString(),
@@ -29,7 +30,7 @@ export const local = {
     ]),
   "lone surrogates are not U+FFFD": ({ ns }) =>
     ns.idFromName("a\ud800b").equals(ns.idFromName(ns.idFromName("a\ud800b").name)),
-  "many names": ({ ns }) =>
+  "idFromName with 300 names of increasing length": ({ ns }) =>
     Array.from({ length: 300 }, (_, i) =>
       ns.idFromName("n".repeat(i) + String.fromCodePoint(0x20 + i * 37)).toString(),
     ),
@@ -40,7 +41,7 @@ export const local = {
   "a symbol as a name": ({ ns }) => ns.idFromName(Symbol("x")),
   "idFromName without a name": ({ ns }) => ns.idFromName(),
   "idFromString without an argument": ({ ns }) => ns.idFromString(),
-  "idFromString of itself": ({ ns, id }) => {
+  "idFromString with the string form of a valid id": ({ ns, id }) => {
     const again = ns.idFromString(id.toString());
     return [again.toString(), again.name === undefined, "name" in again, again.equals(id), id.equals(again)];
   },
@@ -53,7 +54,7 @@ export const local = {
   "idFromString of 65 digits": ({ ns, id }) => ns.idFromString(`${id}0`),
   "idFromString of non-hexadecimal characters": ({ ns }) => ns.idFromString("g".repeat(64)),
   "idFromString of spaces": ({ ns, id }) => ns.idFromString(` ${id.toString().slice(1)}`),
-  "idFromString of a line end": ({ ns, id }) => ns.idFromString(`${id.toString().slice(1)}\n`),
+  "idFromString with a trailing newline": ({ ns, id }) => ns.idFromString(`${id.toString().slice(1)}\n`),
   "idFromString of a number": ({ ns }) => ns.idFromString(7),
   "unique ids": ({ ns }) => {
     const unique = ns.newUniqueId();
@@ -66,12 +67,12 @@ export const local = {
       ns.newUniqueId().equals(unique),
     ];
   },
-  "unique ids of other arguments": ({ ns }) =>
+  "newUniqueId with empty or null options": ({ ns }) =>
     [{}, null, undefined, { jurisdiction: undefined }, { jurisdiction: null }].map(
       (o) => ns.newUniqueId(o).toString().length,
     ),
   "a unique id with a jurisdiction": ({ ns }) => ns.newUniqueId({ jurisdiction: "eu" }),
-  "a unique id of a string": ({ ns }) => ns.newUniqueId("x"),
+  "newUniqueId with a string as options": ({ ns }) => ns.newUniqueId("x"),
   "jurisdiction eu": ({ ns }) => ns.jurisdiction("eu"),
   "jurisdiction without an argument": ({ ns, id }) =>
     [ns.jurisdiction(), ns.jurisdiction(undefined), ns.jurisdiction(null)].map((one) =>
@@ -83,7 +84,8 @@ export const local = {
   "equals of null": ({ id }) => id.equals(null),
   "get without an argument": ({ ns }) => ns.get(),
   "get of a string": ({ ns, id }) => ns.get(id.toString()),
-  "get of an imitation of an id": ({ ns, id }) => ns.get({ toString: () => id.toString(), equals: () => true }),
+  "get with a plain object that imitates an id": ({ ns, id }) =>
+    ns.get({ toString: () => id.toString(), equals: () => true }),
   "get with unusual options": ({ ns, id }) =>
     [undefined, null, {}, { locationHint: "weur" }, { locationHint: 7 }].map((options) => ns.get(id, options).name),
   "get with a string as options": ({ ns, id }) => ns.get(id, "x"),
@@ -111,13 +113,16 @@ export const local = {
   "getByName with options": ({ ns }) => ns.getByName("wix:a", { locationHint: "weur" }).name,
   "getByName without a name": ({ ns }) => ns.getByName(),
   "getByName of a number": ({ ns }) => ns.getByName(7).name,
-  JSON: ({ ns, id }) =>
+  "JSON.stringify of ids, namespaces and stubs": ({ ns, id }) =>
     [id, ns.idFromString(id.toString()), ns, ns.get(id), ns.newUniqueId()].map((o) => JSON.stringify(o)),
   "string conversion": ({ ns, id }) => [`${id}` === id.toString(), `${ns}`, `${ns.get(id)}`],
-  tags: ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.prototype.toString.call(object)),
+  "Symbol.toStringTag of ids, namespaces and stubs": ({ ns, id }) =>
+    [id, ns, ns.get(id)].map((object) => Object.prototype.toString.call(object)),
   "names of classes": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => object.constructor.name),
-  "own members": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.keys(object).sort()),
-  methods: ({ ns, id }) => [id, ns].map((object) => Object.getOwnPropertyNames(Object.getPrototypeOf(object)).sort()),
+  "own properties of ids, namespaces and stubs": ({ ns, id }) =>
+    [id, ns, ns.get(id)].map((object) => Object.keys(object).sort()),
+  "method names of ids and namespaces": ({ ns, id }) =>
+    [id, ns].map((object) => Object.getOwnPropertyNames(Object.getPrototypeOf(object)).sort()),
   "a name cannot be changed": ({ id }) => {
     id.name = "other";
   },
@@ -125,7 +130,7 @@ export const local = {
 
 /** The cases that call `stub.fetch`. The object echoes the request as `{ path, method, body, headers }`. */
 export const calls = {
-  "a URL": ({ stub }) => stub.fetch("https://any-host/check"),
+  "fetch with a URL string": ({ stub }) => stub.fetch("https://any-host/check"),
   "a URL with a query and a fragment": ({ stub }) => stub.fetch("https://any-host:8443/a%20b/c?d=e%20f&g=h#i"),
   "a URL object": ({ stub }) => stub.fetch(new URL("http://h/check?x=1")),
   "a URL with a user": ({ stub }) => stub.fetch("https://user:secret@h/check"),
@@ -151,9 +156,9 @@ export const calls = {
     return stub.fetch("https://h/check", { method: "POST", body: readable, duplex: "half" }).finally(() => written);
   },
   "a POST without a body": ({ stub }) => stub.fetch("https://h/check", { method: "POST" }),
-  "a Request": ({ stub }) =>
+  "fetch with a Request object": ({ stub }) =>
     stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } })),
-  "a Request and init": ({ stub }) =>
+  "fetch with a Request object and overriding headers": ({ stub }) =>
     stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } }), {
       headers: { "X-B": "2" },
     }),
@@ -181,11 +186,11 @@ export const calls = {
   "a relative URL without a slash": ({ stub }) => stub.fetch("check"),
   "the empty URL": ({ stub }) => stub.fetch(""),
   "a URL without a host": ({ stub }) => stub.fetch("https://"),
-  undefined: ({ stub }) => stub.fetch(undefined),
-  null: ({ stub }) => stub.fetch(null),
-  "a number": ({ stub }) => stub.fetch(7),
-  "no argument": ({ stub }) => stub.fetch(),
-  "another scheme": ({ stub }) => stub.fetch("ftp://h/check"),
+  "fetch with undefined as the URL": ({ stub }) => stub.fetch(undefined),
+  "fetch with null as the URL": ({ stub }) => stub.fetch(null),
+  "fetch with a number as the URL": ({ stub }) => stub.fetch(7),
+  "fetch without arguments": ({ stub }) => stub.fetch(),
+  "fetch with an ftp URL": ({ stub }) => stub.fetch("ftp://h/check"),
   "an invalid method": ({ stub }) => stub.fetch("https://h/check", { method: "FOO BAR" }),
   "a GET with a body": ({ stub }) => stub.fetch("https://h/check", { method: "GET", body: "text" }),
   "a failure returns a rejected promise": async ({ stub }) => {
@@ -237,7 +242,10 @@ async function summarize(response) {
   };
 }
 
-/** Builds the response that echoes a request. It includes only the parts that the caller controls. */
+/**
+ * Builds a response that echoes a request. It includes only the headers that the test cases set, because workerd and
+ * this package each add different headers of their own.
+ */
 export function echo({ path, method, headers, body }) {
   const chosen = ["content-type", "x-a", "x-b"].map((name) => [name, headers.get(name)]);
   const status = Number(/^\/status\/(\d+)$/.exec(path)?.[1] ?? 200);

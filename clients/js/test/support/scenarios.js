@@ -6,9 +6,10 @@ const DECISIONS = ["check", "checkAll", "reserve", "reserveAll"];
 const FAILURE = new Error("the work failed");
 
 /**
- * Runs the steps with a new identifier, and throws on the first mismatch.
- * @param killLeader An async function. Only the step `loseLeader` calls it.
- * @param ctx The `ctx` of a Worker's handler.
+ * Runs the steps of a scenario with a new random identifier. Throws if a step's result differs from its expected
+ * result.
+ * @param killLeader An async function that kills the cluster's leader. Only the step `loseLeader` calls it.
+ * @param ctx The execution context of the current request, if the scenario runs in a Worker.
  */
 export function runScenario(client, steps, { killLeader, ctx } = {}) {
   return runSteps(steps, { client, killLeader, ctx, identifier: crypto.randomUUID(), reservations: {} });
@@ -57,7 +58,8 @@ async function loseLeader({ callers, rounds }, steps, run) {
   let killed;
   const call = async () => {
     for (let round = 0; round < rounds; round++) {
-      // All rounds could finish before the leader is killed, so the last round waits for the kill.
+      // On a fast machine, all rounds of calls could finish before the leader dies. Make the last round wait for the
+      // kill, so that some calls always experience the failover.
       if (round === rounds - 1) await killed;
       await runSteps(steps, { ...run, reservations: {} });
       killed ??= run.killLeader();

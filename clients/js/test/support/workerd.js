@@ -30,7 +30,8 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
   const all = Object.entries(modules);
   for (const file of await readdir(dist, { recursive: true })) {
     if (!file.endsWith(".js") || file === "transport/node.js") continue;
-    // workerd finds `./env.js` beside the module that imports it, so `index.js` becomes `tallykeep-client`.
+    // workerd has no package resolution, and finds modules only by name. So register `index.js` under the name
+    // `tallykeep-client`. The other files keep their paths, so that relative imports still work.
     const source = await readFile(join(dist, file), "utf8");
     // No bundler runs here to look up `#transport` in package.json, so resolve the import by hand.
     const resolved = source.replace('"#transport"', '"./fetch.js"');
@@ -47,7 +48,8 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     ["AUDIT_LOGGER", "AuditLogger"],
   ];
   const bindings = classes.map(([name, type]) => `(name = "${name}", durableObjectNamespace = "${type}")`);
-  // Without a disk, an object would lose its storage when it is evicted after 10 idle seconds.
+  // workerd evicts a Durable Object after 10 idle seconds, which erases in-memory storage. So prevent eviction unless
+  // the storage is on disk.
   const lifetime = onDisk ? "enableSql = true" : "preventEviction = true";
   const namespaces = classes.map(
     ([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", ${lifetime})`,

@@ -45,7 +45,7 @@ interface SignedIn extends express.Request {
 
 const app = express();
 app.use(rateLimit({ client, type: "api", limits: { requests: 100, windowMs: 60_000 } }));
-// Without limits, the policy of the type applies.
+// `limits` is optional. Without it, the cluster applies the policy that it stores for the given `type`.
 app.use("/key", rateLimit({ client, type: "key", identifier: (request) => request.get("X-Api-Key") }));
 app.use(
   "/plan",

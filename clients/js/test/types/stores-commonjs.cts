@@ -1,4 +1,7 @@
-/** Uses the stores in a CommonJS module. This file is only type-checked. */
+/**
+ * Passes tallykeep's stores to third-party rate limiting libraries from a CommonJS module. This file is only
+ * type-checked.
+ */
 
 import fastifyRateLimit = require("@fastify/rate-limit");
 import { ThrottlerModule } from "@nestjs/throttler";

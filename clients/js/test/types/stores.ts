@@ -1,4 +1,7 @@
-/** Uses the stores with the types of the limiters that use them. This file is only type-checked. */
+/**
+ * Checks that tallykeep's stores satisfy the store types of third-party rate limiting libraries. This file is only
+ * type-checked.
+ */
 
 import fastifyRateLimit from "@fastify/rate-limit";
 import { ThrottlerModule, type ThrottlerStorage } from "@nestjs/throttler";

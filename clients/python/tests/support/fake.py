@@ -159,7 +159,10 @@ def allow(reply: Reply, request: ReceivedRequest) -> None:
 
 
 def grant(reply: Reply, request: ReceivedRequest) -> None:
-    """Accepts each item of any batch. A reservation's id is its identifier, or else "r-1"."""
+    """Responds to a batch request with a successful result for every item.
+
+    A reservation gets the item's identifier as its id, or "r-1" if the item has no identifier.
+    """
     ((kind, items),) = json.loads(request.body).items()
     results = [{"status": 200, **ALLOWED, "state": "open"} for _ in items]
     if kind == "reservations":
@@ -169,12 +172,12 @@ def grant(reply: Reply, request: ReceivedRequest) -> None:
 
 
 def list_items(node: FakeNode, kind: str) -> list[Any]:
-    """Returns the items of every received batch of a kind, such as "settlements"."""
+    """Returns all items that the node has received in batches of one kind, e.g. "settlements"."""
     return [one for request in node.requests for one in json.loads(request.body).get(kind, ())]
 
 
 def announcing(*members: FakeNode) -> Callable[[Reply, ReceivedRequest], None]:
-    """Returns a handler that allows a batch of one check, and announces the cluster's members."""
+    """Returns a handler that allows one check, and lists ``members`` as the cluster's nodes."""
     headers = {"Tallykeep-Members": ",".join(one.endpoint for one in members)}
     return lambda reply, _: reply.json(200, {"results": [{"status": 200, **ALLOWED}]}, headers)
 

@@ -1,9 +1,14 @@
-"""``examples/model_api``, with a model that pauses after its first token for as long as the file
-``PAUSE_FILE`` exists. A test can then act while streams are open, however slow the machine is.
+"""Runs ``examples/model_api`` with a fake language model that tests can control.
 
-The model fails if the prompt is "fail", and generates nothing if it is "silent". After "stall N",
-it generates N tokens and never ends. After "endless", it generates large tokens without a pause,
-and appends a byte to ``PAUSE_FILE.tokens`` for each.
+The model pauses after its first token for as long as the file ``PAUSE_FILE`` exists. This lets a
+test keep response streams open while it does something else.
+
+These prompts have special effects:
+
+- "fail" raises an error.
+- "silent" generates no tokens.
+- "stall N" generates N tokens, and then hangs.
+- "endless" generates large tokens, and appends one byte per token to ``PAUSE_FILE.tokens``.
 """
 
 import asyncio

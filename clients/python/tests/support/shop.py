@@ -15,7 +15,8 @@ from tallykeep import AuditLog, Client
 TYPE = os.environ["SHOP_TYPE"]
 client = Client(timeout_s=60)
 audit = AuditLog(client)
-# No server listens on this port. The host name makes the client use its resolver.
+# No server listens on this port, which simulates an outage. The URL has a host name instead of an
+# IP address, so that the client's DNS lookup is also tested under gevent.
 unreachable = AuditLog(Client(["http://localhost:1"]))
 
 
@@ -40,8 +41,9 @@ def page(request: HttpRequest, action: str) -> JsonResponse:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     elif action == "outage":
         unreachable.log(TYPE, "undelivered")
-    # Run a query, because Django rejects queries if it sees a running event loop. Use a new
-    # connection, because Django's shared connection does not work with --preload.
+    # Django rejects database queries if it detects a running event loop, so this query verifies
+    # that the client's loop is not visible here. It uses a new connection, because Django's shared
+    # connection does not work with gunicorn's --preload.
     connections.create_connection("default").cursor().execute("select 1")
     return JsonResponse(used, safe=False)
 

@@ -1,5 +1,5 @@
-//! Tests billing through the client, including usage that the fallback allows during an outage and later sends to the
-//! cluster.
+//! Tests billing through the client. During an outage, the client allows requests locally, and must send their usage to
+//! the cluster once it recovers.
 
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,7 +15,8 @@ use crate::nodes::Cluster;
 use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(60);
-/// The cluster rejects identifiers that contain a newline, so this one tests that every call sanitizes its identifier.
+/// A customer identifier that ends in a newline. The cluster rejects raw newlines, so a call with this identifier
+/// succeeds only if the client escapes it.
 const ACME: &str = "acme\n";
 
 /// Returns the identifier's billed usage of the limits `a` and `b`, summed over all billing periods.
@@ -28,7 +29,7 @@ async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
 }
 
 #[tokio::test]
-async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage() {
+async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during_an_outage() {
     let cluster = Cluster::start(1).await;
     let start_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 3_600) * 1_000;
     let limits = ["a", "b"].map(|name| Limit {
@@ -81,7 +82,8 @@ async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage
         cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
     short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
     for client in [&local, &allow] {
-        // The first request may be written to the dead connection and would then not be billed, so give it a cost of 0.
+        // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node
+        // counted that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
         for (reserved, actual) in [
             (Cost::All(5), Cost::All(1)),
@@ -115,13 +117,15 @@ async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage
         reserve(3.into()).await.release().await.unwrap();
         reserve(3.into()).await.into_id();
 
-        // A single number is ambiguous for limits with different units, so the commit fails and the reservation stays open.
+        // The limits `a` and `b` are reserved with different costs, so committing one number for both is ambiguous.
+        // That commit must fail, and leave the reservation open for a second commit.
         let id = reserve([("a", 5), ("b", 0)].into()).await.into_id();
         let error = client.reservation(&id).commit(Cost::All(4)).await.unwrap_err();
         assert_eq!((error.status(), error.code()), (Some(400), Some("invalid_field")));
         client.reservation(&id).commit(None).await.unwrap();
 
-        // Dropping a reservation bills the recorded cost for each of its checks, even on a thread without a runtime.
+        // Dropping a reservation must bill the cost passed to `record`, even on a thread without a Tokio runtime. Here
+        // `y` is billed 2, and `x` is billed nothing, because no cost was recorded for its limit `a`.
         let checks =
             [("x", "a"), ("y", "b")].map(|(one, name)| Check::new(one, "api").cost([(name, 9)]));
         let reserved = client.reserve_all(&checks, LONG, OnExpiry::Release).await.unwrap();
@@ -149,7 +153,7 @@ async fn billed_usage_matches_allowed_requests_with_credits_and_across_an_outage
 }
 
 #[tokio::test]
-async fn billing_token_can_change_a_customers_plan_and_read_the_change_in_the_usage_log() {
+async fn billing_token_can_change_the_plan_of_a_customer_and_read_the_change_in_the_usage_log() {
     let cluster = Cluster::start(1).await;
     let limit = json!({"name": "a", "requests": 1, "period": "year", "metered": true});
     cluster.admin("policies/api", json!({"limits": limit})).await;
@@ -185,7 +189,8 @@ async fn billing_token_can_change_a_customers_plan_and_read_the_change_in_the_us
     let decision = client.check(Check::new(ACME, "api").cost(2)).await.unwrap();
     assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
     cluster.signal(1, "KILL").await;
-    // The first request may be written to the dead connection and would then not be billed, so give it a cost of 0.
+    // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node
+    // counted that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
     client.check(Check::new(ACME, "api").cost(0)).await.unwrap();
     assert!(client.check(Check::new(ACME, "api").cost(5)).await.unwrap().allowed);
     cluster.call("start 1").await;
@@ -229,7 +234,8 @@ async fn usage_allowed_during_an_outage_is_resent_to_the_cluster_without_double_
     );
 }
 
-/// A logger that sums the costs of the undelivered charges whose type is `lost`.
+/// The client logs each charge that it could not deliver. This logger adds up the costs of those charges. It counts
+/// only the limiter type `lost`, so that other tests in this process do not affect the sum.
 struct LostUsage(Mutex<u64>);
 
 impl log::Log for LostUsage {

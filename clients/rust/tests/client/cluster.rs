@@ -20,7 +20,8 @@ const ONE: Limit = Limit::new(1, 3_600_000);
 const FIVE: Limit = Limit::new(5, 3_600_000);
 const MANY: Limit = Limit::new(1_000_000, 3_600_000);
 
-/// Returns a client without a fallback, whose timeout is long enough for a slow machine.
+/// Returns a client that fails during an outage instead of deciding checks locally. Its timeout is long enough for a
+/// slow machine.
 fn build_client(cluster: &Cluster) -> Client {
     let builder = cluster.builder().timeout(Duration::from_secs(60));
     builder.fallback(Fallback::Fail).build().unwrap()
@@ -40,7 +41,7 @@ async fn read_export(client: &Client, format: Format, filter: &Filter) -> String
 }
 
 #[tokio::test]
-async fn limiter_and_audit_calls_work_against_a_real_cluster() {
+async fn client_enforces_limits_and_reads_back_audit_entries_on_a_real_cluster() {
     let cluster = Cluster::start(1).await;
     let client = build_client(&cluster);
     assert_limits_are_enforced(&cluster, &client).await;
@@ -101,7 +102,8 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     let decision = client.check(Check::new("several", None).limits(tokens)).await.unwrap();
     assert_eq!((decision.allowed, decision.remaining), (true, 0));
 
-    // A commit returns the unused part of a reservation. Repeating the commit has no further effect.
+    // Committing less than the reserved cost gives the difference back to the limit. Repeating the commit has no
+    // further effect.
     let tokens = || Limit { name: Some("tokens".to_owned()), ..FIVE };
     let minute = Duration::from_secs(60);
     let reserve = || {
@@ -429,13 +431,13 @@ async fn run_workload_during(fault: impl AsyncFnOnce(&Cluster)) {
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    // Every check must have seen a different remaining count, and every entry must have a unique id.
+    // A repeated remaining count would mean that a check was not counted. Audit entry ids must not repeat either.
     let remaining = load.remaining.lock().unwrap();
     let distinct: BTreeSet<_> = remaining.iter().collect();
     assert_eq!(distinct.len(), remaining.len());
     let ids = load.ids.lock().unwrap();
     assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
-    // Each request was counted once, however often it was sent.
+    // The final count must equal the number of checks, which shows that no retried check was counted twice.
     assert_eq!(remaining.iter().min(), Some(&(MANY.requests - remaining.len() as u64)));
 }
 
@@ -457,7 +459,8 @@ async fn no_call_fails_while_the_leader_freezes() {
     .await;
 }
 
-/// Only a few of these entries fit into one request, so the client must split batches while several threads fill them.
+/// Only a few 200 KB entries fit into one request. The client must therefore start new batches often, while several
+/// threads are adding entries concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_large_entries_are_all_logged() {
     let cluster = Cluster::start(1).await;

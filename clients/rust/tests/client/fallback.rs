@@ -18,7 +18,8 @@ use crate::wait::wait_for;
 const TWO: Limit = Limit::new(2, 3_600_000);
 const LONG: Duration = Duration::from_secs(60);
 
-/// Makes ten sequential checks, asserts that the fallback decides them, and returns how many are allowed.
+/// Makes ten sequential checks, and returns how many are allowed. Asserts that the client decides each check locally,
+/// without the cluster.
 async fn count_allowed(
     client: &Client,
     identifier: &str,
@@ -74,7 +75,7 @@ async fn client_decides_checks_locally_in_every_kind_of_outage() {
 }
 
 #[tokio::test]
-async fn checks_do_not_wait_for_the_cluster_until_a_probe_shows_that_the_outage_is_over() {
+async fn checks_are_decided_locally_without_waiting_until_a_probe_finds_the_cluster_available() {
     let has_recovered = Arc::new(AtomicBool::new(false));
     let node = FakeNode::start({
         let has_recovered = Arc::clone(&has_recovered);
@@ -139,7 +140,7 @@ async fn checks_still_go_to_the_cluster_after_a_reservations_full_error() {
 }
 
 #[tokio::test]
-async fn reservation_that_expires_before_its_request_is_retried_is_decided_locally() {
+async fn client_decides_a_reservation_locally_if_a_retry_finds_that_it_has_expired() {
     let node =
         FakeNode::start(|request_index, request| match (request_index, request.path.as_str()) {
             (0, _) => Reply::Drop,
@@ -221,7 +222,7 @@ async fn commits_releases_and_resets_update_the_local_counts_during_an_outage() 
 }
 
 #[tokio::test]
-async fn client_enforces_each_customers_cached_limits_during_an_outage() {
+async fn client_enforces_the_cached_limits_of_each_customer_during_an_outage() {
     let cluster = Cluster::start(1).await;
     let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
     let plan = |change: Value| json!({"limits": {"1h": change}});
@@ -241,7 +242,8 @@ async fn client_enforces_each_customers_cached_limits_during_an_outage() {
     change_and_check("mallory", json!({"plan": "pro", "block": {}})).await;
     change_and_check("former", json!({"plan": "pro"})).await;
     change_and_check("former", json!({"remove": ["plan"]})).await;
-    // The response for one identifier updates the cached limits for all identifiers on the same plan.
+    // Raise the pro plan's limit to 6. The client learns this from the response for `vip`, and must also apply it to
+    // `early`, who is on the same plan.
     cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
     change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
     let reserved = client.reserve(Check::new("a", "model"), LONG, OnExpiry::Release).await;
@@ -284,7 +286,8 @@ async fn denial_during_an_outage_has_a_retry_delay_only_if_a_retry_could_succeed
         (builder.clone().fallback(Fallback::Deny), own.clone(), true),
         (builder.clone().fallback_limit(metered(2)), by_policy.clone().cost(3), true),
         (builder.clone().fallback_limit(metered(0)), by_policy.clone(), true),
-        // A retry may succeed, because the cluster's policy may allow more than the fallback limit.
+        // The cost exceeds the fallback limit, but the client does not know this type's real limit, which may be
+        // higher. So a retry may succeed after the outage.
         (builder.clone().fallback_limit(TWO), by_policy.clone().cost(3), true),
         (builder.clone(), own.clone().cost(3), false),
         (builder.clone(), own.clone().cost(u64::MAX), false),
@@ -336,7 +339,7 @@ async fn client_does_not_enforce_soft_limits_during_an_outage() {
 }
 
 #[tokio::test]
-async fn client_ignores_a_customers_expired_plan_or_override_during_an_outage() {
+async fn client_ignores_an_expired_plan_or_limit_override_during_an_outage() {
     let node = FakeNode::start(|request_index, _| {
         let limits = |requests: u64| json!([{"requests": requests, "windowMs": 3_600_000}]);
         let policies = json!([
@@ -363,7 +366,7 @@ async fn client_ignores_a_customers_expired_plan_or_override_during_an_outage() 
 }
 
 #[tokio::test]
-async fn cost_for_an_unknown_limit_name_is_rejected() {
+async fn call_is_rejected_if_its_cost_names_an_unknown_limit() {
     let cluster = Cluster::start(1).await;
     let limit = json!({"name": "tokens", "requests": 100, "windowMs": 3_600_000});
     cluster.admin("policies/model", json!({"limits": limit})).await;
@@ -438,8 +441,10 @@ async fn checks_are_decided_locally_without_waiting_when_the_send_queue_is_full(
     assert_eq!((decision.allowed, decision.counted), (true, false));
 }
 
-/// Sends 5,001 checks with a limit of 100 to three fake nodes, and returns how many are allowed. `delay` returns the latency
-/// for a node and a batch size, or `None` for a 503. The client's runtime is blocked once, for the duration `stall`.
+/// Sends 5,001 checks with a limit of 100 to three fake nodes, and returns how many are allowed.
+///
+/// `delay(node, batch_size)` returns how long the node takes to respond, or `None` to make it respond with a 503. Early
+/// in the run, the client's runtime is blocked for `stall`, to simulate a paused process.
 async fn flood(
     delay: impl Fn(usize, usize) -> Option<Duration> + Send + Sync + 'static,
     stall: Duration,
@@ -483,7 +488,7 @@ async fn flood(
 }
 
 #[tokio::test]
-async fn flood_of_checks_is_allowed_at_most_twice_the_limit_when_nodes_are_slow() {
+async fn client_allows_at_most_twice_the_limit_during_a_flood_of_checks_to_slow_nodes() {
     let (ms, none) = (Duration::from_millis, Duration::ZERO);
     let queues = Mutex::new([std::time::Instant::now(); 3]);
     let queueing_delay = move |node: usize, checks: usize| {

@@ -37,7 +37,8 @@ async fn node(
     FakeNode::start(respond).await
 }
 
-/// Returns a builder for a client that has no fallback, and does not hedge requests without an idempotency key.
+/// Returns a builder for a client that fails during an outage instead of deciding checks locally. The long hedge delay
+/// stops the client from resending slow queries to a second node, which would change the request counts.
 fn builder(endpoints: &[&str], timeout: Duration) -> Builder {
     let builder = Client::builder(endpoints.iter().copied()).timeout(timeout).token("secret");
     builder.fallback(Fallback::Fail).hedge_delay(LONG)
@@ -82,7 +83,7 @@ async fn interrupted_request_is_retried_on_the_next_node_with_the_same_idempoten
 }
 
 #[tokio::test]
-async fn client_follows_the_leader_and_reuses_connections() {
+async fn client_sends_requests_to_the_current_leader_and_reuses_connections() {
     const LEADER_HEADER: &str = "tallykeep-leader: true\r\n";
     let nodes = [
         node(|_, _| page("")).await,
@@ -134,7 +135,7 @@ async fn long_poll_waits_on_a_single_node_for_longer_than_the_request_timeout() 
 }
 
 #[tokio::test]
-async fn slow_attempt_is_not_abandoned_before_the_deadline() {
+async fn response_from_a_slow_node_is_accepted_after_the_request_was_hedged_to_other_nodes() {
     let late = node(|_, _| Reply::Delayed(Duration::from_millis(700), ALLOWED.to_owned())).await;
     let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
     let client = client(&[&late.endpoint, &hanging[0].endpoint, &hanging[1].endpoint], LONG);
@@ -153,7 +154,8 @@ async fn timeout_covers_the_entire_body_of_a_slow_response() {
 }
 
 #[tokio::test]
-async fn refused_connections_are_retried_only_for_commits_releases_and_wait_for_ready() {
+async fn refused_connection_fails_a_call_at_once_unless_it_settles_a_reservation_or_sets_wait_for_ready()
+ {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
     let fail_fast = client(&[&one, &other], Duration::from_secs(600));
     let call = tokio::time::timeout(LONG, fail_fast.check(Check::new("a", None).limits(LIMIT)));
@@ -169,7 +171,8 @@ async fn refused_connections_are_retried_only_for_commits_releases_and_wait_for_
         client.reservation("r").release().map(elapsed),
         waiting.reset("a", None, None).map(elapsed),
     );
-    // These calls retry until the next backoff would pass the deadline, so they may fail well before the full second.
+    // Taking over 200 ms shows that these calls retried. They need not take the full 1 s timeout, because a call gives
+    // up as soon as its next backoff would end after the deadline.
     assert!(
         <[_; 3]>::from(elapsed).iter().all(|elapsed| elapsed.unwrap() > Duration::from_millis(200))
     );
@@ -187,7 +190,8 @@ async fn request_to_a_slow_node_is_hedged_and_the_node_is_then_avoided() {
     assert_eq!((slow.requests().len(), healthy.requests().len()), (1, 2));
 }
 
-/// Builds a batch response that echoes each numeric identifier as the remaining count, and rejects other identifiers.
+/// Builds the response to a batch of checks. A check with a numeric identifier gets that number as its remaining count,
+/// so that a test can match results to calls. Any other check is rejected with a 400.
 fn echo_identifiers(request: &ReceivedRequest) -> String {
     let one = |check: &Value| match check["identifier"].as_str().unwrap().parse::<u64>() {
         Ok(number) => json!({"status": 200, "allowed": true, "remaining": number, "resetTime": 1}),
@@ -271,8 +275,8 @@ fn client_can_be_used_from_several_runtimes() {
     let check = async || {
         assert_eq!(client.check(Check::new("7", None).limits(LIMIT)).await.unwrap().remaining, 7)
     };
-    // Leave a pending batch and a connection on an idle runtime. They make no progress there, so calls on the other
-    // runtimes must not depend on them.
+    // Leave an unsent batch and an open connection on a runtime that is no longer polled. Neither can make progress, so
+    // calls on the other runtimes would hang if they used that batch or connection.
     let idle = runtime();
     idle.block_on(check());
     assert!(
@@ -303,7 +307,7 @@ async fn queued_calls_fail_at_their_deadline() {
 }
 
 #[tokio::test]
-async fn every_request_url_includes_the_configured_binding_name() {
+async fn every_request_url_includes_the_configured_durable_object_binding() {
     let node = node(|_, _| problem(404, "not_found", "")).await;
     let client = builder(&[&node.endpoint], LONG).limiter_binding("A").log_binding("B");
     let client = client.build().unwrap();
@@ -378,7 +382,7 @@ async fn invalid_arguments_are_rejected_even_during_an_outage() {
 }
 
 #[tokio::test]
-async fn client_and_protocol_errors_are_not_treated_as_outages() {
+async fn rejected_requests_and_malformed_responses_are_not_treated_as_outages() {
     let html = |status| Reply::Complete(status, String::new(), "<html>".to_owned());
     for reply in [
         problem(400, "no_policy", ""),
@@ -553,7 +557,7 @@ async fn response_in_an_unexpected_format_is_a_protocol_error() {
 }
 
 #[tokio::test]
-async fn error_for_a_4xx_response_includes_the_servers_message() {
+async fn error_for_a_4xx_response_includes_the_message_from_the_server() {
     let rejecting = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
     let client = client(&[&rejecting.endpoint], LONG);
     let error = client.check(Check::new("a", None).limits(LIMIT)).await.unwrap_err();
@@ -685,7 +689,7 @@ async fn error_reports_the_idempotency_key_and_whether_the_call_may_have_been_ap
 }
 
 #[tokio::test]
-async fn per_node_clients_send_one_request_without_failover() {
+async fn client_for_a_single_node_neither_retries_nor_fails_over() {
     let nodes = [
         node(|_, _| problem(503, "not_ready", "retry-after: 0\r\n")).await,
         node(|_, _| Reply::Complete(200, String::new(), "ready".to_owned())).await,

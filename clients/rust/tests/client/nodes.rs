@@ -1,4 +1,5 @@
-//! A cluster with TLS and tokens, as `init` and `join` install it. See `tests/support/installed.sh` in the repository's root.
+//! Runs a cluster with TLS and API tokens. The repository's `tests/support/installed.sh` installs it with
+//! `tallykeep init` and `tallykeep join`, as an operator would.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -9,7 +10,7 @@ use tallykeep_client::{Builder, ConnectionString, Request};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Clusters run one after the other, so that they do not slow each other down.
+/// Each cluster holds this lock while it runs, so that the clusters of parallel tests do not slow each other down.
 static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A running cluster whose nodes are numbered from 1. Dropping it kills the nodes.

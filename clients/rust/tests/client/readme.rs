@@ -24,7 +24,8 @@ fn samples() -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-/// Returns the path of an example's binary. Cargo builds examples into a directory next to `deps`.
+/// Returns the path of an example's binary. Cargo puts this test in `target/<profile>/deps`, and the examples in
+/// `target/<profile>/examples`.
 fn program(example: &str) -> PathBuf {
     let tests = std::env::current_exe().unwrap();
     tests.parent().unwrap().with_file_name("examples").join(example)
@@ -41,7 +42,7 @@ fn readme_code_samples_match_the_example_files() {
     }
     // `flood` is the only example that the README does not show.
     assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() + 1);
-    // A code block with any other tag would go untested.
+    // Only code blocks tagged exactly `rust` are tested. Check all tags, so that a sample with another tag is noticed.
     let fences: Vec<_> =
         README.lines().filter(|line| line.starts_with("```") && line.len() > 3).collect();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Tests the settlement of reservations, and the batching of reservations and charges.
+//! Tests how reservations are committed and released, and how reservations and charges are batched.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn reserve(client: &Client, identifier: &str, cost: impl Into<Cost>) -> Re
     client.reserve(check, LONG, OnExpiry::Release).await.unwrap().reservation.unwrap()
 }
 
-/// Flushes the client, and returns all settlements that the node has received.
+/// Flushes the client, and returns all commits and releases that the node has received.
 async fn read_settlements(node: &FakeNode, client: &Client) -> Vec<Value> {
     assert!(client.flush().await);
     let batches = node.requests().into_iter().filter(|one| one.path == "/settle/batch");
@@ -96,7 +96,7 @@ async fn reservation_commits_the_cost_passed_to_record_when_committed_or_dropped
 }
 
 #[tokio::test]
-async fn dropping_a_reserve_all_reservation_commits_zero_for_every_named_limit() {
+async fn dropping_a_reservation_of_several_checks_commits_a_cost_of_zero_for_every_named_limit() {
     let (node, client) = start(|_, _| None).await;
     let check = || Check::new("a", "t");
     let checks = [check().cost([("a", 5)]), check().cost(2), check().cost([("b", 5)]), check()];
@@ -107,7 +107,7 @@ async fn dropping_a_reserve_all_reservation_commits_zero_for_every_named_limit()
 }
 
 #[tokio::test]
-async fn commit_uses_the_recorded_cost_for_omitted_limits() {
+async fn commit_uses_the_previously_recorded_cost_for_limits_missing_from_its_argument() {
     let (node, client) = start(|_, _| None).await;
     let mut reservation = client.reservation("r");
     reservation.record([("a", 5), ("b", 2)]);
@@ -170,7 +170,8 @@ async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
     {
         let mut call = pin!(reserve(&client, "unread", 1));
         assert!((&mut call).now_or_never().is_none());
-        // Both reservations are in one batch, so once this call returns, the unread response has arrived too.
+        // The reservations "unread" and "kept" are sent in one batch. Once this call returns, "unread" has therefore
+        // been granted too, but its future is dropped without reading the result.
         reserve(&client, "kept", 1).await.into_id();
     }
     assert_eq!(read_settlements(&node, &client).await, [release("in flight"), release("unread")]);

@@ -1,4 +1,5 @@
-//! Runs `tests/data/scenarios.json` of the repository, which every client must pass.
+//! Runs the call sequences in the repository's `tests/data/scenarios.json`, and checks each call's result. The
+//! JavaScript and Python clients run the same file, which keeps the three clients consistent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::nodes::Cluster;
 const SCENARIOS: &str = include_str!("../../../../tests/data/scenarios.json");
 const LONG: Duration = Duration::from_secs(60);
 
-/// Runs the steps of a scenario for one identifier, and keeps its reservations by name.
+/// Runs the steps of a scenario for one identifier. Stores each reservation by name, so that later steps can use it.
 struct Caller<'a> {
     client: &'a Client,
     identifier: &'a str,
@@ -87,7 +88,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Runs a step on the reservation `name`. Settling consumes it, so a handle with the same id is kept for later steps.
+    /// Runs a scenario step on the stored reservation `name`. Committing or releasing consumes the `Reservation` value,
+    /// so it is replaced with a new handle for the same id, which later steps can use.
     async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
         let (held, cost) =
             (self.reservations.get_mut(name).unwrap(), parse_cost(&step["args"]["cost"]));
@@ -183,14 +185,15 @@ async fn lose_leader(cluster: &Cluster, client: &Client, identifier: &str, step:
     };
     let leader = cluster.leader().await;
     join_all((0..callers).map(|_| run_rounds(1))).await;
-    // The last round starts after the kill, so that some calls follow it even on a fast machine.
+    // On a fast machine, the concurrent rounds of calls could finish before the leader dies. Keep one round for after
+    // the kill, so that some calls always experience the failover.
     let rest = join_all((0..callers).map(|_| run_rounds(rounds - 2)));
     tokio::join!(rest, cluster.signal(leader, "KILL"));
     join_all((0..callers).map(|_| run_rounds(1))).await;
 }
 
 #[tokio::test]
-async fn rust_client_passes_the_scenarios_shared_by_all_client_libraries() {
+async fn rate_limit_billing_and_audit_calls_return_the_results_listed_in_scenarios_json() {
     let file: Value = serde_json::from_str(SCENARIOS).unwrap();
     let cluster = Cluster::start(3).await;
     for command in list(&file["setup"]) {
@@ -199,7 +202,8 @@ async fn rust_client_passes_the_scenarios_shared_by_all_client_libraries() {
     }
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let mut scenarios: Vec<_> = file["scenarios"].as_object().unwrap().iter().collect();
-    // Parsing does not preserve the order of the scenarios, and the one that kills the leader must run last.
+    // Move the scenario that kills the leader to the end, because that node is not restarted. The order in the file
+    // does not help, because the JSON parser does not preserve it.
     scenarios.sort_by_key(|(_, steps)| list(steps).iter().any(|step| step["call"] == "loseLeader"));
     for (name, steps) in scenarios {
         let mut caller = Caller::new(&client, name);

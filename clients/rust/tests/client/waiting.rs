@@ -54,7 +54,7 @@ async fn denial_is_returned_immediately_if_the_retry_delay_exceeds_the_maximum_w
 }
 
 #[tokio::test]
-async fn with_wait_is_rejected_with_an_explicit_idempotency_key() {
+async fn combining_with_wait_and_an_explicit_idempotency_key_is_an_argument_error() {
     let (node, client) = start_denying(Some(1)).await;
     let client = client.with_wait(LONG).with_idempotency_key("order-17").unwrap();
     let error = client.check(Check::new("a", "t")).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Tests the in-process counters with which the fallback enforces limits.
+//! Tests the in-memory counters that the client uses to enforce limits while the cluster is unavailable.
 
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ fn reserve(counts: &mut Counts, id: &str, limit: &Limit, cost: u64, now_ms: u64)
 }
 
 #[test]
-fn local_rate_limit_decisions_match_the_shared_test_vectors() {
+fn local_counters_return_the_remaining_counts_and_reset_times_listed_in_vectors_json() {
     for case in vectors::cases("fallback") {
         let mut counts = Counts::default();
         for step in case["steps"].as_array().unwrap() {
@@ -121,7 +121,7 @@ fn flood_of_identifiers_uses_bounded_memory_and_evicts_no_active_counter() {
 }
 
 #[test]
-fn expired_reservations_make_room_for_new_ones() {
+fn full_local_reservation_table_accepts_new_reservations_once_old_ones_expire() {
     let (mut counts, limit) = (Counts::default(), Limit::new(1_000_000, 60_000));
     assert!((0..100_000).all(|id| reserve(&mut counts, &id.to_string(), &limit, 1, 0).allowed));
     assert!(!reserve(&mut counts, "early", &limit, 1, 4_000).allowed);

@@ -14,7 +14,7 @@ use crate::retry_after::retry_after;
 use crate::{Error, NewEntry, outside};
 
 #[test]
-fn identifier_sanitization_matches_the_shared_vectors() {
+fn identifiers_are_escaped_and_shortened_only_if_invalid_or_too_long() {
     for case in vectors::cases("names") {
         let Some(Value::String(text)) = vectors::value(&case["text"]) else { continue };
         let name = outside::identifier(&text);
@@ -24,7 +24,7 @@ fn identifier_sanitization_matches_the_shared_vectors() {
 }
 
 #[test]
-fn truncation_of_large_entries_matches_the_shared_vectors() {
+fn oversized_audit_entry_is_truncated_to_fit_the_size_limit() {
     for case in vectors::cases("shortened_entries") {
         let Some(Value::Object(fields)) = vectors::value(&case["entry"]) else { panic!("{case}") };
         let add = |entry: NewEntry, (name, value): (&String, _)| entry.field(name, value);
@@ -45,7 +45,7 @@ fn retry_after_header_is_parsed_as_seconds_or_a_date() {
 }
 
 #[test]
-fn outage_state_expires_after_5_s_if_no_recovery_probe_is_in_flight() {
+fn client_stops_assuming_an_outage_after_5_s_unless_a_recovery_probe_is_in_flight() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);
     outage.record(Some(&Error::unsent()), start);

@@ -52,7 +52,8 @@ impl Log {
 }
 
 impl Cluster {
-    /// Creates a cluster with a retention of 30 days. Its clones share the witness.
+    /// Creates a cluster that retains audit entries for 30 days. Clones of the returned value use
+    /// the same witness, so the witness notices if their logs diverge.
     pub fn new(seed: u8) -> Self {
         let witnessed = Rc::default();
         let mut cluster = Self {
@@ -76,7 +77,8 @@ impl Cluster {
         Self { witnessed: Rc::default(), ..self }
     }
 
-    /// Returns the log's key if `number` is 0, and otherwise the key of that node.
+    /// Returns the signing key of the node with the id `number`. The number 0 selects the
+    /// cluster-wide key that signs all logs.
     fn key(&self, number: u8) -> SecretKey {
         SecretKey::new(&[self.seed + number; 32])
     }
@@ -96,7 +98,8 @@ impl Cluster {
         self.event(&Event::Signers(self.signers()));
     }
 
-    /// Endorses the ledger with the keys of these nodes.
+    /// Signs the current ledger checkpoint with the keys of `nodes`, and appends it to the ledger.
+    /// This is how existing nodes approve newly announced signing keys.
     pub fn endorse(&mut self, nodes: &[u8]) -> Event {
         let endorsers = Self { nodes: nodes.to_vec(), ..self.clone() }.with_new_witness();
         let checkpoint = endorsers.signed(0, self.logs[0].entries.len() as u64).to_text();
@@ -209,7 +212,8 @@ impl Cluster {
         self.hide(shard, index, event);
     }
 
-    /// Replaces an entry's text, as if this event had redacted it.
+    /// Replaces an entry's text with a redaction marker that refers to the ledger event at index
+    /// `event`. Does not record a redaction in the ledger.
     pub fn hide(&mut self, shard: usize, index: u64, event: u64) {
         let entry = &mut self.logs[shard].entries[index as usize];
         let leaf = entry.leaf().unwrap();
@@ -256,7 +260,8 @@ impl Cluster {
         true
     }
 
-    /// Returns the receipt for an entry, against the log's current tree.
+    /// Returns a receipt: a signed proof that the entry at `index` is in the log's current Merkle
+    /// tree.
     pub fn receipt(&self, shard: usize, index: u64) -> Proof {
         let tree = self.logs[shard].tree();
         let entry = self.logs[shard].entries[index as usize].clone();
@@ -270,7 +275,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a bundle of the log's current entries, from the index `from` on.
+    /// Returns a bundle (a signed export file) with the log's entries from the index `from` on.
     pub fn bundle(&self, shard: usize, from: u64) -> String {
         let log = &self.logs[shard];
         let tree = self.logs[shard].tree();

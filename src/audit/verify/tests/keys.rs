@@ -6,7 +6,8 @@ use tallykeep_verify::Period;
 use crate::cluster::{Cluster, DAY_MS};
 use crate::{Verdict, assert_proven, assert_rejected, verdict};
 
-/// Returns a cluster whose log 1 has an entry, and its initial trust policy.
+/// Returns a cluster and its initial trust policy. The cluster has one audit log (shard 1) with one
+/// entry.
 fn new_cluster(needs_witness: bool) -> (Cluster, String) {
     let mut cluster = Cluster::new(10);
     cluster.announce(&[1, 2, 3]);
@@ -105,8 +106,9 @@ fn verifier_warns_that_a_recovery_key_endorsement_does_not_prove_earlier_history
     let day = forged.open("day", "a");
     forged.log(day, &["forged"]);
     assert_proven(verify_log(&policy, &forged), note);
-    // The warning must also appear if the forged ledger is not the newest. Verifying it together
-    // with the real ledger must fail.
+    // The warning must also appear for the forged ledger when a newer, restored ledger is verified
+    // with it, so it is expected twice. Verifying the forged ledger together with the original
+    // ledger must fail.
     let files = [forged.bundle(1, 0), forged.bundle(0, 0), restore(&real, 20).bundle(0, 0)];
     let (Ok(report) | Err(report)) = verdict(&policy, &files, false, Period::default());
     assert_eq!(report.matches(note).count(), 2, "{report}");
@@ -134,7 +136,7 @@ fn a_restore_that_lost_entries_fails_verification_only_for_the_affected_time_ran
 }
 
 #[test]
-fn an_already_witnessed_time_range_still_verifies_during_a_witness_outage() {
+fn entries_that_the_witness_cosigned_before_its_outage_still_verify() {
     let (mut cluster, policy) = new_cluster(true);
     cluster.now_ms += 2 * DAY_MS;
     cluster.witness(0);
@@ -156,7 +158,8 @@ fn verifier_output_lists_node_keys_that_were_added_and_later_removed() {
     assert_proven(verify_log(&policy, &cluster), "nodes 1, 2, 3, 7, 8, 9, 10 were replaced");
 }
 
-/// Returns a witnessed restore of `backup` that the recovery key has endorsed.
+/// Restores a cluster from `backup`. The recovery key endorses the new signing keys, and the
+/// witness cosigns the new ledger.
 fn restore(backup: &Cluster, seed: u8) -> Cluster {
     let mut restored = backup.clone().restore(seed);
     restored.endorse_by_recovery_key();
@@ -193,7 +196,7 @@ fn verification_rejects_missing_entries_in_a_log_from_before_a_restore() {
 }
 
 #[test]
-fn time_ranges_after_an_abandoned_restore_still_verify() {
+fn files_left_by_an_abandoned_restore_do_not_fail_verification_of_a_later_time_range() {
     let (cluster, policy) = new_cluster(true);
     let abandoned = cluster.clone().restore(20);
     let mut restored = restore(&cluster, 30);

@@ -17,7 +17,8 @@ use cluster::{Cluster, DAY_MS};
 
 type Verdict = Result<String, String>;
 
-/// Verifies files, either named individually or laid out as an archive directory.
+/// Writes `files` to a temporary directory and runs the verifier. With `is_archive`, the verifier
+/// is given the directory, laid out as an archive. Otherwise it is given the path of each file.
 fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: Period) -> Verdict {
     let dir = tempfile::tempdir().unwrap();
     let mut paths = Vec::new();
@@ -50,7 +51,8 @@ fn verify_without_witness(cluster: &Cluster, files: &[String]) -> Verdict {
     verdict(&cluster.policy(false), files, false, Period::default())
 }
 
-/// Verifies files that are named one by one, under a trust policy that demands the witness.
+/// Verifies `files` as separate files rather than as an archive. The trust policy requires a
+/// cosignature from the witness.
 fn verify_files(cluster: &Cluster, files: &[String]) -> Verdict {
     verdict(&cluster.policy(true), files, false, Period::default())
 }
@@ -70,7 +72,9 @@ fn assert_rejected(verdict: Verdict, reason: &str) {
     assert!(verdict.as_ref().is_err_and(|text| text.contains(reason)), "{verdict:?}");
 }
 
-/// Returns a witnessed cluster whose log 1 records a theft in its second entry, and a copy from before the theft.
+/// Returns two clusters. In the first, audit log 1 has a second entry, "theft", which the operator
+/// wants to hide, and the witness has cosigned the ledger. The second cluster is a clone taken
+/// before that entry was written.
 fn cluster_with_theft() -> (Cluster, Cluster) {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
@@ -112,7 +116,7 @@ fn the_verifier_prints_the_verdict_and_sets_the_exit_code() {
 }
 
 #[test]
-fn a_log_rollback_is_detected_by_the_witness_or_by_a_previously_saved_file() {
+fn a_log_rollback_is_detected_by_the_witness_or_by_comparison_with_an_earlier_export() {
     let (cluster, mut copy) = cluster_with_theft();
     assert_rejected(
         verify_witnessed(&copy, &[copy.bundle(1, 0)]),
@@ -146,7 +150,7 @@ fn a_log_rollback_is_detected_by_the_witness_or_by_a_previously_saved_file() {
 }
 
 #[test]
-fn witnessed_verification_requires_the_complete_ledger() {
+fn verification_needs_the_complete_ledger_if_the_trust_policy_requires_a_witness() {
     let (cluster, mut copy) = cluster_with_theft();
     copy.log(1, &["harmless"]);
     assert!(copy.witness(1), "the log is new to the witness");
@@ -157,7 +161,7 @@ fn witnessed_verification_requires_the_complete_ledger() {
 }
 
 #[test]
-fn a_rewritten_log_is_rejected_even_if_the_ledger_records_it() {
+fn a_rewritten_log_is_rejected_even_if_the_ledger_records_its_new_root_hash() {
     for actions in [&[][..], &["harmless"], &["harmless", "later"]] {
         let (mut cluster, copy) = cluster_with_theft();
         cluster.logs[1] = copy.logs[1].clone();
@@ -171,7 +175,7 @@ fn a_rewritten_log_is_rejected_even_if_the_ledger_records_it() {
 }
 
 #[test]
-fn a_receipt_for_a_log_size_that_the_ledger_did_not_record_needs_the_full_log_to_verify() {
+fn verifying_a_receipt_needs_the_full_log_if_its_checkpoint_is_not_in_the_ledger() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.add(1, cluster.now_ms, r#""type":"true""#, None);
     let receipt = cluster.receipt(1, 2).to_text();
@@ -205,7 +209,8 @@ fn witness_timestamps_expose_backdating_and_early_expiry() {
     let receipt = verify_witnessed(&cluster, &[cluster.receipt(1, 2).to_text()]);
     assert_proven(receipt, "A witness shows only that it existed at 1970-04-16");
 
-    // The operator moves the clock past the retention, expires the entries, and moves it back.
+    // The operator sets the clock forward by more than the retention period, expires the entries,
+    // and then sets the clock back.
     let (mut cluster, _) = cluster_with_theft();
     let from_time = cluster.now_ms + 31 * DAY_MS;
     let to_time = cluster.now_ms;
@@ -231,8 +236,8 @@ fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
     let (mut cluster, _) = cluster_with_theft();
     let kept = cluster.bundle(0, 0);
     let now_ms = cluster.now_ms;
-    // Record the log with the correct date first, so that the first event after the auditor's saved
-    // copy of the ledger is not backdated.
+    // `kept` is the auditor's saved copy of the ledger. Append a correctly dated event first, so
+    // that the verifier must look beyond the first new event to find the backdating.
     cluster.head(1, Event::Head);
     cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
@@ -243,7 +248,7 @@ fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
 }
 
 #[test]
-fn the_age_of_postdated_entries_is_measured_by_witness_timestamps() {
+fn future_dated_entries_may_expire_once_a_witness_timestamp_proves_they_are_old_enough() {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
     let now_ms = cluster.now_ms;
@@ -261,7 +266,7 @@ fn the_age_of_postdated_entries_is_measured_by_witness_timestamps() {
 }
 
 #[test]
-fn verification_detects_a_ledger_that_is_older_than_a_receipt() {
+fn a_ledger_is_rejected_if_a_receipt_proves_that_it_lacks_later_events() {
     let (mut cluster, _) = cluster_with_theft();
     let old = cluster.bundle(0, 0);
     let event = cluster.hold(0);
@@ -300,7 +305,7 @@ fn verifying_a_time_range_requires_the_audit_logs_as_well_as_the_ledger() {
 }
 
 #[test]
-fn partial_expiry_or_a_prerecorded_redaction_cannot_bypass_a_legal_hold() {
+fn a_legal_hold_cannot_be_bypassed_by_expiring_part_of_a_log_or_redacting_in_advance() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += 31 * DAY_MS;
     let mut planted = cluster.clone().with_new_witness();
@@ -373,8 +378,9 @@ fn a_falsely_dated_ledger_event_does_not_justify_early_expiry_of_entries() {
         assert_proven(expire_at_once(new(), log, import, &[]), expected);
     }
 
-    // The log has been idle for longer than the retention, but a witness has signed the ledger
-    // since then, which exposes the backdating.
+    // The log has been idle for 40 days, so an entry dated 31 days ago looks plausible. But the
+    // witness has just cosigned a ledger without that entry, which proves that the entry was
+    // backdated.
     cluster.now_ms += 40 * DAY_MS;
     cluster.witness(0);
     let kept = [cluster.bundle(0, 0)];
@@ -382,7 +388,7 @@ fn a_falsely_dated_ledger_event_does_not_justify_early_expiry_of_entries() {
 }
 
 #[test]
-fn a_backdated_entry_is_rejected_even_if_the_ledger_records_an_import_or_seal() {
+fn a_backdated_entry_is_rejected_even_if_the_ledger_marks_its_log_as_imported_or_sealed() {
     for event in [Event::Imported, Event::Sealed] {
         let (mut cluster, _) = cluster_with_theft();
         let old_ms = cluster.now_ms;
@@ -462,7 +468,7 @@ fn a_postdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
 }
 
 #[test]
-fn a_log_with_a_future_date_is_still_required_in_the_archive() {
+fn a_log_missing_from_the_archive_is_detected_even_if_its_ledger_event_is_future_dated() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     let now_ms = cluster.now_ms;
@@ -708,7 +714,7 @@ fn an_archive_must_contain_every_log_of_the_verified_time_range() {
 }
 
 #[test]
-fn swapped_archive_files_are_rejected() {
+fn an_archive_is_rejected_if_two_files_have_swapped_paths() {
     let (mut cluster, _) = cluster_with_theft();
     let other = cluster.open("next", "b");
     cluster.log(other, &["first", "second"]);

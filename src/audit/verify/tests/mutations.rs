@@ -109,7 +109,9 @@ fn json_mutations(line: &str) -> Vec<String> {
     edited
 }
 
-/// Serializes a receipt without its signatures, because a verifier must ignore signatures by unknown keys.
+/// Serializes a receipt without its signatures, for comparison with another receipt. A verifier
+/// ignores signatures by unknown keys, so a mutated signature need not change the receipt's
+/// meaning.
 fn unsigned(mut proof: Proof) -> Vec<u8> {
     let mut extra = ReceiptPayload::parse(&proof.extra).unwrap();
     assert_eq!(extra.to_bytes(), proof.extra);
@@ -119,8 +121,9 @@ fn unsigned(mut proof: Proof) -> Vec<u8> {
     proof.to_text().into()
 }
 
-/// Returns a file's contents without signatures: the header, the entries in order, and the sorted events. Panics if the
-/// file contains any other byte.
+/// Returns the contents of a receipt or bundle without signatures. For a bundle, these are the
+/// header, the entries in order, and the sorted ledger events. Panics if re-encoding the receipt or
+/// header does not reproduce its bytes.
 fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
     let text = std::str::from_utf8(file).unwrap();
     if let Some(proof) = Proof::parse(text) {

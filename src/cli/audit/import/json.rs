@@ -102,7 +102,7 @@ mod tests {
     use super::super::rows::tests::rows;
 
     #[test]
-    fn json_import_numbers_entries_and_preserves_their_text() {
+    fn json_import_returns_each_entry_with_its_position_and_original_text() {
         let text = r#" {"entries": [{"id":"a","timestamp":1, "x":1.0},7 ],"count":2} "#;
         let (_, rows) = rows(text).unwrap();
         assert_eq!(rows.len(), 2);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_export_is_rejected() {
+    fn importing_a_truncated_or_inconsistent_json_export_fails() {
         for (text, expected) in [
             (r#"{"entries":[{"id":"a","timestamp":1}"#, "EOF"),
             (r#"{"entries":[{"id":"a","timestamp":1}],"count":2}"#, "count is 2, but there are 1"),

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn batching_preserves_the_numbers_and_order_of_valid_and_invalid_lines() {
+    async fn batching_keeps_valid_and_invalid_input_lines_in_order_with_their_line_numbers() {
         let text = b"\xef\xbb\xbf{\"a\": 1.0}\r\n\n  \n{\"b\":}\n{}{}\n\"\xff\"\n{\"c\":3}";
         let lines = batches(text.to_vec()).await.concat();
         assert_eq!(lines.iter().map(|line| line.number).collect::<Vec<_>>(), [1, 4, 5, 6, 7]);

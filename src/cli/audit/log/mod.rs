@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn any_user_name_can_be_logged() {
+    fn the_log_command_accepts_a_user_name_with_quotes_newlines_and_invalid_utf8() {
         let name = OsStr::from_bytes(b"-x \"M\xfcller\"\n");
         let words = ["log", "--type", "t", "--action", "a", "--user"].map(OsStr::new);
         let args = Command::try_parse_from([&words[..], &[name]].concat()).unwrap().args;

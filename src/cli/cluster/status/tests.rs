@@ -10,7 +10,8 @@ const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 1_798_761_600_000;
 const CONTEXT: Context = Context { now_ms: NOW_MS, has_token: false, is_waiting: false };
 
-/// Returns the probes of a healthy cluster of `count` nodes. Node 1 is the leader.
+/// Returns the responses that the `status` command would collect from a healthy cluster of `count`
+/// nodes. Node 1 is the leader.
 fn healthy(count: u64) -> Vec<Probe> {
     let node = |id: u64| {
         json!({"id": id, "voter": true, "http": format!("n{id}:7001"), "peer": format!("n{id}:7101"),
@@ -80,7 +81,8 @@ fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
     }
 }
 
-/// Asserts the exit code, and how each line below the table begins.
+/// Asserts that `status` exits with `code`, and that the lines printed below its table of nodes
+/// start with `prefixes`.
 #[track_caller]
 fn assert_report(probes: &[Probe], code: u8, prefixes: &[&str]) {
     let report = diagnose(probes, CONTEXT);
@@ -185,7 +187,7 @@ fn status_merges_the_health_findings_of_all_nodes() {
 }
 
 #[test]
-fn status_shows_second_hand_health_findings_only_for_nodes_that_did_not_respond() {
+fn status_shows_what_peers_report_about_a_node_only_if_that_node_did_not_respond() {
     let mut probes = healthy(3);
     report(&mut probes, 1, FindingKind::DiskFilling, Some(3), "filling");
     assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
@@ -226,7 +228,7 @@ fn status_explains_why_an_endpoint_could_not_be_queried() {
 }
 
 #[test]
-fn status_uses_the_newest_membership() {
+fn status_uses_the_newest_member_list_when_nodes_report_different_lists() {
     let mut probes = healthy(5);
     for id in 1..=3 {
         let view = &mut cluster(&mut probes, id).view;
@@ -243,7 +245,7 @@ fn status_uses_the_newest_membership() {
 }
 
 #[test]
-fn waiting_for_readiness_succeeds_once_the_queried_nodes_are_ready_even_without_a_token() {
+fn status_in_wait_mode_exits_with_0_once_all_queried_nodes_are_ready() {
     let waiting = Context { is_waiting: true, ..CONTEXT };
     let mut probes = healthy(3);
     stop(&mut probes, 3, refused());
@@ -293,7 +295,7 @@ fn status_warns_about_backups_only_if_no_node_schedules_them() {
 }
 
 #[test]
-fn status_lists_the_nodes_of_each_release_in_a_mixed_cluster() {
+fn status_warns_and_lists_the_nodes_by_version_if_they_run_different_versions() {
     let mut probes = healthy(3);
     cluster(&mut probes, 1).release = "0.2.0".into();
     let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";

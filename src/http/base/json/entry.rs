@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_type_fields_are_renamed_except_for_the_valid_one() {
+    fn an_entry_with_several_type_fields_keeps_the_valid_type_and_renames_the_others() {
         assert_eq!(
             members(br#"{"type":"","action":"a","type":"t","type":null}"#),
             r##""type":"t","action":"a","details":{},"type#2":"","type#3":null,"altered":[{"path":"/type#2","how":"renamed"},{"path":"/type#3","how":"renamed"}]"##
@@ -171,9 +171,10 @@ mod tests {
         );
     }
 
-    /// Exercises the alteration rules that docs/reference/api.md describes.
+    /// The cases follow the rules in docs/reference/api.md for values that cannot be stored as they
+    /// were sent.
     #[test]
-    fn unstorable_entry_values_are_altered_and_the_alterations_are_listed() {
+    fn invalid_entry_values_are_sanitized_and_listed_in_the_altered_field() {
         let deep = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
         for (sent, expected) in [
             (
@@ -313,8 +314,8 @@ mod tests {
         assert!(entry["value"].as_str().unwrap().starts_with(r##"{"":0,"#2":0,"##));
     }
 
-    /// Generates the same JSON with and without white space. It may contain unpaired surrogates, invalid UTF-8, and
-    /// duplicate names.
+    /// Generates two encodings of one JSON value: one with white space and one without. The value
+    /// may contain unpaired surrogates, invalid UTF-8, and duplicate field names.
     fn json() -> impl Strategy<Value = [Vec<u8>; 2]> {
         let piece = prop_oneof![
             4 => r"[a-z #é😀{}:,\[\]]{1,4}".prop_map(String::into_bytes),
@@ -364,8 +365,12 @@ mod tests {
     proptest! {
         #![proptest_config(crate::seeded::config())]
 
-        /// Whatever values an attacker chooses, the entry is logged, can be found by those values, and can be imported
-        /// as it was exported.
+        /// An attacker must not be able to hide an entry by choosing unusual field values. For any
+        /// values:
+        ///
+        /// - The entry is accepted.
+        /// - A query for the original `userId` or `ip` matches the stored value.
+        /// - Importing the exported entry leaves it unchanged.
         #[test]
         fn arbitrary_entry_values_can_be_logged_queried_and_imported(
             [user_id, _] in json(),
@@ -406,7 +411,7 @@ mod tests {
         /// If an entry's `altered` field lists nothing, the stored entry may differ from the input
         /// only in white space.
         #[test]
-        fn every_alteration_of_an_entry_is_listed([spaced, tight] in json()) {
+        fn an_entry_gets_an_altered_field_exactly_when_sanitizing_changed_it([spaced, tight] in json()) {
             let sent = [&br#"{"type":"t","action":"a","more":"#[..], &spaced, b"}"].concat();
             let stored_form = parse_log_body(&sent).unwrap().members;
             let head = &br#""type":"t","action":"a","details":{},"more":"#[..];

@@ -83,9 +83,8 @@ mod tests {
         assert_eq!(entry.terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
-    /// An entry that was altered when it was logged is not altered again. Other entries are altered on import.
     #[test]
-    fn import_applies_the_same_alterations_as_logging() {
+    fn import_sanitizes_invalid_values_but_leaves_already_sanitized_entries_unchanged() {
         let head = format!(r#"{{"id":"{UUID}","timestamp":1,"type":"t","action":"a""#);
         let listed = r#""altered":[{"path":"/userId","how":"escaped"}]}"#;
         let logged = format!(r#"{head},"userId":"a\\u000a","details":{{}},{listed}"#);

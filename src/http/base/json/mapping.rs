@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_fills_in_the_missing_fields_of_an_event() {
+    fn a_field_mapping_in_the_url_supplies_the_audit_fields_that_an_event_lacks() {
         let query = "type=github&action=/action&userId=/sender/login&ip=/from/1";
         assert_eq!(
             mapped(
@@ -237,9 +237,10 @@ mod tests {
         assert!(mapped("tenant=/tenant", twice).contains(r#""tenant#2":"rival""#));
     }
 
-    /// Each sample event contains the fields that the documented URL for its program refers to.
+    /// docs/guide/sources.md gives a URL with a field mapping for each third-party program. This
+    /// test applies each mapping to a sample event from that program.
     #[test]
-    fn documented_source_urls_extract_the_expected_fields() {
+    fn the_documented_field_mappings_extract_audit_fields_from_third_party_events() {
         let page = include_str!("../../../../docs/guide/sources.md");
         for (program, event, found) in [
             (

@@ -126,10 +126,10 @@ mod tests {
         assert_eq!(parse_query_body(br#"{"limit":0}"#).unwrap().limit, 0);
     }
 
-    /// Logging may alter a value, so a filter must match whether it contains the original or the
-    /// stored value.
+    /// A field value may be escaped or truncated when its entry is stored. A query must find the
+    /// entry by either the original or the stored value.
     #[test]
-    fn query_filters_are_normalized_like_entry_fields() {
+    fn query_filter_values_are_escaped_and_truncated_to_match_the_stored_values() {
         let long = format!("{{\"userId\":\"{}\"}}", "m".repeat(600));
         let cases: [(&[u8], &str); 6] = [
             (br#"{"userId":"mallory\n"}"#, r"mallory\u000a"),

@@ -24,7 +24,8 @@ const END_HEADERS: u8 = 4;
 /// The flag of `PING` that marks an acknowledgement.
 const ACK: u8 = 1;
 
-/// `:status 200` is one byte, an index into the static table (RFC 7541, appendix A).
+/// The HPACK encoding of `:status 200`, which is an index into the static table (RFC 7541, appendix
+/// A).
 const OK: u8 = 0x88;
 
 struct Frame {
@@ -93,7 +94,8 @@ fn get_now(stream: u32, extra_bytes: usize) -> Vec<u8> {
 async fn an_unread_body_does_not_cause_a_stream_reset() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    // A POST would be rejected at once, so the test sends a body with a GET whose response it can delay.
+    // The handler must run without reading the request body. The test server has no POST routes, so
+    // send the body with a GET to `/slow`.
     let request = frame(HEADERS, END_HEADERS, 1, &get("/slow"));
     client.write_all(&[PREFACE, &request].concat()).await.unwrap();
     running.requested.notified().await;
@@ -106,7 +108,8 @@ async fn an_unread_body_does_not_cause_a_stream_reset() {
             break;
         }
     }
-    // A reset after the response would arrive before the reply to this ping.
+    // Use a ping to check that no late RST_STREAM follows the response. Frames arrive in order, so
+    // a reset would arrive before the reply to the ping.
     client.write_all(&frame(PING, 0, 0, b"pingping")).await.unwrap();
     loop {
         let frame = read_frame(&mut client).await.unwrap();
@@ -125,9 +128,11 @@ async fn oversized_http2_headers_are_rejected_without_closing_the_connection() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(PREFACE).await.unwrap();
-    // HTTP/2 counts each of the headers as 132 bytes.
+    // HTTP/2 adds 32 bytes of overhead to the size of each header, so `max_bytes` of 100-byte
+    // headers exceed the limit, while half as many do not.
     let max_bytes = CLIENT_HEAD_BYTES_MAX as usize;
-    // The last request shows that the connection survives. The oversized one gets a 431.
+    // The second request is oversized and gets a 431. The third request shows that the connection
+    // is still usable.
     for (stream, extra_bytes, is_accepted) in
         [(1, max_bytes / 2, true), (3, max_bytes, false), (5, 0, true)]
     {
@@ -137,14 +142,15 @@ async fn oversized_http2_headers_are_rejected_without_closing_the_connection() {
     }
 }
 
-/// The server must disconnect a client that reads no response data, even if the client acknowledges
-/// pings or ignores the shutdown.
+/// Two clients must be disconnected. The first reads its response, but then ignores GOAWAY and
+/// pings. The second acknowledges pings, but never accepts the response body.
 #[tokio::test]
 async fn an_http2_client_that_stops_reading_is_disconnected() {
     let moment = Duration::from_millis(50);
     let running =
         start_with(ServerOptions { idle: moment, stall: moment, ..options(10) }, None).await;
-    // `SETTINGS_INITIAL_WINDOW_SIZE` is 0: the server may not send the body.
+    // Simulate a client that does not read: with `SETTINGS_INITIAL_WINDOW_SIZE` set to 0, flow
+    // control stops the server from sending the response body.
     let no_window = [PREFACE, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
     for (preface, reads_body) in [(PREFACE, true), (&no_window, false)] {
         let mut client = TcpStream::connect(running.address).await.unwrap();
@@ -172,7 +178,8 @@ async fn an_idle_http2_connection_is_closed_with_goaway() {
     let response = next_frame(&mut client, HEADERS).await.unwrap();
     assert_eq!((response.stream, response.payload[0]), (1, OK));
     assert!(next_frame(&mut client, GOAWAY).await.is_some());
-    // The server waits for the reply to a ping, which shows that the client has seen the GOAWAY.
+    // After GOAWAY, the server sends a ping and waits for the reply before it closes the
+    // connection. Acknowledge pings until the connection closes.
     while let Some(frame) = read_frame(&mut client).await {
         if frame.kind == PING {
             client.write_all(&self::frame(PING, ACK, 0, &frame.payload)).await.unwrap();

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_page_response_is_complete_and_has_the_announced_length() {
+    async fn a_large_page_response_contains_all_entries_and_matches_its_content_length() {
         let entry = Bytes::from(format!("{:?}", "x".repeat(EXPORT_CHUNK_BYTES / 3)));
         let response = page_response(Page { entries: vec![entry; 10], cursor: None }, None);
         let announced = response.body().size_hint().exact().unwrap();

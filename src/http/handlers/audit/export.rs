@@ -295,7 +295,8 @@ mod tests {
         }
     }
 
-    /// Returns the response for a client that accepts gzip. The export succeeds, or fails at its end.
+    /// Returns an export response for a client that accepts gzip. If `succeeds` is false, the
+    /// export hits an I/O error after its last entry.
     async fn gzip_response(succeeds: bool) -> Response {
         let export = get(move || async move {
             let body = stream::spawn_body(move |pieces| {
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gzipped_export_still_signals_failure_to_the_client() {
+    async fn a_gzipped_export_that_fails_midway_aborts_the_response_body() {
         let whole = gzip_response(true).await;
         assert_eq!(header(&whole, "content-encoding"), "gzip");
         assert_eq!(header(&whole, "content-type"), "application/x-ndjson");

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_permanent_denial_has_no_retry_time() {
+    async fn a_check_that_can_never_be_allowed_returns_429_without_retry_after() {
         let limit_decision = LimitDecision { retry_ms: LimitDecision::NEVER_MS, ..denial() };
         let denied = Decision { limit_decision, ..ALLOWED };
         let response = decision_response(None, &denied, false).unwrap();
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_decision_lists_each_of_several_limits_by_name() {
+    async fn the_response_to_a_check_with_several_limits_lists_the_result_of_each_limit() {
         let limits = vec![(None, ALLOWED.limit_decision), (Some("day".to_owned()), denial())];
         let decision = Decision { limit_decision: denial(), limits, ..ALLOWED };
         let body = json!({

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_type_is_the_object_name_without_the_identifier() {
+    fn the_policy_type_is_derived_by_removing_the_identifier_suffix_from_the_object_name() {
         let namespace = tallykeep_machine::Namespace::new("n");
         let type_from_name = |name, identifier| namespace.object(name).policy_type(identifier);
         assert_eq!(type_from_name("wix:u", "u").as_deref(), Some("wix"));

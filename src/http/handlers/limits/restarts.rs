@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn creating_a_policy_returns_the_limits_whose_counts_start_from_zero() {
+    fn the_response_to_a_new_policy_lists_the_limits_that_do_not_inherit_existing_usage() {
         let limits = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
         assert_eq!(first_policy_response("web/path", &limits).from_zero, ["a=5/1h,metered"]);
         assert_eq!(
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_change_that_discards_a_count_requires_confirmation() {
+    fn a_limit_change_that_resets_usage_counters_requires_confirmation() {
         let limits = |text: &str| -> Vec<Limit> {
             text.split_whitespace().map(|limit| limit.parse().unwrap()).collect()
         };

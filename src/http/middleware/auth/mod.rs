@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restricted_token_cannot_access_the_admin_audit_log() {
+    async fn a_token_restricted_to_bindings_or_name_prefixes_cannot_access_the_admin_audit_log() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let namespace = &guard.bindings.default_binding(Class::AuditLogger).unwrap().namespace;

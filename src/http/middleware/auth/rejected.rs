@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_operator_token_guesses_are_aggregated_like_anonymous_login_failures() {
+    fn operator_token_guesses_from_too_many_addresses_are_merged_into_one_audit_entry() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, Some((OPERATOR.to_owned(), None))));
         let operator = Some((OPERATOR.to_owned(), Some("operator-00".to_owned())));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_login_entry_contains_the_token_counts_and_address() {
+    fn the_audit_entry_for_rejected_logins_has_the_token_id_the_ip_and_a_count_per_reason() {
         let logins = RejectedLogins::default();
         let token = Some(("00ff".to_owned(), Some("ci".to_owned())));
         for (status, items, failure) in [

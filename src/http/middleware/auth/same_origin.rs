@@ -228,7 +228,8 @@ mod tests {
             ("GET", &[evil, cross], true),
             ("POST", &[plain], true),
             ("POST", &[("origin", "http://node:7001"), plain], true),
-            // The node is behind a proxy that does not forward `Host`.
+            // `Origin` differs from `Host` because a proxy has rewritten `Host`. The request is
+            // still same-origin, so it is accepted.
             (
                 "POST",
                 &[("origin", "https://proxy.example"), ("sec-fetch-site", "same-origin")],
@@ -252,17 +253,20 @@ mod tests {
             (&[("origin", "http://127.0.0.1:7001")], true),
             // The user typed the URL into the address bar.
             (&[("sec-fetch-site", "none")], true),
-            // The node is behind a proxy that does not forward `Host`.
+            // `Origin` differs from `Host` because a proxy has rewritten `Host`. The request is
+            // still same-origin, so it is accepted.
             (&[("origin", "https://tally.example"), ("sec-fetch-site", "same-origin")], true),
             (&[("origin", "https://evil.example"), ("sec-fetch-site", "cross-site")], false),
             (&[("origin", "https://evil.example")], false),
-            // The page was loaded through the proxy under a foreign host name.
+            // The browser reports a same-origin request, but the host name in `Origin` is not an
+            // allowed host.
             (&[("origin", "http://evil.example"), ("sec-fetch-site", "same-origin")], false),
             (&[("origin", "null")], false),
             (&[("origin", "http://127.0.0.1:3000")], false),
             (&[("origin", "http://127.0.0.1")], false),
             (&[("origin", "http://10.0.0.1:7001")], false),
-            // The page is served by another program on a node's machine.
+            // `Origin` has a node's host name but another port, so the page comes from a different
+            // program on that machine.
             (&[("origin", "http://one.example:3000")], false),
             // The request comes from an image tag, or from another program's page on this machine.
             (&[("sec-fetch-site", "cross-site")], false),

@@ -175,8 +175,9 @@ impl ReservedLevels {
 mod tests {
     use super::*;
 
-    /// Low-water marks are merged only when many reservations are open. The model-based test opens
-    /// too few to reach that case.
+    /// Refunds are capped by past minimums of the count. Beyond `LOWS_MAX` minimums, the closest
+    /// are merged, which makes refunds approximate. The model-based limiter test opens too few
+    /// reservations to cause a merge, so this test opens 1,000.
     #[test]
     fn refunds_may_be_delayed_but_are_never_too_large_when_many_reservations_are_open() {
         const MANY: u64 = 1000;

@@ -27,11 +27,12 @@ pub(super) enum MachineCommand {
     Tick,
     /// Raises the cluster's version.
     Raise { #[arg(key)] to: u8 },
-    /// Starts the cluster's clock at the given Unix time. `cluster` is the id of the cluster's incarnation.
+    /// Starts the cluster's clock at the given Unix time. `cluster` is the cluster's incarnation id, which changes with
+    /// each disaster recovery.
     Start { at_ms: u64, #[arg(key)] cluster: Option<u128> },
     /// Sets the clock to the given Unix time.
     Set(u64),
-    /// Confirms that the given Unix time is correct.
+    /// Confirms, as an operator would after a clock jump, that the given Unix time is correct.
     Confirm(u64),
     /// Changes the given settings and keeps the others. `archive=none` removes the archive.
     Configure {
@@ -86,7 +87,8 @@ pub(super) enum MachineCommand {
     /// Revokes a token.
     Revoke(u64),
 
-    /// Sends a gateway request for the identifier `u`. Each check has the form `TYPE[:COST]`.
+    /// Sends rate limit checks as a gateway such as Envoy would, for the identifier `u`. Each check has the form
+    /// `TYPE[:COST]`.
     Hit { checks: Vec<String>, #[arg(key)] mode: Option<String> },
     /// Commits a reservation. The reservations of a script are numbered from 1.
     Commit {
@@ -165,7 +167,7 @@ pub(super) enum MachineCommand {
         #[arg(key)] size: u64,
         #[arg(key)] generation: Option<u64>,
     },
-    /// Removes the archived entries before the index `until`, if they have expired.
+    /// Deletes an audit log's entries before the index `until` from the cluster, if they are archived and have expired.
     Expire {
         log: String,
         #[arg(key)] shard: u64,

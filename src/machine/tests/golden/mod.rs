@@ -7,8 +7,10 @@
 //! [`RunnerCommand`], [`MachineCommand`] and [`requests::Request`] define the commands of a script. All times are in
 //! milliseconds. Commands that change the state also accept these arguments and tags:
 //!
-//! - `at=` is the steady time of the batch. It defaults to the latest time so far. In a batch, pass it to `begin`.
-//! - `s=`, `q=` and `below=` are the [`GroupOptions`].
+//! - `at=` is the time of the batch on the cluster's monotonic clock. It defaults to the latest time so far. In a
+//!   batch, pass it to `begin`.
+//! - `s=`, `q=` and `below=` set the session, the sequence number and the acknowledged sequence numbers. See
+//!   [`GroupOptions`].
 //! - `[with]` adds the command to the previous group of the batch.
 //! - `[effects]` prints the writes.
 //!
@@ -38,8 +40,9 @@ use crate::*;
 // The macro resolves the path from the root of the workspace.
 test_each_path! { in "src/machine/tests/scripts" as scripts => |path| drop(run_script(path)) }
 
-/// Cargo does not recompile the tests when a script is added, so the script would be skipped silently. A build script
-/// could watch the directory, but then every edit of a script would recompile all crates that depend on this one.
+/// Cargo does not recompile the tests when a golden script is added, so without this test the new script would be
+/// skipped silently. A `build.rs` could watch the directory instead, but then every edit of a golden script would
+/// recompile all crates that depend on this one.
 #[test]
 fn every_golden_script_is_compiled_into_a_test() {
     let program = std::env::current_exe().unwrap();
@@ -107,7 +110,8 @@ struct GroupOptions {
     acked_below: u64,
 }
 
-/// Removes and parses an argument that many commands share, so that they need not all declare it.
+/// Removes the argument `key` from `line`, and parses it. Arguments that many commands share are handled this way, so
+/// that each command need not declare them.
 fn take_argument<T>(line: &mut goldenscript::Command, key: &str) -> Result<Option<T>>
 where
     T: FromStr<Err: Error + 'static>,
@@ -162,7 +166,8 @@ impl goldenscript::Runner for Runner {
             RunnerCommand::Count => Ok(self.format_row_counts()),
             RunnerCommand::Usage => self.format_new_usage(),
             RunnerCommand::Alarm => {
-                // Search up to the latest time that fits into the 48-bit timestamp of an id.
+                // Look as far ahead as possible. The bound is the latest time that fits into the 48-bit timestamp of an
+                // id.
                 let next = next_tick_ms(&self.rows, (1 << 48) - 2)?;
                 Ok(next.map_or("none".to_owned(), |at_ms| at_ms.to_string()))
             }

@@ -13,10 +13,11 @@ pub(super) const DEFAULT_TYPE: &str = "api";
 /// A client's request. A limit looks like `3/1s`, and a cost like `2` or `"a=2,b=1"`. `policy` is the type of a stored
 /// policy, and `object` defaults to the identifier. Every request also accepts these arguments:
 ///
-/// - `key=NAME` sends it with an idempotency key, which has the client `by=`, the fingerprint `request=`, and `ttl=`.
+/// - `key=NAME` sends the request with an idempotency key. `by=` sets the key's client, `request=` its fingerprint, and
+///   `ttl=` its lifetime.
 /// - `repeat=N` puts N commands into one group, and appends a number to the identifier or name of each.
-/// - With `together=true` or a key, the repeated operations are instead identical, and form one command.
-/// - With `apart=true`, they remain separate commands, and each has its own numbered key.
+/// - With `together=true` or `key=`, `repeat=N` instead sends one command with N identical operations.
+/// - With `apart=true` and `key=`, `repeat=N` sends N separate commands, each with its own numbered idempotency key.
 #[derive(Clone, goldenscript::Command)]
 #[rustfmt::skip] // Keeps each attribute on the line of its field.
 pub(super) enum Request {
@@ -46,7 +47,8 @@ pub(super) enum Request {
         #[arg(key, optional)] cost: Cost,
         #[arg(key)] also: Option<String>,
     },
-    /// Like `atomic`, but reserves the cost, by default for a minute. `expiry` is `release` or `charge`.
+    /// Reserves a cost for one or two identifiers atomically. `for` is the time to live, by default a minute. `expiry`
+    /// is the action on expiry: `release` or `charge`.
     Reserve {
         identifier: String,
         #[arg(optional)] limits: Vec<Limit>,

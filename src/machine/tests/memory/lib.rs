@@ -80,7 +80,7 @@ impl Memory {
     }
 
     fn range(&self, table: Table, from: &[u8], to: &[u8]) -> impl DoubleEndedIterator<Item = Row> {
-        // A range that ends before it starts is empty, as it is on disk.
+        // Treat a range that ends before it starts as empty, as the real storage does. `BTreeMap::range` would panic.
         let rows = self.tables[table as usize].range(from.to_vec()..to.max(from).to_vec());
         rows.map(|(key, value)| (key.clone(), value.clone()))
     }

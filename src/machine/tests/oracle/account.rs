@@ -21,7 +21,8 @@ pub(super) struct Period {
     /// The billed amounts, as tuples of usage time, statement field and amount.
     amounts: Vec<(u64, &'static str, u64)>,
     is_reserved: bool,
-    /// Whether Envoy's zero-cost checks are denied (rule 23 of `counting.md`).
+    /// Whether a request from Envoy was denied for costing more than the remaining amount. Envoy's zero-cost checks are
+    /// then denied too (rule 23 of `counting.md`).
     is_exhausted: bool,
     has_ended: bool,
     /// Whether all usage in this billing period was submitted after the period had ended.
@@ -260,7 +261,8 @@ impl Account {
         true
     }
 
-    /// Refunds usage at `at_ms`, and returns how it had been paid (rule 19 of `counting.md`).
+    /// Refunds usage at `at_ms`, and returns the refund's split into allowance, credits and overage (rule 19 of
+    /// `counting.md`).
     pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
         let mut refunded = Payment::default();
         let Some(at) = self.find(at_ms) else { return refunded };

@@ -43,7 +43,7 @@ fn denied_request_does_not_affect_the_billing_period_of_backdated_usage() {
 }
 
 #[test]
-fn scheduled_plan_starts_at_month_end_even_if_a_weekly_billing_period_ends_later() {
+fn scheduled_plan_change_takes_effect_at_month_end_when_limits_are_monthly_and_weekly() {
     let steps = vec![
         Step::Terms(Change::Plan(Some("pro"))),
         Step::Terms(Change::SchedulePlan { plan: None, after_ms: None }),
@@ -67,7 +67,8 @@ fn weekly_usage_does_not_carry_over_when_the_limit_becomes_daily() {
     verify_steps(1_824_897_600_000, "a=6/week,metered b=6/day,metered u=12/1h", steps).unwrap();
 }
 
-/// Verifies the steps and the usage log, and returns the number of operations.
+/// Runs the steps, and compares each outcome and the final usage log with the oracle's predictions. Returns the number
+/// of operations sent.
 fn verify_steps(start_ms: u64, policy: &str, steps: Vec<Step>) -> TestResult<u64> {
     let mut oracle = Oracle::new(start_ms, policy)?;
     steps.into_iter().try_for_each(|step| oracle.step(step))?;
@@ -84,7 +85,7 @@ enum Kind {
     Envoy(GatewayMode),
 }
 
-/// Limits and costs are strings, so that a failing case is readable.
+/// One action in a test case. Limits and costs are strings, so that a failing case is readable.
 #[derive(Clone, Debug)]
 enum Step {
     Wait { ms: u64 },
@@ -242,8 +243,8 @@ impl Oracle {
 
     fn step(&mut self, step: Step) -> TestResult {
         if matches!(step, Step::Policy(_) | Step::Anchor { .. }) {
-            // Advance by 1 ms, because a reservation made in the millisecond in which a billing period is cut short
-            // could belong to either period.
+            // This step may end the current billing period early. Advance by 1 ms first, because a reservation made in
+            // the same millisecond could belong to either the old or the new billing period.
             self.wait_until(self.server.now_ms + 1);
         }
         let now_ms = self.server.now_ms;
@@ -403,8 +404,8 @@ impl Oracle {
             self.catalog.wait_until(now_ms);
             let after = self.terms();
             for (account, limit) in self.accounts.values_mut().zip(&after.limits) {
-                // Do not adopt a limit with a different billing period yet, because only a request applies that change
-                // (rule 17 of `counting.md`).
+                // Switch the account to the new limit only if its billing period is the same. A change of the billing
+                // period takes effect only with the customer's next request (rule 17 of `counting.md`).
                 if has_changed && account.has_period_of(limit) {
                     account.adopt(limit);
                 }
@@ -527,7 +528,8 @@ impl Oracle {
             });
         }
 
-        // For late usage and denied Envoy requests, only the decision is specified, so skip the other fields.
+        // For backdated usage and denied Envoy requests, the documentation specifies only `allowed`, so do not verify
+        // the other fields.
         if matches!((kind, is_admitted), (Kind::Late { .. }, _) | (Kind::Envoy(_), false)) {
             return Ok(());
         }
@@ -581,8 +583,9 @@ impl Oracle {
             return retry.verify_never_admitted(&changes_ms, probes_ms);
         }
         for at_ms in retry.list_times_ms(retry_ms) {
-            // The retry may still be denied if credits expire first, because the retry time accounts for expiries only
-            // up to the end of the awaited billing period.
+            // Skip the assertion if credits expire before the retry and the retry time could not account for that. The
+            // retry time considers only the credits that expire by the end of the billing period that the request is
+            // waiting for.
             let is_unforeseen = |(index, limit_cost): (usize, &(Limit, u64))| {
                 let is_foreseen = has_stable_terms
                     && !is_covered(limit_cost)
@@ -630,8 +633,8 @@ impl Oracle {
         };
         let metered = reservation.costs.iter().filter(|(limit, _)| limit.metered);
         let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
-        // A commit may name only reserved limits, and a plain number is ambiguous if their costs differ (rule 13 of
-        // `counting.md`).
+        // A commit with per-limit costs is rejected if it names a limit that was not reserved. A commit with a single
+        // cost is rejected as ambiguous if the metered limits reserved different costs (rule 13 of `counting.md`).
         let rejection = cost.as_ref().and_then(|cost| match cost.by_name.is_empty() {
             true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
             false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),

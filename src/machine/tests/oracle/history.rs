@@ -1,7 +1,8 @@
-//! A record of all requests admitted under one limit, and the count that `docs/guide/limits.md` specifies for them.
+//! Records all requests that one limit has admitted, and computes the limit's expected count from them as specified in
+//! `docs/guide/limits.md`.
 //!
-//! Nothing is summed in advance. A settlement corrects its reservation's record, as if the actual cost had been known
-//! from the start, and each count is recomputed from all records.
+//! There are no running totals: each count is recomputed from all records. Settling a reservation rewrites its record,
+//! as if the actual cost had been known from the start.
 
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
@@ -46,8 +47,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Returns the key of a limit's count, which consists of the fields that a plan cannot change (rules 1 and 8 of
-    /// `counting.md`).
+    /// Returns a key that is equal for limits that share one count. It omits the fields that a plan can change, such as
+    /// the number of requests, because changing them keeps the count (rules 1 and 8 of `counting.md`).
     pub(super) fn count_key(limit: &Limit) -> String {
         let (requests, burst, soft, alert_percents, alert_remaining) = Default::default();
         Limit { requests, burst, soft, alert_percents, alert_remaining, ..limit.clone() }
@@ -104,7 +105,7 @@ impl History {
         }
     }
 
-    /// Returns the refill of a bucket between two times. It uses `rate` if the exact rates are unknown.
+    /// Returns how much a token bucket refills between two times. Uses `rate` if the exact refill rates are unknown.
     fn refill(&self, from_ms: u64, to_ms: u64, rate: i64) -> i64 {
         let Some(timeline) = &self.timeline else { return rate * (to_ms - from_ms).cast_signed() };
         let timeline = Vec::from_iter(timeline.iter().copied().chain(self.current));
@@ -176,7 +177,8 @@ impl History {
         if self.limit.algorithm == Algorithm::SlidingWindow && self.count(now_ms).max == 0 {
             self.records.clear();
         }
-        // If the cost may be 0, the request may not have been counted, so the start of the next rate is unknown.
+        // A token bucket stores a new refill rate only when it counts a request. If the cost may be 0, the oracle
+        // cannot tell whether that happened, so it discards the exact rates.
         self.timeline.take_if(|_| requests.min == 0);
         if let Some(timeline) = &mut self.timeline {
             timeline.extend(self.current.take());
@@ -194,8 +196,8 @@ impl History {
         let windows = match self.limit.algorithm {
             Algorithm::Concurrency => vec![],
             _ if amount == 0 => vec![],
-            // Record the refund even if the bucket is full, because a later request may recompute the refill at a lower
-            // rate.
+            // Record the refund even if the token bucket seems full. A later request may recompute the refill at a
+            // lower rate, in which case the bucket was not full and the refund matters.
             Algorithm::TokenBucket => vec![ends_ms],
             _ if self.count(now_ms).max == 0 => vec![],
             Algorithm::SlidingWindow => vec![ends_ms, before_ms],

@@ -1,16 +1,18 @@
-//! An oracle that checks the guarantees of `docs/guide/limits.md` and `docs/reference/counting.md`, and sees only
-//! requests and outcomes.
+//! A black-box test oracle for rate limits. From requests and outcomes alone, it checks these guarantees of
+//! `docs/guide/limits.md` and `docs/reference/counting.md`:
 //!
 //! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
-//! - A soft limit reports what it would deny, and affects neither the decision nor its top-level fields.
-//! - Units are conserved. Peeks and denials change no count, so the oracle records neither ([`history`]).
+//! - A soft limit never denies a request, but reports that it would have. It does not affect the response's top-level
+//!   fields, such as `remaining`.
+//! - Each count matches the admitted costs recorded in [`history`]. Zero-cost checks and denied requests change no
+//!   count.
 //! - A denied request is admitted at its retry time if all open reservations are released, and not before. Without a
 //!   retry time, it stays denied. Both are tested on a copy of the state machine.
 //! - A retried reservation is never reported as active after it has ended.
 //!
 //! [`billing`] covers metered limits, credits and statements.
 //!
-//! `.ci/full oracle` runs it for a million operations.
+//! `.ci/full oracle` runs the oracle for a million operations.
 
 mod account;
 mod billing;
@@ -89,7 +91,7 @@ fn committing_a_reservation_of_a_replaced_limit_does_not_count_against_the_new_l
 }
 
 #[test]
-fn token_bucket_refills_at_its_new_rate_when_a_reservation_is_committed_after_a_reset() {
+fn committing_an_old_reservation_after_a_reset_keeps_the_current_token_bucket_refill_rate() {
     verify_steps(vec![
         policy("6/10s,token-bucket"),
         reserve(1),
@@ -103,7 +105,7 @@ fn token_bucket_refills_at_its_new_rate_when_a_reservation_is_committed_after_a_
 }
 
 #[test]
-fn retry_time_treats_a_reservation_charged_on_expiry_as_spent() {
+fn retry_time_of_a_denied_check_accounts_for_an_expired_reservation_that_was_charged() {
     verify_steps(vec![
         policy("6/24h"),
         Step::All { requests: vec![request_with_cost(5)], reserve: Some((1000, OnExpiry::Charge)) },
@@ -179,7 +181,7 @@ fn is_concurrent(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::Concurrency
 }
 
-/// A denied request, on a copy of the state machine in which all open reservations have been released.
+/// Retries a denied request on a copy of the state machine in which all open reservations have been released.
 struct Retry<'a> {
     server: Server,
     operation: &'a Operation,
@@ -202,7 +204,8 @@ impl<'a> Retry<'a> {
         Self { server, operation, had_reservations }
     }
 
-    /// Returns whether the request is admitted at a time, or why it has become invalid under other limits.
+    /// Returns whether the request would be admitted at `at_ms`. Returns a rejection if the limits have changed by then
+    /// in a way that makes the request invalid.
     fn is_admitted(&self, at_ms: u64) -> Result<bool, Rejection> {
         let mut server = self.server.clone();
         server.wait_until(at_ms);
@@ -216,7 +219,8 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Returns the times at which clients retry: after `retryAfterMs`, and after `retryAfter` if that differs.
+    /// Returns the times at which a client might retry: after the exact wait (`retryAfterMs`), and after the wait
+    /// rounded up to whole seconds (`retryAfter`).
     fn list_times_ms(&self, retry_ms: u64) -> Vec<u64> {
         let now_ms = self.server.now_ms;
         let wait_ms = (retry_ms - self.server.now_ms).max(1);
@@ -240,7 +244,8 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// Verifies that only the enforced limits set the top-level fields (rule 4 of `counting.md`).
+/// Verifies that a decision's top-level fields, such as `allowed` and `remaining`, ignore soft limits (rule 4 of
+/// `counting.md`).
 fn verify_summary(decision: &Decision) -> TestResult {
     let Decision { limit_decision: top, limits, would_deny, .. } = decision;
     let (soft, enforced): (Vec<LimitDecision>, _) =
@@ -324,7 +329,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records the refill rate that now applies to each of the policy's limits in that limit's [`History`].
+    /// Updates the [`History`] of each of the policy's limits with the limit's current refill rate.
     fn record_rates(&mut self) {
         for (identifier, histories) in (0..).zip(&mut self.histories) {
             for limit in self.catalog.terms(identifier).into_iter().flat_map(|terms| terms.limits) {
@@ -356,8 +361,8 @@ impl Oracle {
                     && *reserved > 0
                 {
                     *refunded = history.settle(now_ms, number, 0);
-                    // The order of simultaneous expiries is unspecified, so the refund of each is known only within
-                    // bounds.
+                    // If several reservations expire at once, their order is unspecified. The oracle then knows only
+                    // that each refund is between 0 and the reserved cost.
                     if are_several {
                         *refunded = Bounds { min: 0, max: reserved.cast_signed() };
                     }
@@ -436,7 +441,8 @@ impl Oracle {
                 let history = self.history(request.identifier, limit);
                 history.select_rate(now_ms, limit, changed_ms);
                 if is_duplicate && !is_admitted {
-                    // The outcome reflects costs that were rolled back, so only the retry time is verified.
+                    // This denied atomic request checks the same identifier twice. The second decision includes the
+                    // first check's cost, which was then rolled back, so it cannot be compared with the recorded count.
                     continue;
                 }
                 let cost = *cost;
@@ -531,7 +537,7 @@ impl Oracle {
         }
     }
 
-    /// Whether requests of one identifier cost more together than a limit can ever admit.
+    /// Whether the combined cost of several checks of the same identifier exceeds the capacity of a limit.
     fn exceeds_capacity(&self, requests: &[Request]) -> bool {
         let mut sums = BTreeMap::<_, u64>::new();
         requests.iter().any(|request| {
@@ -563,11 +569,12 @@ impl Oracle {
         let changes_ms = Vec::from_iter(
             by_policy.flat_map(|request| self.catalog.list_changes_ms(request.identifier)),
         );
-        // The retry time may be later than necessary if the customer's limits are about to change, and the request
-        // either has several checks or competes with open reservations.
+        // The retry time must be the earliest possible time in two cases: no change of the customer's limits is
+        // scheduled, or the request is a single check and no reservations are open.
         let is_earliest = changes_ms.is_empty() || (is_single && !retry.had_reservations);
         if retry_ms == LimitDecision::NEVER_MS {
-            // Probe the last whole second before each change of limits, because admission is likeliest then.
+            // The response says that no retry can succeed. Test that just before each scheduled change of limits, when
+            // the old limits have had the most time to recover.
             let last_ms =
                 changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
             let probes_ms = if is_earliest { last_ms.collect() } else { Vec::new() };
@@ -596,12 +603,13 @@ impl Oracle {
             let is_impossible = is_single && result == Err(Rejection::CostExceedsLimit);
             prop_assert!(!is_impossible, "an impossible cost has the retry time {at_ms}");
         }
-        // With open reservations, the retry time is only an estimate after a token bucket refill or a refund, so it may
-        // be later than necessary.
+        // If reservations are open and either a token bucket or a refund is involved, the state machine only estimates
+        // the retry time. An earlier retry may then succeed.
         let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
         let is_estimate = retry.had_reservations
             && (self.has_refunded || requests.iter().any(|request| has_limit(request, is_bucket)));
-        // If no other limit can apply meanwhile, the retry time of one check is exact to the ms.
+        // Choose an earlier time at which the request must still be denied. The retry time is exact to the millisecond
+        // for a single check whose limits do not change, and otherwise to the second.
         let before_ms = match is_single && changes_ms.is_empty() {
             true => times_ms[0] - 1,
             false => times_ms[times_ms.len() - 1] - 1000,
@@ -649,8 +657,8 @@ impl Oracle {
         for (identifier, limit, reserved, refunded) in std::mem::take(&mut reservation.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            // After a reset, the limit's history knows only the refill rate from the time of the reservation, so add
-            // the rates that apply now.
+            // If the identifier was reset, this recreates the limit's history with the refill rate from the time of the
+            // reservation. The rate may have changed since then, so record the current rates too.
             self.history(identifier, &limit);
             self.record_rates();
             let history = self.history(identifier, &limit);

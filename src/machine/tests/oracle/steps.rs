@@ -68,8 +68,8 @@ pub(super) enum Step {
     },
 }
 
-/// The windows of each scenario, and the unit of its waits in milliseconds. The calendar periods use time zones whose
-/// clocks change at 2:00, at midnight, and by half an hour.
+/// The sets of limit windows that a scenario can use, each with the time unit for the scenario's waits, in ms. The time
+/// zones cover different daylight saving changes: at 2:00, at midnight, and by only half an hour.
 const WINDOWS: [(&[&str], u64); 6] = [
     (&["/1s", "/10s", "/1s,sliding-window", "/1s,token-bucket", ",concurrency", "/month"], 100),
     (&["/1s,token-bucket", "/10s,token-bucket,burst=9"], 30),
@@ -156,8 +156,8 @@ fn cost() -> impl Strategy<Value = Cost> {
 
 fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> BoxedStrategy<Step> {
     let identifier = || select(&[0, 0, 0, 1][..]);
-    // Use only one window length for unnamed fixed-window limits. Their window follows each request's length, which
-    // `model.rs` tests instead.
+    // Allow only one window length when a request specifies its own unnamed fixed-window limit. Such limits share one
+    // count even if their window lengths differ. The oracle does not model that case, but `model.rs` does.
     let is_long_unnamed_window = |limits: &Limits| matches!(&limits[..], [limit] if *limit == Limit::new(limit.requests, limit.window_ms) && limit.window_ms > 1000);
     let config =
         prop::option::weighted(if windows.len() == 1 { 0.01 } else { 0.2 }, limits(windows, all))

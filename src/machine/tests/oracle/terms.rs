@@ -304,7 +304,9 @@ impl Customer {
 }
 
 impl Terms {
-    /// Returns the end of the longest metered period, or else of the longest calendar period (rule 2 of `counting.md`).
+    /// Returns the time at which a plan change scheduled for the end of the billing period takes effect. That is the
+    /// end of the longest current period among the metered limits, or among the calendar limits if none is metered
+    /// (rule 2 of `counting.md`).
     fn find_period_end_ms(&self, now_ms: u64) -> Option<u64> {
         let limits = self.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
         let periods = limits.map(|limit| (limit.metered, find_period(limit, now_ms)));
@@ -313,7 +315,7 @@ impl Terms {
         ranks.max().map(|(.., end_ms)| end_ms)
     }
 
-    /// Returns the limits that a request consults, each with its cost (rules 5 and 6 of `counting.md`).
+    /// Returns the limits that a request is checked against, each with its cost (rules 5 and 6 of `counting.md`).
     pub(super) fn applicable_limits(&self, cost: &Cost) -> Vec<(Limit, u64)> {
         let is_billed =
             self.limits.iter().any(|limit| limit.metered && find_cost(cost, limit) > Some(0));

@@ -1,5 +1,5 @@
-//! Checks that the state machine decides like the clients' in-process fallback, for the cases in
-//! `tests/data/vectors.json`.
+//! Runs the test cases of the client libraries' fallback rate limiter (`tests/data/vectors.json`) against the state
+//! machine. Both must allow the same requests, and report the same remaining amounts, reset times and retry times.
 
 #[path = "../../../../tests/support/vectors.rs"]
 #[allow(dead_code, reason = "these cases have no long values")]

@@ -1,11 +1,16 @@
-//! Checks three nodes that run the real [`Join`] and a simplified Raft, in every order of steps and faults, with
-//! [Stateright](https://www.stateright.rs).
+//! Model-checks the protocol by which nodes bootstrap and rejoin a cluster. Three nodes run the
+//! real [`Join`] state machine on a simplified Raft. [Stateright](https://www.stateright.rs)
+//! explores every order of their steps and faults.
 //!
-//! Any peer may fail to reply in any round, and a founding node gets its replies at different moments. A vote or an
-//! acknowledgement reaches the candidate or the leader immediately, but is counted in a later step, so its sender may
-//! have lost its disk by then.
+//! The model includes these network effects:
 //!
-//! The model omits duplicate processes and backups (see `tests.rs`), membership changes, and snapshots.
+//! - When a node polls its peers, any peer may fail to reply.
+//! - A bootstrapping node may receive the replies to one poll at different times.
+//! - Votes and acknowledgements are counted in a later step than they are sent, so the sender may
+//!   lose its disk in between.
+//!
+//! The model omits membership changes and snapshots. It also omits restores from backups and two
+//! processes with the same node id, which `tests.rs` covers.
 
 use std::sync::LazyLock;
 
@@ -48,7 +53,8 @@ enum DiskFault {
 enum PlantedBug {
     /// A leader grants a rejoin without confirming its leadership with a majority.
     GrantWithoutMajority,
-    /// A grant contains the leader's commit index instead of its last log index.
+    /// The leader lets a rejoining node vote once it has caught up to the commit index, instead of
+    /// the leader's last log index.
     GrantOfCommitIndex,
     /// Peers do not record the faulty node's progress, so they cannot detect that its disk is
     /// stale.
@@ -96,7 +102,8 @@ struct World {
     faulty: Option<usize>,
     /// A bit set of the Raft terms in which a leader was elected.
     terms_with_leader: u8,
-    /// The incarnation of the cluster that has elected a leader, if any.
+    /// The incarnation id (the unique id assigned at bootstrap) of the cluster that has elected a
+    /// leader, if any.
     cluster: Option<Incarnation>,
     committed: Vec<u8>,
     violation: Option<&'static str>,
@@ -124,7 +131,8 @@ enum Step {
     },
     Lead(usize),
     Propose(usize),
-    /// With `is_whole`, the follower gets the leader's whole log. Otherwise it gets only the committed part, which it lacks.
+    /// The leader replicates its log to a follower: all entries if `is_whole` is set, and otherwise
+    /// only the committed entries.
     Replicate {
         leader: usize,
         follower: usize,
@@ -155,7 +163,8 @@ impl Node {
         Self { disk, join, early_reply: None, role: Role::Follower, committed: 0 }
     }
 
-    /// Applies an event and persists the resulting record, like `Gate::step`.
+    /// Passes an event to the join state machine, and saves the new `JoinRecord` to the simulated
+    /// disk. In a real node, `Gate::step` does this.
     fn step(&mut self, event: Event) {
         (self.join, _) = self.join.step(event);
         self.disk.record = self.join.record.clone();
@@ -183,7 +192,8 @@ impl Node {
         self.reaches(leader) && self.join.may_follow(term.into()) && self.disk.term <= term
     }
 
-    /// Nodes of different clusters reject each other's connections.
+    /// Returns whether this node can connect to `other`. It cannot if the two nodes have
+    /// bootstrapped different clusters.
     fn reaches(&self, other: &Node) -> bool {
         let own = self.disk.record.incarnation;
         let other = other.disk.record.incarnation;
@@ -399,7 +409,8 @@ impl Scenario {
         Some(())
     }
 
-    /// Returns the rejoin grant that node `id` would issue, like `Inner::grant_rejoin`.
+    /// Returns the permission to rejoin that node `id` would issue, or `None` unless it is a leader
+    /// with a majority. This models `Inner::grant_rejoin`.
     fn grant(&self, nodes: &[Node; 3], id: usize) -> Option<Grant> {
         let leader = &nodes[id];
         let has_majority = peers(id).into_iter().any(|peer| nodes[peer].follows(leader))
@@ -460,7 +471,8 @@ impl Model for Scenario {
             Property::always(ONE_LEADER, |_, it: &World| it.violation != Some(ONE_LEADER)),
             Property::always(NOTHING_LOST, |_, it: &World| it.violation != Some(NOTHING_LOST)),
             Property::always(HEALS, |scenario: &Self, world: &World| {
-                // Losing a disk during bootstrap can leave a node in a separate cluster.
+                // Losing a disk during bootstrap can leave a node in a separate cluster. That node
+                // can never rejoin, so such states are exempt from this property.
                 let is_split =
                     |[a, b, c]: &[Node; 3]| !(a.reaches(b) && b.reaches(c) && c.reaches(a));
                 let mut healed = world.clone();

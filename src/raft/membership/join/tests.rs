@@ -1,4 +1,5 @@
-//! Tests the transitions that `model.rs` does not reach: restores, mismatched member lists, and duplicate processes.
+//! Tests the cases of the join state machine that the model checker in `model.rs` omits: restores
+//! from a backup, mismatched member lists, and two processes with the same node id.
 
 use super::*;
 use crate::types::NodeAddress;
@@ -21,7 +22,8 @@ fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, PeerReply) {
     (id, PeerReply { report, has_same_members: true, ..PeerReply::default() })
 }
 
-/// Returns the state after `rounds` rounds with these replies, and the last notice.
+/// Simulates polling the peers `rounds` times, with the same replies each time. Returns the final
+/// join state, and the `Notice` that the last poll produced.
 fn run_rounds(join: &Join, rounds: usize, replies: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
     let members = &members(&[1, 2, 3]);
     let replies = &replies.iter().cloned().collect();
@@ -70,7 +72,7 @@ fn a_restored_node_joins_only_a_cluster_restored_from_the_same_backup() {
 }
 
 #[test]
-fn a_sole_voter_does_not_vote_without_its_configured_peers_unless_they_were_removed() {
+fn a_sole_voter_waits_for_the_peers_in_its_config_unless_they_were_removed() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
     let listed = &Members::all_voters(&members.nodes);
     let replies = &BTreeMap::new();
@@ -82,7 +84,7 @@ fn a_sole_voter_does_not_vote_without_its_configured_peers_unless_they_were_remo
 }
 
 #[test]
-fn a_diverged_peer_is_ignored_for_stale_data_detection_and_quorum() {
+fn a_starting_node_does_not_count_a_peer_with_a_diverged_log_towards_its_quorum() {
     let watermark = DurableWatermark { starts: 7, term: 9, committed: 99 };
     let memory = PeerRecord { watermark, start: 7, ..PeerRecord::default() };
     let other = (3, PeerReply { memory, differs: true, ..peer(3, JoinState::Member, None).1 });

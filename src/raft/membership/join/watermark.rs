@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_data_directory_is_detected_by_its_progress_watermark() {
+    fn a_data_directory_is_stale_if_its_start_count_raft_term_or_commit_index_went_back() {
         let known = watermark(3, 7, 100);
         for old in [watermark(2, 9, 900), watermark(3, 6, 100), watermark(3, 7, 99)] {
             assert!(known.is_ahead_of(&old), "{old:?}");
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_progress_watermarks_of_the_same_process_never_lowers_them() {
+    fn merging_watermarks_of_one_process_keeps_the_highest_raft_term_and_commit_index() {
         let mut known = watermark(3, 7, 100);
         known.merge(&watermark(3, 8, 50));
         assert_eq!(known, watermark(3, 8, 100));

@@ -1,8 +1,12 @@
-//! One client's requests to one node, and their responses, over all restarts of that node.
+//! A model of the state that one client expects from a single node, across crashes and restarts.
 //!
-//! A client sends its requests sequentially, so the expected state is known: every acknowledged entry exists, and each
-//! limiter has one of a few possible counts, depending on the requests with an unknown outcome. A response that
-//! contradicts this fails the test immediately.
+//! The client sends one request at a time, so the model is simple:
+//!
+//! - Every acknowledged audit entry must exist.
+//! - Each limiter has a set of possible counts. A request with an unknown outcome adds a
+//!   possibility.
+//!
+//! A response that contradicts the model fails the test immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -72,7 +76,8 @@ impl History {
         }
     }
 
-    /// Sends a few more requests of each kind, then compares the node's entries with all that were sent.
+    /// Sends a few more requests to verify the limiter counts. Then asserts that the node has every
+    /// acknowledged entry exactly once, and no entry that was never sent.
     pub async fn verify(&mut self, api: &Api) {
         for _ in 0..LIMITS.len() {
             assert!(
@@ -123,8 +128,8 @@ impl History {
         let number = self.entries.len();
         let details = json!({"number": number, "padding": padding(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
-        // Add filler entries, so that the node packs entries into a storage block every 32 requests and crashes also
-        // hit that code.
+        // The node packs every 256 entries into a storage block. Send eight entries per request, so
+        // that packing happens often enough for crashes to interrupt it.
         let mut entries = vec![json!({"type": "filler", "action": "entry"}); 8];
         entries[0] = body;
         let outcome = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
@@ -134,8 +139,9 @@ impl History {
             self.entries.push(Some(id));
             return true;
         }
-        // Record a failed entry only if it may have been applied. Otherwise its number is reused, so `verify` finds a
-        // duplicate if the entry was wrongly stored.
+        // Record a failed request only if its entry may have been stored. If the node reported no
+        // effect, the next entry reuses the number. If that report was wrong, `verify` then finds
+        // the number twice.
         if matches!(outcome, Outcome::Unknown) {
             self.entries.push(None);
         }

@@ -14,8 +14,8 @@ const SETTINGS: &str = "snapshot_log_bytes = 65536";
 const WORKERS: usize = 2;
 /// Number of requests that must be acknowledged in each phase of the scenario.
 const REQUESTS: u64 = 40;
-/// The step that completes the initialization of a data directory. Earlier steps are part of every first start, so the
-/// single-node test covers them.
+/// The disk operation that completes the initialization of a data directory. This scenario crashes
+/// no earlier, because the single-node test already covers the initialization.
 const DIRECTORY_INITIALIZED: &str = "rename snapshots/DIRECTORY_ID";
 
 /// A three-node cluster in which a follower is wiped before each crash point.
@@ -40,7 +40,8 @@ impl JoiningNode {
         Self { shim, cluster, records }
     }
 
-    /// Returns the steps of a wiped follower, and the index of the first step that may be a crash point.
+    /// Lets a wiped follower rejoin without a crash. Returns its disk operations, and the index of
+    /// the first one that may be chosen as a crash point.
     pub async fn record_steps(&mut self) -> (Vec<String>, usize) {
         let (id, status) = self.run_once(None).await;
         assert!(!was_killed(status), "{status}");
@@ -56,8 +57,8 @@ impl JoiningNode {
         (steps, first_eligible)
     }
 
-    /// Stops each node in turn, so that the cluster depends on every other one, then compares its state with everything
-    /// that was ever acknowledged.
+    /// Runs the final check after all crash points. Kills each node in turn, to show that any two
+    /// nodes can serve requests. Then verifies that no acknowledged request was lost.
     pub async fn finish(mut self) {
         for stopped in self.cluster.ids() {
             self.cluster.kill(stopped);
@@ -76,8 +77,8 @@ impl JoiningNode {
         self.cluster.assert_equal_state().await;
     }
 
-    /// Wipes a follower and runs it under load until it crashes at `point`, or stops it after it has caught up. Returns
-    /// its id and exit status.
+    /// Wipes a follower and restarts it under load. The follower either crashes at `point`, or is
+    /// stopped after it has caught up. Returns its id and exit status.
     async fn run_once(&mut self, point: Option<&Point>) -> (u64, ExitStatus) {
         let id = self.cluster.follower().await;
         let others: Vec<u64> =

@@ -1,14 +1,17 @@
-//! Crashes a node at a chosen disk operation, with or without a simulated power failure, and restarts it. No
-//! acknowledged write may be lost or duplicated, and no limit may be exceeded.
+//! Crashes a node at a chosen disk operation, with or without a simulated power failure, and
+//! restarts it. No acknowledged write may be lost or duplicated, and no rate limit may be exceeded.
 //!
-//! By default, a fixed seed selects a few crash points. `TEST_SEED=n` selects different ones, and `CRASH_POINTS` sets
-//! their number, or `all`. The steps of a node depend on timing, so the same seed may not select the same points. To
-//! repeat a failure, set `CRASH_POINT="…"` as the failure message shows.
+//! - `steps.c` is a [`Shim`] that counts a node's disk operations (steps), and kills the node at
+//!   one of them.
+//! - [`power`] simulates a power failure by undoing unsynced writes.
+//! - A [`point::Point`] (crash point) specifies the step and the kind of crash.
+//! - [`SingleNode`], [`JoiningNode`] and [`RestoredNode`] are the scenarios (subjects) in which a
+//!   node crashes.
+//! - [`Results`] runs a scenario at each crash point and collects the outcomes.
 //!
-//! `steps.c` is a [`Shim`] that counts a node's disk operations (steps), kills the node at one of them, and records
-//! what a power failure would undo ([`power`]). A [`point::Point`] specifies the step and the kind of crash. There are
-//! three subjects: [`SingleNode`], [`JoiningNode`] and [`RestoredNode`]. [`Results`] tests a subject at each point and
-//! collects the outcomes.
+//! By default, a fixed seed selects a few crash points. `TEST_SEED=n` selects different ones, and
+//! `CRASH_POINTS` sets their number, or `all`. A node's steps depend on timing, so the seed alone
+//! may not reproduce a failure. Instead, set `CRASH_POINT="…"` as the failure message shows.
 
 mod history;
 mod joining_node;
@@ -47,8 +50,8 @@ const POINTS_RESTORING: usize = 6;
 /// Covers both the first start of a single node and a start with existing data.
 #[tokio::test]
 async fn acknowledged_writes_survive_a_crash_at_any_disk_operation() {
-    // Each point runs in its own task, so that a panic ends only that task, and the failure can name the point. Tasks
-    // on one thread need not be `Send`.
+    // Each crash point runs in its own task, so that a panic can be caught and reported with that
+    // point. A `LocalSet` is needed because the tasks are not `Send`.
     LocalSet::new().run_until(crash_single_node()).await;
 }
 

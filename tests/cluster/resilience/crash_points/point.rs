@@ -15,7 +15,8 @@ const POINT_VARIABLE: &str = "CRASH_POINT";
 /// The variable that sets the number of crash points, or `all`.
 const COUNT_VARIABLE: &str = "CRASH_POINTS";
 
-/// A node can crash before, during or after a write, each with three kinds of data loss.
+/// The number of ways to crash at one write: three timings (before, during, after) times three
+/// outcomes for unsynced data (kept, lost, partly lost).
 const CRASH_VARIANTS: usize = 9;
 
 /// The data that a crash loses in addition to the process's memory.
@@ -23,8 +24,8 @@ const CRASH_VARIANTS: usize = 9;
 pub enum Loss {
     /// The process is killed, and all of its writes survive.
     Killed,
-    /// Each file and directory loses unsynced changes: all of them if the seed is 0, and otherwise those after a random
-    /// moment.
+    /// Unsynced changes are lost. The value is a random seed. With seed 0, all unsynced changes are
+    /// lost. Otherwise each file and directory keeps a random part of them.
     PowerFailure(u64),
 }
 
@@ -37,7 +38,7 @@ pub struct Point {
     pub loss: Loss,
     /// Whether the node crashes `before`, `during` or `after` the step.
     when: String,
-    /// The occurrence of this kind of step at which the node crashes, starting at 1.
+    /// The node crashes at the `nth` disk operation with the label `kind`, counting from 1.
     nth: usize,
     /// The label that `steps.c` gives the step, such as `write log/N.log`.
     pub kind: String,
@@ -123,11 +124,15 @@ impl Plan {
         Some(if is_included { vec![requested.clone()] } else { Vec::new() })
     }
 
-    /// Chooses crash points among the recorded steps. Every kind of step is chosen once before any is chosen twice.
-    /// `all` combines every kind of step with every crash variant, each at a random occurrence of the step.
+    /// Chooses crash points among the recorded disk operations.
+    ///
+    /// Operations are grouped by label, such as `write log/N.log`. Every label is chosen once
+    /// before any is chosen twice. With `CRASH_POINTS=all`, every label is combined with every
+    /// crash variant. Each crash point uses a random occurrence of its label.
     pub fn choose(&self, scenarios: &[Steps]) -> Vec<Point> {
         let mut random = StdRng::seed_from_u64(self.seed);
-        // Each round contains at most one point for each kind of step.
+        // Put at most one crash point per label into each round, so that a prefix of the
+        // concatenated rounds covers as many labels as possible.
         let mut rounds: Vec<Vec<Point>> = vec![Vec::new(); CRASH_VARIANTS];
         for Steps { scenario, labels, first_eligible } in scenarios {
             assert!(!labels.is_empty(), "{scenario}: no step was seen, so the shim was not loaded");

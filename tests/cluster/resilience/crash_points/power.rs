@@ -1,16 +1,21 @@
 //! Simulates a power failure on the files of a killed node.
 //!
-//! `steps.c` has recorded each change, and each sync with the changes that it covers. Changes that the last sync of a
-//! file or a directory does not cover are undone, the newest first: back to that sync or, because a disk may have
-//! written more by itself, to a random moment after it. Each file and each directory has its own moment, so a later
-//! change may survive while an earlier one elsewhere does not. A disk does not write the pages of a file in order
-//! either: in half of the files, random later pages survive, with zeros between them.
+//! `steps.c` has recorded every change and every sync in a journal. This module undoes unsynced
+//! changes, newest first, by these rules:
 //!
-//! A name belongs to its directory, not to its file. This is the strictest reading of POSIX: a synced file may vanish
-//! if its directory was not synced. A rename survives if one of its two directories has kept it.
+//! - Each file and directory is rolled back to its last sync. It may also be rolled back only to a
+//!   random later moment, because the kernel can write data without a sync.
+//! - That moment is chosen independently for each file and directory, so a change may survive
+//!   although an earlier change to another file is lost.
+//! - Pages can reach the disk out of order, so half of the files keep a random subset of their
+//!   later pages.
+//! - A file's name is durable only once its directory is synced. As POSIX permits, even a synced
+//!   file vanishes otherwise.
+//! - A rename survives if either its source or its destination directory keeps the change.
 //!
-//! Files are identified by inodes, because their names change. A file's inode is not reused, because a link to each
-//! removed file is kept. A directory's inode may be reused, so it has a generation.
+//! Files are identified by inode, because their names change. `steps.c` keeps a hard link to each
+//! removed file, so file inodes are never reused. Directory inodes can be reused, so a generation
+//! number distinguishes them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -33,11 +38,13 @@ const HEADER_BYTES: usize = HEADER_FIELDS * 8;
 enum Change {
     /// A write replaced the bytes `old` at `offset`, in a file whose previous length was `size`.
     Data { file: FileId, offset: u64, old: Vec<u8>, size: u64 },
-    /// The changes before record `covered` are durable.
+    /// The file or directory `owner` was synced, so its changes before journal position `covered`
+    /// are durable.
     Sync { owner: FileId, covered: usize },
     /// A directory entry was created.
     Added { target: FileId, parent: FileId, name: String },
-    /// A directory entry was removed. For a file, `saved_link` is the number of the hard link that preserves it.
+    /// A directory entry was removed. A removed file is preserved as a hard link in the undo
+    /// directory, and `saved_link` is that link's numeric name.
     Removed { target: FileId, parent: FileId, name: String, saved_link: Option<u64> },
     /// A directory entry was renamed.
     Renamed { target: FileId, parent: FileId, name: String, new_parent: FileId, new_name: String },
@@ -81,7 +88,8 @@ pub fn simulate_failure(data: &Path, undo: &Path, seed: u64) {
     lost.iter().rev().for_each(|change| tree.undo(change));
 }
 
-/// Whether the first change is the removal of a name that the next one, a rename, replaces.
+/// Returns whether `changes` starts with a rename that overwrites an existing file. The journal
+/// records that as a removal of the destination, followed by the rename.
 fn is_replaced(changes: &[Change]) -> bool {
     let [Change::Removed { parent, name, .. }, Change::Renamed { new_parent, new_name, .. }, ..] =
         changes
@@ -207,7 +215,8 @@ impl DirectoryTree<'_> {
         match change {
             Change::Data { .. } | Change::Sync { .. } => {}
             Change::Added { target, parent, name } => {
-                // The entry may have been renamed, or its directory may no longer exist.
+                // Skip the removal if the entry is no longer at this path, because it was renamed
+                // or its directory is gone.
                 if let Some(path) = self.path(*parent, name)
                     && self.is_at(*target, &path)
                 {

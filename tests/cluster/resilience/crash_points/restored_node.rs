@@ -19,7 +19,8 @@ pub struct RestoredNode {
     shim: Rc<Shim>,
     cluster: TestCluster,
     backup: PathBuf,
-    /// The data that was restored at the first crash point. All later points must restore the same data.
+    /// The data that the node served after the first crash point was tested. It is the expected
+    /// result for all later crash points.
     content: Option<String>,
     traces: Traces,
 }

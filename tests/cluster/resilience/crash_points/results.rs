@@ -17,7 +17,7 @@ pub struct Results {
 }
 
 impl Results {
-    /// Creates a queue of `points`, which several subjects can share.
+    /// Creates a queue of crash points, which several clusters can work through in parallel.
     pub fn new(points: Vec<Point>) -> Rc<Self> {
         let remaining = RefCell::new(points.into());
         Rc::new(Self { remaining, tried: RefCell::default(), failures: RefCell::default() })
@@ -37,7 +37,8 @@ impl Results {
                     subject = returned;
                     self.record_success(point, was_reached);
                 }
-                // The panic has dropped the subject, which killed its nodes and printed their logs.
+                // No cleanup is needed: the panic dropped the cluster, which killed its nodes and
+                // printed their logs.
                 Err(error) => {
                     self.record_failure(&point, error);
                     return None;
@@ -82,7 +83,9 @@ impl Results {
         }
         let reached: usize = kinds.values().flatten().sum();
         println!("{} points, {reached} reached, of {} kinds", tried.len(), kinds.len());
-        // Which steps a node takes depends on timing, so a small random sample can miss most of its points by chance.
+        // A node's disk operations vary with timing, so it may never reach a chosen crash point.
+        // Require two thirds of the points to be reached, or just one in a small sample, where most
+        // can be missed by chance.
         let reached_min = if tried.len() < 30 { 1 } else { tried.len() * 2 / 3 };
         assert!(reached >= reached_min, "too few points were reached");
     }

@@ -17,8 +17,8 @@ const NODE: u64 = 1;
 /// voter.
 const SETTINGS: &str = "snapshot_log_bytes = 65536
 raft = { heartbeat_ms = 20, election_min_ms = 60, election_max_ms = 90 }";
-/// Enough requests for a snapshot to truncate the Raft log, which keeps its newest 512 entries. Two requests produce at
-/// least one entry.
+/// Enough requests for a snapshot to truncate the Raft log, which keeps its newest 512 entries.
+/// Even if the two clients' requests are always batched in pairs, they produce 700 entries.
 const BASELINE_REQUESTS: usize = 1400;
 /// Number of snapshots that the node builds while its steps are recorded.
 const SNAPSHOTS: usize = 2;
@@ -124,7 +124,8 @@ impl Subject for SingleNode {
     async fn check(&mut self, point: &Point) -> bool {
         let scenario = Scenario::from_point(point);
         let log_start = self.cluster.log(NODE).len();
-        // The steps vary between runs, so an extra snapshot makes it more likely that the point is reached.
+        // Build one more snapshot than in the recorded run. The number of disk operations varies
+        // between runs, so a longer run is more likely to reach the crash point.
         let (status, mut histories) = self.run_once(scenario, SNAPSHOTS + 1, Some(point)).await;
         let was_reached = was_killed(status);
         self.traces.apply_loss(point.loss);
@@ -139,8 +140,8 @@ impl Subject for SingleNode {
     }
 }
 
-/// Lets the clients send until they have `requests` responses and `snapshots` snapshots are built, or the node has
-/// exited.
+/// Runs both clients until they have received `requests` responses and the node has built
+/// `snapshots` snapshots. Stops early if the node exits.
 async fn run_load(
     cluster: &mut TestCluster,
     histories: &mut Histories,

@@ -102,11 +102,12 @@ __attribute__((constructor)) static void set_up(void) {
     if (!strcmp(name, "after")) when = AFTER;
     require(when != NEVER);
   }
-  // This enables the interception, so it must come last.
+  // A non-zero `root_bytes` enables the wrappers, so set it only after everything else is ready.
   root_bytes = strlen(root);
 }
 
-// Acquires the lock and counts a step. Returns when the process must crash in this step, or NEVER.
+// Acquires the lock and counts a step. If the step is the crash point, either crashes now (BEFORE)
+// or returns DURING or AFTER. Otherwise returns NEVER.
 static enum when begin_step(const char *call, const char *path) {
   char label[PATH_MAX + 32];
   size_t bytes = snprintf(label, sizeof label, "%s ", call);
@@ -129,7 +130,7 @@ static enum when begin_step(const char *call, const char *path) {
 // `result`.
 static long end_step(enum when timing, long result) {
   int error = errno;
-  // For DURING, the caller has written only half of the bytes.
+  // DURING and AFTER both crash here. For DURING, the caller has written only half of the bytes.
   if (timing != NEVER) crash();
   pthread_mutex_unlock(&lock);
   errno = error;
@@ -173,9 +174,10 @@ static const char *watched_path_of(int file, char *absolute) {
   char link[64];
   snprintf(link, sizeof link, "/proc/self/fd/%d", file);
   if (!root_bytes || read_link(link, absolute) < 0) return 0;
-  // An unlinked file cannot affect recovery.
+  // Ignore unlinked files, which /proc marks with " (deleted)", because they cannot affect
+  // recovery.
   const char *deleted = strstr(absolute, " (deleted)");
-  // The only step on the watched directory itself is a sync.
+  // Watch the root directory itself too, under the name ".", so that its syncs are recorded.
   if (!strcmp(absolute, root)) return ".";
   return deleted ? 0 : watched_path(absolute);
 }
@@ -252,7 +254,8 @@ static void record_added(const char *absolute) {
 }
 
 // Records the removal of a directory entry. For a file, call this before the removal, so that a
-// hard link can preserve it. For a directory, call this afterwards, when its inode can be reused.
+// hard link can preserve the file. For a directory, call this only after a successful removal,
+// because the record tells power.rs that the inode is free for reuse.
 static void record_removed(const char *absolute, struct stat info) {
   if (journal < 0) return;
   struct record record = {.kind = REMOVED, .inode = info.st_ino, .other = S_ISDIR(info.st_mode)};
@@ -330,7 +333,8 @@ ssize_t pwrite64(int file, const void *from, size_t bytes, off_t offset) {
   return write_at("write", file, from, bytes, offset);
 }
 
-// For a watched file, writes only the first non-empty buffer. Callers must handle short writes.
+// For a watched file, writes only the first non-empty buffer, so that `write_at` can be reused.
+// That is valid, because POSIX allows short writes.
 ssize_t writev(int file, const struct iovec *parts, int count) {
   char absolute[PATH_MAX];
   if (!watched_path_of(file, absolute)) return syscall(SYS_writev, file, parts, count);
@@ -349,7 +353,8 @@ ssize_t pwritev64(int file, const struct iovec *parts, int count, off_t offset) 
   return pwritev(file, parts, count, offset);
 }
 
-// Begins a step for a copy, which is treated as a write of the rest of `from`, up to `bytes` bytes.
+// Begins a step for copy_file_range or sendfile, and journals the copy as a write to `to`. Reduces
+// `*bytes` to the number of bytes that the caller must copy.
 static enum when begin_copy(int from, int64_t at, int to, int64_t offset, size_t *bytes) {
   char absolute[PATH_MAX];
   struct stat info;
@@ -363,7 +368,8 @@ static enum when begin_copy(int from, int64_t at, int to, int64_t offset, size_t
   enum when timing = begin_step("copy", path);
   record_old_bytes(to, offset < 0 ? syscall(SYS_lseek, to, 0, SEEK_CUR) : offset, *bytes);
   if (timing == DURING) *bytes /= 2;
-  // NEVER means that no step has begun. With -1, `end_copy` releases the lock without crashing.
+  // This function already returns NEVER if it began no step. So return -1 for a step that is not
+  // the crash point, which tells `end_copy` to release the lock.
   return timing == NEVER ? (enum when)-1 : timing;
 }
 
@@ -388,7 +394,8 @@ static int sync_file(const char *call, long number, int file) {
   const char *path = watched_path_of(file, absolute);
   if (!path) return syscall(number, file);
   enum when timing = begin_step(call, path);
-  // The sync covers only earlier records, because concurrent writes may not become durable.
+  // Note the journal's length before the sync starts. Only those changes count as durable, because
+  // the sync may miss writes that run concurrently with it.
   struct record record = {.kind = SYNC, .offset = records};
   pthread_mutex_unlock(&lock);
   int failed = syscall(number, file);
@@ -485,7 +492,8 @@ int unlinkat(int at, const char *path, int flags) {
   char absolute[PATH_MAX];
   struct stat info;
   const char *name = watched_path_at(at, path, absolute);
-  // Calls that must fail are not steps. Some callers try to unlink a directory to detect its type.
+  // Do not count a call that is certain to fail, because the path is missing or has the wrong type.
+  // Some programs deliberately unlink a path to find out whether it is a directory.
   if (!name || !stat_path(absolute, &info) || !(flags & AT_REMOVEDIR) != !S_ISDIR(info.st_mode))
     return syscall(SYS_unlinkat, at, path, flags);
   enum when timing = begin_step("remove", name);

@@ -57,7 +57,8 @@ impl Traces {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Applies the loss to the node's files: a power failure undoes what was not synced.
+    /// Simulates the data loss of a crash. A power failure undoes unsynced changes to the node's
+    /// files, while a plain kill loses nothing.
     pub fn apply_loss(&self, loss: Loss) {
         match loss {
             Loss::Killed => {}

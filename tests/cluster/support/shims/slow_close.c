@@ -1,7 +1,8 @@
-// Delays the closing of databases, and keeps the process alive after its static destructors have
-// run.
+// Provokes a crash in a node that exits without waiting for its databases to close.
 //
-// RocksDB unlocks a file when a database is closed, and locks a global mutex for it. That mutex has a destructor.
+// When RocksDB closes a database, it releases a file lock while holding a global mutex. A static
+// destructor destroys that mutex at exit. This library delays both the unlocking and the end of the
+// process, so that a database that is still closing uses the destroyed mutex.
 
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -9,10 +10,10 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-// The delay for each of a node's two databases. The process begins to exit during this time.
+// How long the closing of each of a node's two databases is delayed.
 #define CLOSE_DELAY_US 1000000
-// This exceeds both delays together, so that the second database is closed after the global mutex
-// has been destroyed.
+// How long the process stays alive after its static destructors have run. This exceeds two close
+// delays, so both databases can finish closing in that time.
 #define EXIT_DELAY_US 3000000
 
 int fcntl64(int file, int command, ...) {

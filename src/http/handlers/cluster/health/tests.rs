@@ -16,14 +16,15 @@ const DAY_MS: u64 = 86_400_000;
 /// The current time in these tests: 2027-01-01T00:00:00Z.
 const NOW_MS: u64 = 1_798_761_600_000;
 
-/// Everything that node 1, the leader of three, has observed.
+/// The inputs to the health checks on node 1, which leads a cluster of three nodes.
 struct Fixture {
     cluster: Cluster,
     own: Observations,
 }
 
 impl Fixture {
-    /// Returns a healthy cluster in which each value is just within its warning threshold.
+    /// Returns a healthy cluster in which each monitored value is at its warning threshold, so that
+    /// the smallest change triggers a warning.
     fn healthy() -> Self {
         let node = |id: u64| {
             json!({"id": id, "voter": true, "http": "", "peer": format!("n{id}:7101"), "ready": true,
@@ -94,7 +95,8 @@ impl Fixture {
 
 type Cause = fn(&mut Fixture);
 
-/// Each case has a fault to inject, and the kind, node and message fragment of the expected finding.
+/// Each case has a function that injects a fault, followed by the health finding that it must
+/// cause: the finding's kind, the affected node, and a part of the message.
 #[rustfmt::skip]
 const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.own.not_ready = Some("why".into()), NotReady, Some(1), "(why)"),
@@ -155,17 +157,18 @@ fn each_fault_produces_exactly_one_health_finding() {
 }
 
 #[test]
-fn routine_events_produce_no_health_finding() {
+fn an_election_a_pending_first_backup_or_a_brief_witness_outage_raises_no_health_warning() {
     let mut fixture = Fixture::healthy();
     fixture.cluster.view.leader = None;
     fixture.backups().newest_time = None;
-    // This node cannot reach the witness, but another node can, so no warning is expected.
+    // This node has failed to reach the witness. The witness's last cosignature is still recent, so
+    // no warning is expected.
     fixture.fail_witness(WitnessFailure::Unavailable);
     assert_eq!(fixture.kinds(), [""; 0]);
 }
 
 #[test]
-fn a_partitioned_node_derives_no_health_findings_from_its_stale_state() {
+fn a_partitioned_node_reports_only_that_it_has_no_leader_and_is_not_ready() {
     let mut fixture = Fixture::healthy();
     fixture.own.not_ready = Some("why".into());
     fixture.own.reaches_majority = false;
