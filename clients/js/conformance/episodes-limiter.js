@@ -72,12 +72,12 @@ function unusualCheck(random, object, identifier, requests, windowMs) {
 }
 
 /** Uses rate limit windows of under a second, and sends checks both before and after each window ends. */
-async function shortWindows({ random, run, name }) {
+async function shortWindows({ random, run, name, timeScale }) {
   const object = limiter(name("gamma"));
   const identifier = randomIdentifier(random);
   for (let round = random.int(1, 3); round > 0; round--) {
     const requests = random.int(1, 4);
-    const windowMs = random.int(250, 500);
+    const windowMs = random.int(250, 500) * timeScale;
     const checks = async (count) => {
       for (let step = count; step > 0; step--) await run.call(check(object, identifier, requests, windowMs));
     };
@@ -93,12 +93,12 @@ async function shortWindows({ random, run, name }) {
 }
 
 /** Lowers `windowMs` while a rate limit window is in progress, which should make that window end sooner. */
-async function shrinkingWindows({ random, run, name }) {
+async function shrinkingWindows({ random, run, name, timeScale }) {
   const object = limiter(name("shrink"));
   const identifier = randomIdentifier(random);
   const requests = random.int(2, 4);
   for (let step = 0; step < 3; step++) await run.call(check(object, identifier, requests, 60_000));
-  const windowMs = random.int(30, 80);
+  const windowMs = random.int(30, 80) * timeScale;
   await run.waitForWindowEnd(object, identifier, windowMs);
   await run.call(check(object, identifier, requests, windowMs));
   await run.call(check(object, identifier, requests, 60_000));
@@ -108,10 +108,10 @@ async function shrinkingWindows({ random, run, name }) {
  * Raises `windowMs` after a rate limit window has ended. workerd then resumes the old count, whereas tallykeep starts a
  * new one, so the count is reset afterwards to make them agree again.
  */
-async function growingWindows({ random, run, name }) {
+async function growingWindows({ random, run, name, timeScale }) {
   const object = limiter(name("grow"));
   const identifier = randomIdentifier(random);
-  const windowMs = random.int(150, 300);
+  const windowMs = random.int(150, 300) * timeScale;
   for (let step = random.int(1, 3); step > 0; step--) await run.call(check(object, identifier, 5, windowMs));
   await run.waitForWindowEnd(object, identifier, windowMs);
   await run.call(check(object, identifier, random.pick([1, 5]), 60_000));

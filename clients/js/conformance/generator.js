@@ -31,7 +31,8 @@ export function episode(seed, index) {
     const random = new Random(seed, index);
     random.next();
     const name = names(`${seed}-${index}-${attempt}`);
-    return EPISODES[title]({ random, run, name });
+    // An episode is retried if a window ends during a call, so each retry uses longer windows.
+    return EPISODES[title]({ random, run, name, timeScale: attempt });
   };
   return { title, play };
 }
