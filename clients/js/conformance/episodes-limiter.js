@@ -1,6 +1,6 @@
 /**
- * Episodes (independent call sequences) that exercise the rate limiter. Each is a function `async ({ random, run, name
- * })` that uses its own Durable Objects.
+ * Episodes (independent call sequences) that exercise the rate limiter. Each is a function
+ * `async ({ random, run, name, timeScale })` that uses its own Durable Objects.
  */
 
 import { check, get, limiter, post, reset } from "./calls.js";

@@ -99,7 +99,8 @@ async function unreachable({ run, name }) {
     log(
       logger("tallykeep.system"),
       { type: "auth", action: "token_create" },
-      { log: undefined, tag: "reserved object" },
+      // A stub throws on a 403, so this call uses plain HTTP to get the response.
+      { by: "path", log: undefined, tag: "reserved object" },
     ),
   );
 }
