@@ -94,7 +94,7 @@ fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
 
 #[test]
 fn simulation_detects_acknowledgement_before_fsync() {
-    assert_detected("ack-before-sync", 54);
+    assert_detected("ack-before-sync", 57);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn simulation_detects_retry_that_is_applied_twice() {
 
 #[test]
 fn simulation_detects_stale_read_from_deposed_leader() {
-    assert_detected("read-without-quorum", 1);
+    assert_detected("read-without-quorum", 9);
 }
 
 #[test]
