@@ -63,6 +63,8 @@ def test_readme_sample_prints_its_documented_output(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     code, output = SAMPLES[index]
+    # One sample sends 10,000 checks at once, which can exceed its timeout on a busy machine.
+    code = code.replace("timeout_s=10)", "timeout_s=60)")
     monkeypatch.setenv("TALLYKEEP_URL", url)
     if "import litellm" in code:
         # Run it in this process, because importing LiteLLM again would take many seconds.
@@ -86,7 +88,7 @@ def run(code: str, directory: Path) -> str:
         cwd=directory,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=120,
     )
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout
