@@ -122,10 +122,12 @@ impl BillingClients {
     /// If a client is still retrying after [`RECOVERY_TIMEOUT`].
     pub async fn stop(self) -> Result<(), String> {
         self.stop.store(true, Ordering::Relaxed);
-        match timeout(RECOVERY_TIMEOUT, self.tasks.join_all()).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err("a billing request gets no response".to_owned()),
+        if timeout(RECOVERY_TIMEOUT, self.tasks.join_all()).await.is_err() {
+            return Err("a billing request gets no response".to_owned());
         }
+        // Wait until the abandoned reservations have expired, and a tick has released their holds.
+        sleep(Duration::from_millis(3 * RESERVATION_TTL_MS)).await;
+        Ok(())
     }
 }
 

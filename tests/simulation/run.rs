@@ -192,9 +192,9 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
 
     let first =
         liveness::wait_for_service(world, &hosts).await.map_err(violates("service returns"))?;
-    // Stop the billing clients first, so that their abandoned reservations expire before the final checks.
-    billing_clients.stop().await.map_err(violates("service returns"))?;
-    sleep(OBSERVATION_TIME).await;
+    // The billing clients stop during the observation, so that waiting for them does not lengthen the run.
+    let (stopped, ()) = tokio::join!(billing_clients.stop(), sleep(OBSERVATION_TIME));
+    stopped.map_err(violates("service returns"))?;
     let last =
         liveness::wait_for_service(world, &hosts).await.map_err(violates("service continues"))?;
     stop.store(true, Ordering::Relaxed);
